@@ -42,6 +42,20 @@ impl fmt::Debug for Reshard {
     }
 }
 
+#[derive(Clone, Debug)]
+pub(crate) struct RenamedStage {
+    pub(crate) old: String,
+    pub(crate) new: String,
+}
+
+/// A shard key that is only written differently.
+#[derive(Clone, Debug)]
+pub(crate) struct RenamedShardKey {
+    pub(crate) stage: String,
+    /// The key's former text.
+    pub(crate) old: String,
+}
+
 /// The values that the methods of [`Builder`](crate::Builder) set.
 #[derive(Clone, Debug)]
 pub(crate) struct Config {
@@ -60,11 +74,9 @@ pub(crate) struct Config {
     pub(crate) ignores_snapshots: bool,
     pub(crate) new_stages: Vec<String>,
     pub(crate) removed_stages: Vec<String>,
-    /// The old and the new name of each renamed stage.
-    pub(crate) renamed_stages: Vec<(String, String)>,
+    pub(crate) renamed_stages: Vec<RenamedStage>,
     pub(crate) reshards: Vec<(&'static str, Reshard)>,
-    /// Each stage whose shard key is only written differently, and the key's former text.
-    pub(crate) renamed_shard_keys: Vec<(String, String)>,
+    pub(crate) renamed_shard_keys: Vec<RenamedShardKey>,
     /// Subtracted from an entry's time when it seeds a random number. Only the simulator sets it.
     pub(crate) random_shift_nanos: i64,
     pub(crate) skips: Vec<Sequence>,
@@ -80,6 +92,11 @@ pub(crate) struct Config {
 }
 
 impl Config {
+    pub(crate) fn session_handlers_of(&self, stage: usize) -> Vec<SessionHandler> {
+        let own = self.session_handlers.iter().filter(|(of, _)| *of == stage);
+        own.map(|(_, handler)| handler.clone()).collect()
+    }
+
     pub(crate) fn grace_nanos(&self) -> u64 {
         crate::base::sync::duration_nanos(self.grace.unwrap_or(DEFAULT_GRACE))
     }

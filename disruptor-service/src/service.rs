@@ -27,9 +27,8 @@ use crate::requests::connection::{Connection, Hello};
 use crate::requests::local_session::LocalSession;
 use crate::requests::request::Request;
 use crate::ring::placement::Placement;
-use crate::run;
-use crate::run::couriers;
 use crate::run::shared::{Commands, Shared, Stop, Streams};
+use crate::run::{self, couriers};
 use crate::stored::contract::Contract;
 use crate::stored::entry::Entry;
 
@@ -49,14 +48,17 @@ impl<D: Declaration> Owner<D> {
     fn stop(&self, stop: Stop) -> Option<Failure> {
         // Hold this lock until the service has stopped, so that a concurrent `attach` or `stop` waits.
         let mut supervisor = lock(&self.supervisor);
-        let (shared, thread) = (&self.shared, supervisor.take()?);
+        let shared = &self.shared;
+        let thread = supervisor.take()?;
         shared.command(|commands| commands.stop = Some(stop));
         // A thread that panicked has already printed its message.
         drop(thread.join());
         shared.signals.leads.set(false);
-        let (mut streams, mut failure) = (None, None);
+        let mut streams = None;
+        let mut failure = None;
         shared.update(|current| {
-            (streams, failure) = (current.streams.take(), current.status.failure.take());
+            streams = current.streams.take();
+            failure = current.status.failure.take();
             current.status.phase = Phase::Detached;
         });
         lock(&shared.commands).stop = None;
@@ -199,7 +201,7 @@ impl<D: Declaration> Service<D> {
     /// every event in it as an input.
     #[must_use]
     pub fn log(&self) -> Option<Stream> {
-        lock(&self.0.shared.current).streams.as_ref().map(|streams| streams.log.clone())
+        self.0.shared.log()
     }
 
     /// Waits until the recovery has finished.
@@ -223,8 +225,9 @@ impl<D: Declaration> Service<D> {
     /// Returns [`Error::Rejected`] unless the service has stopped at this sequence, and for an input that an
     /// earlier run has handled. On a standby, it returns [`Error::Unavailable`].
     pub fn skip(&self, sequence: Sequence) -> Result<(), Error> {
-        let is_input = |it: Failure| (it.kind, it.sequence) == (FailureKind::Input, Some(sequence));
-        if let Some(streams) = self.streams().filter(|_| self.status().failure.is_some_and(is_input))
+        let is_input = |it: Failure| it.kind == FailureKind::Input && it.sequence == Some(sequence);
+        if let Some(streams) = self.streams()
+            && self.status().failure.is_some_and(is_input)
             && let Some(obstacle) = run::checks::skip_obstacle(&streams, sequence)?
         {
             let reason = format!("{obstacle}, so it can't be skipped: deploy a build that handles the call");
@@ -253,8 +256,10 @@ impl<D: Declaration> Service<D> {
         allow: impl FnOnce(&mut Commands),
     ) -> Result<(), Error> {
         let status = self.status();
+        if !status.leads {
+            return Err(CallError::NotLeader.into());
+        }
         match &status.failure {
-            _ if !status.leads => Err(CallError::NotLeader.into()),
             Some(failure) if failure.sequence == Some(sequence) && applies(failure) => {
                 self.recover_after(&status, allow)
             }
@@ -294,7 +299,8 @@ impl<D: Declaration> Service<D> {
     /// # Errors
     /// Returns an [`Error`] unless this replica is the live leader and the snapshot is written in time.
     pub fn snapshot(&self) -> Result<SnapshotStatus, Error> {
-        let (shared, before) = (&self.0.shared, self.live_status()?);
+        let shared = &self.0.shared;
+        let before = self.live_status()?;
         shared.update(|current| current.status.snapshot_problem = None);
         shared.signals.with_isolation(|it| it.allow_snapshots());
         shared.command(|commands| commands.snapshot = true);
@@ -330,10 +336,14 @@ impl<D: Declaration> Service<D> {
             return Err(Error::Rejected { reason });
         }
         let receipt = self.0.shared.gate.append(Entry::Version(version), SystemTime::now())?;
-        self.wait_for(|status| match status.processed > receipt.sequence() {
-            _ if receipt.is_lost() => Some(Err(CallError::lost().into())),
-            true => Some(Ok(receipt.sequence())),
-            false => status.failure.clone().map(|failure| Err(failure.into())),
+        self.wait_for(|status| {
+            if receipt.is_lost() {
+                Some(Err(CallError::lost().into()))
+            } else if status.processed > receipt.sequence() {
+                Some(Ok(receipt.sequence()))
+            } else {
+                status.failure.clone().map(|failure| Err(failure.into()))
+            }
         })
     }
 
@@ -384,7 +394,8 @@ impl<D: Declaration> Service<D> {
                 reason: "the service is already running: detach it first".to_owned(),
             });
         }
-        let (shared, streams) = (Arc::clone(&self.0.shared), Streams { log, outputs });
+        let shared = Arc::clone(&self.0.shared);
+        let streams = Streams { log, outputs };
         lock(&shared.recipe)
             .places
             .check(D::STAGES, &shared.config)
@@ -393,13 +404,19 @@ impl<D: Declaration> Service<D> {
         shared.signals.is_unreachable.set(false);
         // The first call starts the measuring.
         drop(streams.log.latencies());
-        shared.update(|it| (it.streams, it.status.phase) = (Some(streams.clone()), Phase::Recovering));
+        shared.update(|current| {
+            current.streams = Some(streams.clone());
+            current.status.phase = Phase::Recovering;
+        });
         shared.signals.is_expected.set(false);
         let thread = thread::Builder::new().name(format!("{}/supervisor", D::NAME));
-        let spawned =
-            background::spawn(thread, move || run::supervise(&shared, &streams)).inspect_err(|_| {
-                self.0.shared.update(|it| (it.streams, it.status.phase) = (None, Phase::Detached));
+        let spawned = background::spawn(thread, move || run::supervise(&shared, &streams));
+        if spawned.is_err() {
+            self.0.shared.update(|current| {
+                current.streams = None;
+                current.status.phase = Phase::Detached;
             });
+        }
         *supervisor = Some(spawned.map_err(disruptor_engine::Error::Thread)?);
         Ok(())
     }

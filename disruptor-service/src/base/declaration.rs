@@ -59,6 +59,16 @@ pub trait Declaration: 'static {
     }
 }
 
+/// Returns the index of each effect in [`Declaration::STAGES`].
+pub(crate) fn effect_stages<D: Declaration>() -> impl Iterator<Item = usize> {
+    (0..D::STAGES.len()).filter(|stage| D::STAGES[*stage].kind == StageKind::Effect)
+}
+
+/// Returns the number of workers of a stage of the ring. The collector and `clear` follow the user's stages.
+pub(crate) fn workers_of<D: Declaration>(stage: usize) -> usize {
+    D::STAGES.get(stage).map_or(1, |info| info.workers)
+}
+
 /// Says that the stage with the index `STAGE` keeps a state of type `S`, which queries can read.
 #[diagnostic::on_unimplemented(
     message = "this service has no stage with the state `{S}`",

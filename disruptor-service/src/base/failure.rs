@@ -76,9 +76,13 @@ impl Failure {
         Self::new(FailureKind::Storage, reason)
     }
 
-    /// Ends a run whose plan is outdated. The supervisor starts the next run without reporting anything.
-    pub(crate) fn replan() -> Self {
-        Self::storage("the manifest or the skips have changed")
+    /// For an entry that a newer build has written.
+    pub(crate) fn unknown_entry(sequence: Sequence) -> Self {
+        Self::new(FailureKind::Version, "the entry has an unknown format").at(sequence)
+    }
+
+    pub(crate) fn no_thread(error: impl fmt::Display) -> Self {
+        Self::storage(format!("cannot start a thread: {error}"))
     }
 
     pub(crate) fn at(self, sequence: Sequence) -> Self {
@@ -146,3 +150,26 @@ impl fmt::Display for Failure {
 }
 
 impl std::error::Error for Failure {}
+
+/// Why a run ends before it is told to stop.
+#[derive(Clone, Debug)]
+pub(crate) enum RunError {
+    /// The run's plan is outdated. The supervisor starts the next run without reporting anything.
+    Replan,
+    Failed(Failure),
+}
+
+impl RunError {
+    pub(crate) fn failure(&self) -> Option<&Failure> {
+        match self {
+            Self::Replan => None,
+            Self::Failed(failure) => Some(failure),
+        }
+    }
+}
+
+impl From<Failure> for RunError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}

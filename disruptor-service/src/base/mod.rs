@@ -6,15 +6,17 @@
 //! | `failure`, `error` | why a service has stopped, and why a call or a command has failed |
 //! | `status`, `skip` | what a service reports about itself |
 //! | `identity`, `session` | who has made a call, and in which session |
-//! | `slot` | the events of the ring |
-//! | `sync` | locks, wake-ups, panics and clocks |
+//! | `slot`, `stamp` | the events of the ring, and an entry's sequence and time |
+//! | `sync`, `relaxed` | locks, wake-ups, panics and clocks; values that guard no other data |
 
 pub(crate) mod declaration;
 pub(crate) mod error;
 pub(crate) mod failure;
 pub(crate) mod identity;
+pub(crate) mod relaxed;
 pub(crate) mod session;
 pub(crate) mod skip;
 pub(crate) mod slot;
+pub(crate) mod stamp;
 pub(crate) mod status;
 pub(crate) mod sync;

@@ -2,6 +2,8 @@
 
 use disruptor_journal::Sequence;
 
+use super::stamp::Stamp;
+
 /// A slot of the ring: the user's event, and the header that the service adds.
 #[derive(Clone, Debug, Default)]
 #[repr(C)]
@@ -76,6 +78,11 @@ impl Header {
     #[inline(always)]
     pub(crate) fn has(&self, flags: u32) -> bool {
         self.flags & flags != 0
+    }
+
+    #[inline(always)]
+    pub(crate) fn stamp(&self) -> Stamp {
+        Stamp::new(self.sequence, self.time)
     }
 
     /// Returns the entry's sequence in the log.

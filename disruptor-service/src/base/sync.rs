@@ -48,7 +48,11 @@ pub(crate) fn block_on<T>(
         if let Poll::Ready(result) = poll(&mut Context::from_waker(&waker)) {
             return Some(result);
         }
-        woken.wait(deadline.map_or(Some(Duration::MAX), |it| it.checked_duration_since(Instant::now()))?);
+        let left = match deadline {
+            None => Duration::MAX,
+            Some(deadline) => deadline.checked_duration_since(Instant::now())?,
+        };
+        woken.wait(left);
     }
 }
 

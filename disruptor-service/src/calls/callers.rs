@@ -17,10 +17,10 @@ const MAX_BLOCK_CALLS: Sequence = 1_024;
 pub(crate) enum Target<R> {
     /// Each call has its own handle.
     Singles(Promise<R>),
-    /// One handle gets all replies at once. It has the replies so far.
-    Batch(Promise<Vec<R>>, Vec<R>),
-    /// A client's connection, and the number of the next call.
-    Connection(Arc<Mailbox<R>>, u64),
+    /// One handle gets all replies at once.
+    Batch { promise: Promise<Vec<R>>, so_far: Vec<R> },
+    /// A client's connection. `number` is that of the next call.
+    Connection { mailbox: Arc<Mailbox<R>>, number: u64 },
 }
 
 /// Calls with consecutive sequences, whose replies have one target.
@@ -38,18 +38,19 @@ struct Caller<R> {
 impl<R> Caller<R> {
     /// Passes on the replies to the next calls.
     fn answer(&mut self, replies: impl ExactSizeIterator<Item = R>) {
-        let (first, count) = (self.next, replies.len());
+        let first = self.next;
+        let count = replies.len();
         self.next += count as Sequence;
         match &mut self.target {
             Target::Singles(promise) => promise.answer(first, replies),
-            Target::Batch(promise, so_far) => {
+            Target::Batch { promise, so_far } => {
                 so_far.extend(replies);
                 if self.next == self.end && !self.is_cut {
                     promise.answer(self.end - so_far.len() as Sequence, [std::mem::take(so_far)].into_iter());
                 }
             }
-            Target::Connection(mailbox, number) => {
-                mailbox.add((*number, first), replies);
+            Target::Connection { mailbox, number } => {
+                mailbox.add(*number, first, replies);
                 *number += count as u64;
             }
         }
@@ -59,8 +60,8 @@ impl<R> Caller<R> {
     fn fail(self, error: &CallError) {
         match self.target {
             Target::Singles(mut promise) => promise.fail(usize::MAX, error.clone()),
-            Target::Batch(promise, _) => promise.complete(Err(error.clone())),
-            Target::Connection(mailbox, _) => mailbox.close(),
+            Target::Batch { promise, .. } => promise.complete(Err(error.clone())),
+            Target::Connection { mailbox, .. } => mailbox.close(),
         }
     }
 }
@@ -100,7 +101,9 @@ impl<R> Callers<R> {
     /// Adds the caller of the calls from `first` up to that of the receipt.
     pub(crate) fn push(&mut self, first: Sequence, receipt: &Receipt, target: Target<R>) {
         self.seal();
-        let (end, receipt) = (receipt.sequence() + 1, receipt.clone());
+        let end = receipt.sequence() + 1;
+        assert!(first < end, "a caller waits for at least one call");
+        let receipt = receipt.clone();
         self.new.push_back(Caller { next: first, end, is_cut: false, receipt, target });
     }
 
@@ -146,8 +149,11 @@ impl<R> Callers<R> {
     pub(crate) fn fail_lost(&mut self) {
         if self.new.front().is_some_and(|oldest| oldest.receipt.lost_from().is_some()) {
             for mut caller in std::mem::take(&mut self.new) {
-                if let Some(lost) = caller.receipt.lost_from().filter(|lost| *lost < caller.end) {
-                    (caller.end, caller.is_cut) = (lost, true);
+                if let Some(lost) = caller.receipt.lost_from()
+                    && lost < caller.end
+                {
+                    caller.end = lost;
+                    caller.is_cut = true;
                 }
                 if caller.next < caller.end {
                     self.new.push_back(caller)
@@ -171,8 +177,8 @@ impl<R> Callers<R> {
 
     /// Passes on the replies to calls with consecutive sequences. Some of these calls may have no caller.
     pub(crate) fn answer(&mut self, mut sequence: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
-        while let Some(caller) =
-            self.new.front_mut().filter(|it| it.next < sequence + replies.len() as Sequence)
+        while let Some(caller) = self.new.front_mut()
+            && caller.next < sequence + replies.len() as Sequence
         {
             // A call without a reply leaves a gap, after which its caller can't be served.
             if let Ok(unwanted) = usize::try_from(caller.next - sequence) {
@@ -192,10 +198,11 @@ impl<R> Callers<R> {
 
     /// Fails all callers. `refused` is the call that the service has skipped by itself.
     pub(crate) fn interrupt(self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
-        let (error, refusal) =
-            (CallError::interrupted(reason), CallError::Invalid { reason: reason.to_string() });
+        let error = CallError::interrupted(reason);
+        let refusal = CallError::Invalid { reason: reason.to_string() };
         for mut caller in self.new {
-            if let Some(refused) = refused.filter(|at| (caller.next..caller.end).contains(at))
+            if let Some(refused) = refused
+                && (caller.next..caller.end).contains(&refused)
                 && let Target::Singles(promise) = &mut caller.target
             {
                 promise.fail((refused - caller.next) as usize, error.clone());
@@ -204,8 +211,11 @@ impl<R> Callers<R> {
             caller.fail(&error);
         }
         for Waiting { end, request, .. } in self.retries {
-            request.complete(Err(if Some(end - 1) == refused { &refusal } else { &error }.clone()));
+            let error = if Some(end - 1) == refused { &refusal } else { &error };
+            request.complete(Err(error.clone()));
         }
-        self.connects.into_iter().for_each(|it| it.request.promise.complete(Err(CallError::Recovering)));
+        for connect in self.connects {
+            connect.request.promise.complete(Err(CallError::Recovering));
+        }
     }
 }

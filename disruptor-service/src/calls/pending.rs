@@ -104,8 +104,8 @@ pub(crate) fn promise<T>(deadline: Option<Instant>) -> (Promise<T>, Pending<T>) 
 
 impl<T> Promise<T> {
     pub(crate) fn new() -> Self {
-        let (values, errors, waiters) = Default::default();
-        let block = Block { first: 0, values, errors, waiters, sealed_at: None };
+        let block =
+            Block { first: 0, values: Vec::new(), errors: Vec::new(), waiters: Vec::new(), sealed_at: None };
         Self { block: Arc::new(Mutex::new(block)), calls: 0, settled: 0 }
     }
 
@@ -159,9 +159,10 @@ impl<T> Promise<T> {
         self.settled += calls;
         let mut block = lock(&self.block);
         store(&mut block);
-        let woken = match self.settled == self.calls {
-            true => std::mem::take(&mut block.waiters),
-            false => block.waiters.extract_if(.., |(index, _)| *index < self.settled).collect(),
+        let woken = if self.settled == self.calls {
+            std::mem::take(&mut block.waiters)
+        } else {
+            block.waiters.extract_if(.., |(index, _)| *index < self.settled).collect()
         };
         drop(block);
         for (_, waiter) in woken {

@@ -6,13 +6,21 @@
 //! receiver's position, and sends what follows. A batch may be lost, late or repeated, because the receiver takes
 //! only the message that continues its position.
 //!
+//! Three rules make a message arrive exactly once:
+//!
+//! - An outbox gets only the messages of committed calls, and forgets one only when its own log says that the
+//!   message was delivered. So a new leader still has all that the receiver may lack.
+//! - An inbox moves only when the sequencer reads a committed entry. So a confirmed message is never lost.
+//! - A position has a hash of all earlier messages. If one end was restored, the positions no longer fit, and
+//!   the channel halts until the operator resumes it.
+//!
 //! | module | contents |
 //! |---|---|
 //! | `to` | what a stateful stage sends with |
 //! | `outbox`, `table` | the two ends, and all decisions about them |
 //! | `request`, `route` | what a courier asks a receiver, and how it finds that one |
 //!
-//! The module `couriers` has the I/O of the two leaders.
+//! The module `run::couriers` has the I/O of the two leaders.
 
 pub(crate) mod outbox;
 pub(crate) mod request;

@@ -66,6 +66,9 @@ impl Outbox {
             self.start = first.end;
             self.bytes -= first.input.len();
         }
+        let numbered = self.end().next.wrapping_sub(self.start.next);
+        assert_eq!(numbered, self.len() as u64, "the messages of an outbox are numbered without gaps");
+        assert!(self.bytes == 0 || !self.messages.is_empty(), "an empty outbox counts no bytes");
     }
 
     /// Returns how many of the outbox's messages a receiver at this position has.
@@ -95,6 +98,13 @@ impl Outbox {
                 break;
             }
             batch.push(message.clone());
+        }
+        if let Some(first) = batch.first() {
+            assert_eq!(
+                first.end.next.wrapping_sub(receiver.next),
+                1,
+                "a batch continues the receiver's position"
+            );
         }
         batch
     }

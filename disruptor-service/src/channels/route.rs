@@ -37,7 +37,8 @@ pub(crate) fn resolve(
     input_of: impl Fn(usize) -> InputType,
 ) -> Result<usize, String> {
     let index = find_target(services, target.name).map_err(|reason| format!("`{sender}` {reason}"))?;
-    let (sent, taken) = ((target.input)(), input_of(index));
+    let sent = (target.input)();
+    let taken = input_of(index);
     if sent == taken {
         return Ok(index);
     }

@@ -10,7 +10,7 @@ use disruptor_pipeline::__private::{
 };
 use disruptor_pipeline::HandlerResult;
 
-use crate::base::declaration::Declaration;
+use crate::base::declaration::{Declaration, workers_of};
 use crate::base::failure::Failure;
 use crate::base::slot::Slot;
 use crate::stages::wiring::Wiring;
@@ -69,8 +69,7 @@ pub fn wired<T>(steps: T) -> Result<T, Failure> {
 /// short, so is the result.
 pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, threads: &[usize]) -> Vec<usize> {
     let list: Vec<_> = list.into_iter().collect();
-    // The collector and `clear` follow the user's stages.
-    let workers = |stage: usize| D::STAGES.get(stage).map_or(1, |info| info.workers);
+    let workers = workers_of::<D>;
     let first = |head: usize| (0..head).filter(|stage| threads.contains(stage)).map(workers).sum();
     threads.iter().flat_map(|head| list.iter().skip(first(*head)).take(workers(*head))).copied().collect()
 }
@@ -87,7 +86,8 @@ pub unsafe fn stage<D: Declaration, H: Send, C>(
 where
     C: FnMut(&mut H, *mut Slot<D::Event>, bool) -> HandlerResult + Send,
 {
-    let (Step { handler, mut call, .. }, ports) = (step, Arc::clone(&wiring.ports));
+    let Step { handler, mut call, .. } = step;
+    let ports = Arc::clone(&wiring.ports);
     let call = move |handler: &mut H, slot, _, end_of_batch: bool| {
         let handled = call(handler, slot, end_of_batch);
         // At the end of a batch or after a failure, this stage releases its slots to downstream stages. Send

@@ -52,7 +52,8 @@ pub fn plain<D: Declaration>(
     stage: usize,
     has_handler: bool,
 ) -> Result<Option<Plain>, Failure> {
-    Ok(runs_here(wiring, stage, has_handler)?.then(|| wiring.plain(stage)))
+    let is_here = runs_here(wiring, stage, has_handler)?;
+    Ok(if is_here { Some(wiring.plain(stage)) } else { None })
 }
 
 /// Creates a worker of a stateful stage, unless the stage runs in another process.
@@ -66,7 +67,10 @@ pub fn state<D: Declaration, S: State>(
     initial: Option<&S>,
 ) -> Result<Option<Stateful<S>>, Failure> {
     let is_here = runs_here(wiring, stage, initial.is_some())?;
-    initial.filter(|_| is_here).map(|initial| wiring.state(stage, worker, initial.clone())).transpose()
+    match initial {
+        Some(initial) if is_here => wiring.state(stage, worker, initial.clone()).map(Some),
+        _ => Ok(None),
+    }
 }
 
 /// Creates the wrapper of an effect, unless the stage runs in another process.
@@ -79,10 +83,11 @@ pub fn effect<D: Declaration>(
     has_handler: bool,
     takes_end_of_batch: bool,
 ) -> Result<Option<Effect<D>>, Failure> {
-    Ok(runs_here(wiring, stage, has_handler)?.then(|| wiring.effect(stage, takes_end_of_batch)))
+    let is_here = runs_here(wiring, stage, has_handler)?;
+    Ok(if is_here { Some(wiring.effect(stage, takes_end_of_batch)) } else { None })
 }
 
 /// Creates the collector, unless another process has the log.
 pub fn collector<D: Declaration>(wiring: &mut Wiring<D>) -> Option<Collector<D>> {
-    wiring.collector.is_some().then(|| wiring.collector())
+    if wiring.collector.is_some() { Some(wiring.collector()) } else { None }
 }

@@ -34,11 +34,27 @@ const MAX_CHAINED_TIMERS: u32 = 100;
 /// Encodes a value if it is an input of the service.
 type EncodeInput = for<'b> fn(&'b mut EncodeBuffer, &dyn Any) -> Option<Result<&'b [u8], String>>;
 
-/// The name and the encoder of the service's input.
-type InputType = (&'static str, EncodeInput);
+/// The service's input, with its type erased.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InputEncoder {
+    pub(crate) name: &'static str,
+    pub(crate) encode: EncodeInput,
+}
 
-pub(crate) fn input_type<D: Declaration>() -> InputType {
-    (type_name::<D::Input>(), |buffer, input| Some(codec::encode_input::<D>(buffer, input.downcast_ref()?)))
+impl InputEncoder {
+    pub(crate) fn of<D: Declaration>() -> Self {
+        Self {
+            name: type_name::<D::Input>(),
+            encode: |buffer, input| Some(codec::encode_input::<D>(buffer, input.downcast_ref()?)),
+        }
+    }
+}
+
+/// The state of the generator after the last random number.
+#[derive(Clone, Copy, Debug)]
+struct Random {
+    drawn_at: Sequence,
+    state: u64,
 }
 
 /// Why a handler's changes can't be kept.
@@ -76,15 +92,14 @@ pub struct Context {
     pub(crate) depths: BTreeMap<u64, u32>,
     /// True if the current entry has changed the timers or emitted an output.
     pub(crate) has_changes: bool,
-    /// The sequence at which the last random number was drawn, and the generator's state after that draw.
-    random: (Sequence, u64),
+    random: Random,
     pub(crate) seed: u64,
     pub(crate) random_shift_nanos: i64,
     worker: u64,
     workers: u64,
     resharded_at: Sequence,
     limits: Limits,
-    input: InputType,
+    input: InputEncoder,
     buffer: EncodeBuffer,
     identities: Arc<Identities>,
     message: Vec<u8>,
@@ -93,9 +108,10 @@ pub struct Context {
 impl Context {
     pub(crate) fn new(
         stage: &Stage,
-        (worker, workers): (usize, usize),
+        worker: usize,
+        workers: usize,
         limits: Limits,
-        input: InputType,
+        input: InputEncoder,
         identities: Arc<Identities>,
     ) -> Self {
         Self {
@@ -107,7 +123,7 @@ impl Context {
             firing: None,
             depths: BTreeMap::new(),
             has_changes: false,
-            random: (-1, 0),
+            random: Random { drawn_at: -1, state: 0 },
             random_shift_nanos: 0,
             seed: XxHash64::oneshot(worker as u64, stage.id.as_bytes()),
             worker: worker as u64,
@@ -145,7 +161,7 @@ impl Context {
     pub(crate) fn identity<T>(&self, read: impl FnOnce(&Identity) -> Option<T>) -> Option<T> {
         // A timer fires with the header of a later entry, which isn't its cause.
         let is_identified = self.header.has(Header::IDENTIFIED) && self.firing.is_none();
-        is_identified.then(|| self.identities.read(self.header.timer, read))?
+        if is_identified { self.identities.read(self.header.timer, read) } else { None }
     }
 
     /// Sends a message to the client of one session, as JSON. It arrives once, even across reconnects: after the
@@ -156,7 +172,8 @@ impl Context {
         self.message.clear();
         let error = match serde_json::to_writer(&mut self.message, message) {
             Ok(()) if self.message.len() <= MAX_MESSAGE_BYTES => {
-                let (sequence, recipient) = (self.header.sequence, Recipient::Session(session));
+                let sequence = self.header.sequence;
+                let recipient = Recipient::Session(session);
                 return Output { sequence, recipient, payload: &self.message }.encode(&mut self.outputs);
             }
             Ok(()) => format!("it has {} bytes", self.message.len()),
@@ -171,7 +188,8 @@ impl Context {
         let max_bytes = self.limits.max_message_bytes();
         let error = match encoded {
             Ok(payload) if payload.len() <= max_bytes => {
-                let (sequence, recipient) = (self.header.sequence, Recipient::Service(target));
+                let sequence = self.header.sequence;
+                let recipient = Recipient::Service(target);
                 return Output { sequence, recipient, payload }.encode(&mut self.outputs);
             }
             Ok(payload) => {
@@ -226,14 +244,13 @@ impl Context {
         self.check_workers("random");
         // Stored logs depend on this exact algorithm, so it must never change.
         let Header { sequence, time, .. } = self.header;
-        let state = match self.random {
-            (drawn_at, state) if drawn_at == sequence => state,
-            _ => XxHash64::oneshot(
-                self.seed ^ time.wrapping_sub_signed(self.random_shift_nanos),
-                &sequence.to_le_bytes(),
-            ),
+        let state = if self.random.drawn_at == sequence {
+            self.random.state
+        } else {
+            let seed = self.seed ^ time.wrapping_sub_signed(self.random_shift_nanos);
+            XxHash64::oneshot(seed, &sequence.to_le_bytes())
         };
-        self.random = (sequence, state.wrapping_add(1));
+        self.random = Random { drawn_at: sequence, state: state.wrapping_add(1) };
         XxHash64::oneshot(self.seed, &state.to_le_bytes())
     }
 
@@ -300,7 +317,7 @@ impl Context {
     /// returns.
     pub fn schedule<I: Encode + 'static>(&mut self, id: u64, due: SystemTime, input: &I) {
         self.check_workers("schedule");
-        let (expected, encode) = self.input;
+        let InputEncoder { name: expected, encode } = self.input;
         let wrong_type =
             || format!("it is a `{}`, and the service's input is `{expected}`", type_name::<I>());
         let encoded = encode(&mut self.buffer, input).unwrap_or_else(|| Err(wrong_type()));
@@ -361,11 +378,11 @@ impl Context {
     fn emit_any(&mut self, key: Option<&str>, output: &(impl Encode + ?Sized)) {
         self.has_changes = true;
         let key_bytes = key.map_or(0, str::len);
-        let (max_bytes, buffer) = (self.limits.max_output_bytes, &mut self.buffer);
-        let encoded = match self.header.has(Header::STRICT) && !self.header.has(Header::CHECKED) {
-            true => codec::checked(|| buffer.encode(output)),
-            false => buffer.encode(output),
-        };
+        let max_bytes = self.limits.max_output_bytes;
+        let buffer = &mut self.buffer;
+        let needs_check = self.header.has(Header::STRICT) && !self.header.has(Header::CHECKED);
+        let encoded =
+            if needs_check { codec::checked(|| buffer.encode(output)) } else { buffer.encode(output) };
         let error = match encoded {
             Err(error) => format!("an output can't be stored: {error}"),
             Ok(_) if key_bytes > MAX_KEY_BYTES => {
@@ -377,7 +394,8 @@ impl Context {
                 max_bytes
             ),
             Ok(payload) => {
-                let (sequence, recipient) = (self.header.sequence, Recipient::Stream(key));
+                let sequence = self.header.sequence;
+                let recipient = Recipient::Stream(key);
                 return Output { sequence, recipient, payload }.encode(&mut self.outputs);
             }
         };

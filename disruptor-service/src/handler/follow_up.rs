@@ -2,8 +2,10 @@
 
 use std::fmt;
 
-use disruptor_journal::{EncodeBuffer, Sequence};
+use disruptor_journal::EncodeBuffer;
 use serde::{Deserialize, Serialize};
+
+use crate::stored::cause::Cause;
 
 type Encode<I> = for<'b> fn(&'b mut EncodeBuffer, &I) -> Result<&'b [u8], String>;
 
@@ -54,6 +56,6 @@ pub(crate) fn within_limit(input: &[u8], max_bytes: usize) -> Result<Vec<u8>, St
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FollowUpCall {
     /// The call for which the effect ran, and the index among that run's follow-ups.
-    pub(crate) cause: (Sequence, u32),
+    pub(crate) cause: Cause,
     pub(crate) input: Vec<u8>,
 }

@@ -60,8 +60,10 @@ fn differs<Q>(error: &dyn fmt::Display) -> String {
 /// In a stage process, runs a query, or leaves it to the worker if that is in a batch.
 pub(super) fn queue(
     config: &Config,
-    (uplink, ports): (&Arc<Uplink>, &Arc<Ports>),
-    (id, worker): (u64, usize),
+    uplink: &Arc<Uplink>,
+    ports: &Arc<Ports>,
+    id: u64,
+    worker: usize,
     name: &str,
     query: Vec<u8>,
 ) {
@@ -70,7 +72,8 @@ pub(super) fn queue(
         return uplink.tell(ports, &Up::Answer { id, outcome: Err(QueryError::Invalid(reason)) }, &[]);
     };
     // The ports own the query, so a strong reference from the query to the ports would create a cycle.
-    let (answers, weak) = (Arc::clone(uplink), Arc::downgrade(ports));
+    let answers = Arc::clone(uplink);
+    let weak = Arc::downgrade(ports);
     ports.workers[worker].desk.push(Box::new(move |state, sequence| {
         let Some(ports) = weak.upgrade() else { return };
         match run(state, &query) {
@@ -87,7 +90,8 @@ impl<D: Declaration> Builder<D> {
     /// # Panics
     /// Panics if a query with the same name has already been registered.
     pub fn answers<Q: Query>(mut self) -> Self {
-        let (queries, name) = (&mut self.config.queries, name::<Q>());
+        let queries = &mut self.config.queries;
+        let name = name::<Q>();
         assert!(
             queries.iter().all(|(known, _)| *known != name),
             "two queries are named `{name}`: rename one"
@@ -117,7 +121,7 @@ impl<D: Declaration> Request<'_, D> {
     {
         const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `ask_workers`") };
         let query = Arc::new(query);
-        self.retry(|deadline| self.try_ask((STAGE, 0), &query, deadline))?.wait()
+        self.retry(|deadline| self.try_ask(STAGE, 0, &query, deadline))?.wait()
     }
 
     /// Like [`ask`](Self::ask), for a task on any executor.
@@ -130,7 +134,7 @@ impl<D: Declaration> Request<'_, D> {
     {
         const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `ask_workers`") };
         let query = Arc::new(query);
-        self.retry_async(|deadline| self.try_ask((STAGE, 0), &query, deadline)).await?.await
+        self.retry_async(|deadline| self.try_ask(STAGE, 0, &query, deadline)).await?.await
     }
 
     /// Like [`ask`](Self::ask), for every worker of a shard: see [`query_workers`](Self::query_workers).
@@ -141,24 +145,28 @@ impl<D: Declaration> Request<'_, D> {
     where
         D: Keeps<Q::State, STAGE>,
     {
-        let (query, workers) = (Arc::new(query), 0..D::STAGES[STAGE].workers);
+        let query = Arc::new(query);
+        let workers = 0..D::STAGES[STAGE].workers;
         let pending: Vec<_> = self.retry(|deadline| {
-            workers.clone().map(|worker| self.try_ask((STAGE, worker), &query, deadline)).collect()
+            workers.clone().map(|worker| self.try_ask(STAGE, worker, &query, deadline)).collect()
         })?;
         pending.into_iter().map(Pending::wait).collect::<Result<_, _>>().map(combine)
     }
 
     fn try_ask<Q: Query>(
         &self,
-        (stage, worker): (usize, usize),
+        stage: usize,
+        worker: usize,
         query: &Arc<Q>,
         deadline: Option<Instant>,
     ) -> Result<Pending<Q::Output>, CallError> {
-        let (ports, query) = (self.queried_ports()?, Arc::clone(query));
+        let ports = self.queried_ports()?;
+        let query = Arc::clone(query);
         let links = ports.peers.get().and_then(|peers| (&**peers as &dyn Any).downcast_ref::<Links>());
         let Some(link) = links.and_then(|links| links.of(stage)).cloned() else {
             return self.try_query(
-                (stage, worker),
+                stage,
+                worker,
                 &mut Some(move |state: &Q::State| query.run(state)),
                 deadline,
             );

@@ -17,6 +17,7 @@ use crate::base::slot::{Header, Slot};
 use crate::ring::link::downlink::{Link, Links, lost, status};
 use crate::ring::link::message::{Down, Start};
 use crate::ring::link::{Role, STOP_POLL_INTERVAL, stopping};
+use crate::ring::ports::Ports;
 use crate::stages::threads::MemoryOf;
 use crate::stages::wiring::{Feed, Launched, Wiring};
 
@@ -37,7 +38,6 @@ unsafe impl<E: Shareable> Shareable for Slot<E> {
     }
 }
 
-/// The memory of a service's ring.
 /// Starts the pipeline of a service whose events have the type `E`. If `E` isn't [`Shareable`], rustc finds
 /// the methods of [`NotShareable`] instead of the inherent methods.
 #[doc(hidden)]
@@ -100,9 +100,12 @@ impl<E: Shareable> Starter<E> {
 fn options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) -> Options {
     // The user's stages have the lowest indices. The service's internal stages follow, and always run in the
     // main process.
-    let is_here = |stage: usize| match stage < D::STAGES.len() {
-        true => !wiring.elsewhere.contains(&stage),
-        false => !wiring.ports.is_stage_process(),
+    let is_here = |stage: usize| {
+        if stage < D::STAGES.len() {
+            !wiring.elsewhere.contains(&stage)
+        } else {
+            !wiring.ports.is_stage_process()
+        }
     };
     let names = topology.stages.iter().map(|stage| stage.name);
     let here = names.clone().enumerate().filter(|(stage, _)| is_here(*stage)).map(|(_, name)| name);
@@ -137,37 +140,59 @@ fn connect<D: Declaration>(
     let mut threads = Vec::new();
     for link in &links {
         let started = start(link, ring, wiring).and_then(|()| {
-            let (link, ports) = (Arc::clone(link), Arc::clone(&ports));
+            let link = Arc::clone(link);
+            let ports = Arc::clone(&ports);
             let thread = thread::Builder::new().name(format!("{}/link", D::NAME));
             thread.spawn(move || link.run(&ports)).map_err(Failure::storage)
         });
-        started.map_or_else(|failure| ports.fail(failure), |thread| threads.push(thread));
-    }
-    let failure = loop {
-        match ports.failure().or_else(|| is_stopping().then(stopping)) {
-            None if links.iter().any(|link| !link.is_ready.get()) => {
-                ports.signals.supervisor.wait(STOP_POLL_INTERVAL)
-            }
-            failure => break failure,
+        match started {
+            Ok(thread) => threads.push(thread),
+            Err(failure) => ports.fail(failure),
         }
-    };
+    }
+    let ready = wait_until_ready(&links, &ports, is_stopping);
     let join: Box<dyn FnOnce(Duration)> = Box::new(move |timeout| {
         ports.is_stopping.set(true);
         // An effect that is waiting for the leader must stop waiting, or the ring can't drain.
-        links.iter().for_each(|link| drop(link.send(&Down::Status(status(&ports)), &[])));
+        for link in &links {
+            drop(link.send(&Down::Status(status(&ports)), &[]));
+        }
         join(timeout);
         ports.receive();
-        links.iter().for_each(|link| link.close());
+        for link in &links {
+            link.close();
+        }
         // A thread that panicked has already printed its message.
-        threads.into_iter().for_each(|thread| drop(thread.join()));
+        for thread in threads {
+            drop(thread.join());
+        }
     });
-    let Some(failure) = failure else {
+    let Err(failure) = ready else {
         return Ok(Launched { feed, monitor, join, host: None, replicate: None });
     };
     // Halt the stages without waiting. No slot has been published yet, and a stage whose process is missing
     // would never finish.
     join(Duration::ZERO);
     Err(failure)
+}
+
+fn wait_until_ready(
+    links: &[Arc<Link>],
+    ports: &Ports,
+    is_stopping: &dyn Fn() -> bool,
+) -> Result<(), Failure> {
+    loop {
+        if let Some(failure) = ports.failure() {
+            return Err(failure);
+        }
+        if is_stopping() {
+            return Err(stopping());
+        }
+        if links.iter().all(|link| link.is_ready.get()) {
+            return Ok(());
+        }
+        ports.signals.supervisor.wait(STOP_POLL_INTERVAL);
+    }
 }
 
 /// Sends a stage process its parts of the snapshot, and tells it to attach to the ring.

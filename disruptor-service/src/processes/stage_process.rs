@@ -10,16 +10,18 @@ use std::thread;
 use std::time::Duration;
 
 use super::query::queue;
-use crate::base::declaration::{Declaration, StageKind};
+use crate::base::declaration::Declaration;
 use crate::base::error::Error;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::sync::catch;
 use crate::config::Config;
+use crate::ring::effect_port::EffectPort;
 use crate::ring::link::Role;
 use crate::ring::link::message::{self, Down, Hello, Start, Status, Up};
 use crate::ring::link::socket::connect;
 use crate::ring::link::uplink::Uplink;
-use crate::ring::ports::{EffectPort, FrozenState, Part, Peers, Ports};
+use crate::ring::parts::{FrozenState, Part};
+use crate::ring::ports::{Peers, Ports};
 use crate::ring::side_run::STUCK_HALT_TIMEOUT;
 use crate::setup::builder::Builder;
 use crate::snapshot::Saved;
@@ -73,7 +75,8 @@ impl<D: Declaration> Builder<D> {
     /// Returns [`Error::Rejected`] if this process has no stage to run, if it isn't allowed to use the
     /// directory, or if the main process has a different declaration or [version](Self::version).
     pub fn run_stages(self, directory: impl AsRef<Path>) -> Result<(), Error> {
-        let (directory, rejected) = (directory.as_ref(), |reason| Error::Rejected { reason });
+        let directory = directory.as_ref();
+        let rejected = |reason| Error::Rejected { reason };
         self.recipe.places.require_shareable().map_err(rejected)?;
         let elsewhere = self.recipe.places.elsewhere(D::STAGES, &self.config).map_err(rejected)?;
         let stages: Vec<_> = (0..D::STAGES.len()).filter(|stage| !elsewhere.contains(stage)).collect();
@@ -104,7 +107,8 @@ impl<D: Declaration> Builder<D> {
     /// Offers this process's stages to the main process. Runs the accepted stages until the connection
     /// closes.
     fn join(&self, stream: &UnixStream, offer: &Offer<'_>) -> Result<(), String> {
-        let (mut reader, mut states) = (BufReader::new(stream), Vec::new());
+        let mut reader = BufReader::new(stream);
+        let mut states = Vec::new();
         // Ignore a write error, because the read below then fails too.
         drop(message::write(stream, &offer.hello, &[]));
         loop {
@@ -125,13 +129,13 @@ impl<D: Declaration> Builder<D> {
     fn run(
         &self,
         offer: &Offer<'_>,
-        mut reader: BufReader<&UnixStream>,
+        reader: BufReader<&UnixStream>,
         start: Start,
         states: Vec<Saved>,
     ) -> Result<(), String> {
-        let (stream, (sender, parts)) = (*reader.get_ref(), channel());
-        let effects = (0..D::STAGES.len()).filter(|stage| D::STAGES[*stage].kind == StageKind::Effect);
-        let effects = effects.map(|stage| EffectPort::new(stage, None)).collect();
+        let stream = *reader.get_ref();
+        let (sender, parts) = channel();
+        let effects = EffectPort::unstored::<D>();
         let ports = Arc::new(Ports::new::<D>(effects, Default::default(), Arc::default(), sender));
         let writer = stream.try_clone().map_err(|error| format!("cannot duplicate a socket: {error}"))?;
         let uplink = &Arc::new(Uplink::new(writer, &ports));
@@ -160,21 +164,7 @@ impl<D: Declaration> Builder<D> {
                 Ok(_) => uplink.tell(ports, &Up::Ready, &[]),
                 Err(error) => uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]),
             }
-            let config = &self.config;
-            let mut is_open = true;
-            while is_open && !ports.side_run.is_aside() {
-                is_open = handle_next(config, &mut reader, uplink, ports);
-            }
-            let mut joined = Ok(());
-            if is_open {
-                // Handlers are cloned on this thread, so another one goes on with the side run's connection.
-                let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
-                let follow = move || while handle_next(config, &mut reader, uplink, ports) {};
-                match thread.spawn_scoped(scope, follow) {
-                    Ok(side_run) => joined = self.join_runs(offer, &|| !side_run.is_finished()),
-                    Err(error) => uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]),
-                }
-            }
+            let joined = self.follow(scope, offer, reader, uplink, ports);
             ports.is_stopping.set(true);
             drop(stream.shutdown(Shutdown::Both));
             ports.identities.close();
@@ -183,6 +173,34 @@ impl<D: Declaration> Builder<D> {
             ports.contribute(Part::End);
             joined
         })
+    }
+
+    /// Acts on the main process's messages until the run ends. If it becomes a side run, this thread joins the
+    /// runs beside it.
+    fn follow<'scope>(
+        &'scope self,
+        scope: &'scope thread::Scope<'scope, '_>,
+        offer: &Offer<'_>,
+        mut reader: BufReader<&'scope UnixStream>,
+        uplink: &'scope Arc<Uplink>,
+        ports: &'scope Arc<Ports>,
+    ) -> Result<(), String> {
+        let config = &self.config;
+        while !ports.side_run.is_aside() {
+            if !handle_next(config, &mut reader, uplink, ports) {
+                return Ok(());
+            }
+        }
+        // Handlers are cloned on this thread, so another one goes on with the side run's connection.
+        let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
+        let follow = move || while handle_next(config, &mut reader, uplink, ports) {};
+        match thread.spawn_scoped(scope, follow) {
+            Ok(side_run) => self.join_runs(offer, &|| !side_run.is_finished()),
+            Err(error) => {
+                uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]);
+                Ok(())
+            }
+        }
     }
 }
 
@@ -197,9 +215,7 @@ fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: 
     match message::read(reader) {
         Ok((Down::Status(status), _)) => apply(&status, ports),
         Ok((Down::Identity(identity), _)) => _ = ports.identities.push(identity),
-        Ok((Down::Ask { id, worker, name }, query)) => {
-            queue(config, (uplink, ports), (id, worker), &name, query)
-        }
+        Ok((Down::Ask { id, worker, name }, query)) => queue(config, uplink, ports, id, worker, &name, query),
         Ok((Down::Refused { .. } | Down::Saved { .. } | Down::Start(_), _)) | Err(_) => {
             // A stuck effect must not go on with its batch, because the next run repeats that.
             ports.has_ended.set(true);

@@ -6,9 +6,9 @@ use super::Survey;
 use super::survey::Candidate;
 use crate::base::declaration::{StageInfo, StageKind};
 use crate::base::failure::{Failure, FailureKind};
-use crate::config::Config;
+use crate::config::{Config, RenamedStage};
 use crate::ring::plan::Plan;
-use crate::snapshot::Snapshot;
+use crate::snapshot::{Age, Snapshot};
 use crate::stored::contract::{Rollback, STATE_PREFIX};
 use crate::stored::cursor::check_version;
 use crate::stored::effect_names::{EFFECT_PREFIX, position_name};
@@ -22,86 +22,158 @@ pub(crate) fn judge(
     leads: bool,
 ) -> Result<Plan, Failure> {
     let chosen = choose_snapshot(&survey, config)?.map(|index| survey.snapshots.swap_remove(index));
-    let (old, snapshot) = (&survey.manifest, chosen.as_ref().map(|it| &*it.snapshot));
-    snapshot.iter().try_for_each(|it| check_version(it.cursor.version, config.version))?;
-    // Nothing depends on the stages of an empty log.
+    if let Some(chosen) = &chosen {
+        check_version(chosen.snapshot.cursor.version, config.version)?;
+    }
+    let old = &survey.manifest;
     let is_empty = leads && survey.log.end == 0;
     let declared: Vec<_> = stages.iter().filter(|info| info.kind != StageKind::Plain).collect();
-    let (matched, vanished) = match_stages(&declared, old, config, is_empty)?;
-    let mut new = Manifest { stages: Vec::new(), ..old.clone() };
-    let (mut resharded, mut rebuilds) = (Vec::new(), config.ignores_snapshots);
-    for stage in vanished.iter().filter(|stage| !stage.is_effect) {
-        new.retired.push(stage.id.clone());
-        new.replays_from = UNRECORDED;
-        if stage.sends && !is_empty {
-            new.messages_from = UNRECORDED;
+    let Matches { continued, vanished } = match_stages(&declared, old, config, is_empty)?;
+    let mut draft = Draft {
+        config,
+        survey: &survey,
+        chosen: chosen.as_ref(),
+        is_empty,
+        manifest: Manifest { stages: Vec::new(), ..old.clone() },
+        resharded: Vec::new(),
+        rebuilds: config.ignores_snapshots,
+    };
+    draft.retire(&vanished);
+    check_messages(&draft.manifest, draft.chosen)?;
+    for (info, stored) in declared.iter().zip(continued) {
+        draft.add_stage(info, stored)?;
+    }
+    judge_types(&mut draft.manifest, config, is_empty)?;
+    draft.outdate_snapshots();
+    if leads {
+        pending_effect(old, &draft.manifest, &survey.pending_effects, config)?;
+        draft.manifest = draft.manifest.recorded_at(survey.log.end);
+    }
+    draft.count_generation();
+    Ok(Plan {
+        needs_snapshot: draft.needs_snapshot(),
+        manifest: draft.manifest,
+        resharded: draft.resharded,
+        snapshot_bytes: chosen.as_ref().map_or(0, |it| it.bytes),
+        snapshot: chosen.map(|it| it.snapshot),
+    })
+}
+
+/// A plan while it is made.
+struct Draft<'a> {
+    config: &'a Config,
+    survey: &'a Survey,
+    chosen: Option<&'a Candidate>,
+    /// True if a leader has an empty log, so that nothing depends on the stored stages.
+    is_empty: bool,
+    manifest: Manifest,
+    resharded: Vec<String>,
+    /// True if the states are computed anew from the whole log.
+    rebuilds: bool,
+}
+
+impl Draft<'_> {
+    /// Drops the stored stages that this build lacks.
+    fn retire(&mut self, vanished: &[&Stage]) {
+        for stage in vanished.iter().filter(|stage| !stage.is_effect) {
+            self.manifest.retired.push(stage.id.clone());
+            self.manifest.replays_from = UNRECORDED;
+            if stage.sends && !self.is_empty {
+                self.manifest.messages_from = UNRECORDED;
+            }
         }
     }
-    check_messages(&new, chosen.as_ref())?;
-    for (info, found) in declared.iter().zip(matched) {
-        let mut stage = match found {
-            Some(found) => found.clone(),
-            None => {
-                let is_announced = config.new_stages.iter().any(|name| name == info.name);
-                let is_effect = info.kind == StageKind::Effect;
-                if let Some(snapshot) = snapshot.filter(|_| !is_effect && !is_announced) {
-                    let reason = "the stored data has no such stage; `new_stage` lets a new stage start \
-                                  empty, and `renamed_stage` keeps the state of a renamed stage";
-                    return Err(unloadable(info, snapshot, reason));
-                }
-                rebuilds |= !is_effect && !is_announced && survey.knows_stages;
-                let first = if is_effect || is_announced { UNRECORDED } else { 0 };
-                Stage { id: unused_id(info.name, old), ..Stage::new(info.name, is_effect, first) }
-            }
+
+    /// Adds a declared stage, which may continue a stored one.
+    fn add_stage(&mut self, info: &StageInfo, stored: Option<&Stage>) -> Result<(), Failure> {
+        let mut stage = match stored {
+            Some(stored) => stored.clone(),
+            None => self.new_stage(info)?,
         };
         if stage.name != info.name {
             stage.former_names.retain(|former| former != info.name);
             stage.former_names.push(std::mem::replace(&mut stage.name, info.name.to_owned()));
         }
-        let is_rerouted = survey.rerouted.contains(&info.name);
-        let change = layout_change(&stage, info, config, is_rerouted).filter(|_| !is_empty);
-        if change.is_some() {
-            (stage.resharded_at, new.hashes_from) = (UNRECORDED, UNRECORDED);
-            stage.reshards += 1;
-            rebuilds |= chosen.is_none();
-        }
-        if let Some(chosen) = chosen.as_ref().filter(|_| !stage.is_effect)
-            && must_reshard(&stage, info, config, chosen, change.as_deref())?
-        {
-            resharded.push(info.name.to_owned());
-            new.replays_from = new.replays_from.max(stage.resharded_at);
-        }
+        self.change_workers(&mut stage, info)?;
         stage.workers = Some(info.workers);
         stage.sends |= info.sends;
         stage.shard_key = info.shard_key.map(str::to_owned);
-        new.stages.push(stage);
+        self.manifest.stages.push(stage);
+        Ok(())
     }
-    judge_types(&mut new, config, is_empty)?;
-    // A stage that starts at the end of the log adds nothing to the earlier hashes.
-    let saved_ids = |it: &Manifest| -> Vec<String> {
-        let is_saved = |stage: &&Stage| !stage.is_effect && old.stages.iter().any(|it| it.id == stage.id);
-        it.stages.iter().filter(is_saved).map(|stage| stage.id.clone()).collect()
-    };
-    if rebuilds || saved_ids(&new) != saved_ids(old) {
-        new.hashes_from = UNRECORDED;
+
+    /// An effect or an announced stage starts at the end of the log. Any other stage needs the whole log.
+    fn new_stage(&mut self, info: &StageInfo) -> Result<Stage, Failure> {
+        let is_effect = info.kind == StageKind::Effect;
+        let starts_at_end = is_effect || self.config.new_stages.iter().any(|name| name == info.name);
+        if !starts_at_end {
+            if let Some(chosen) = self.chosen {
+                let reason = "the stored data has no such stage; `new_stage` lets a new stage start \
+                              empty, and `renamed_stage` keeps the state of a renamed stage";
+                return Err(unloadable(info, &chosen.snapshot, reason));
+            }
+            self.rebuilds |= self.survey.knows_stages;
+        }
+        let first = if starts_at_end { UNRECORDED } else { 0 };
+        Ok(Stage {
+            id: unused_id(info.name, &self.survey.manifest),
+            ..Stage::new(info.name, is_effect, first)
+        })
     }
-    if rebuilds {
-        new.rebuilt_at = UNRECORDED;
+
+    /// Notes if calls reach other workers than before, and if the snapshot's states must move to them.
+    fn change_workers(&mut self, stage: &mut Stage, info: &StageInfo) -> Result<(), Failure> {
+        let is_rerouted = self.survey.rerouted.contains(&info.name);
+        let change = if self.is_empty { None } else { layout_change(stage, info, self.config, is_rerouted) };
+        if change.is_some() {
+            stage.resharded_at = UNRECORDED;
+            stage.reshards += 1;
+            self.manifest.hashes_from = UNRECORDED;
+            self.rebuilds |= self.chosen.is_none();
+        }
+        if let Some(chosen) = self.chosen
+            && !stage.is_effect
+            && must_reshard(stage, info, self.config, chosen, change.as_deref())?
+        {
+            self.resharded.push(info.name.to_owned());
+            self.manifest.replays_from = self.manifest.replays_from.max(stage.resharded_at);
+        }
+        Ok(())
     }
-    if leads {
-        pending_effect(old, &new, &survey.pending_effects, config)?;
-        new = new.recorded_at(survey.log.end);
+
+    /// Notes if the earlier snapshots, or only their hashes, don't apply to these stages.
+    fn outdate_snapshots(&mut self) {
+        let old = &self.survey.manifest;
+        // A stage that starts at the end of the log adds nothing to the earlier hashes.
+        let saved_ids = |it: &Manifest| -> Vec<String> {
+            let is_saved = |stage: &&Stage| !stage.is_effect && old.stages.iter().any(|it| it.id == stage.id);
+            it.stages.iter().filter(is_saved).map(|stage| stage.id.clone()).collect()
+        };
+        if self.rebuilds || saved_ids(&self.manifest) != saved_ids(old) {
+            self.manifest.hashes_from = UNRECORDED;
+        }
+        if self.rebuilds {
+            self.manifest.rebuilt_at = UNRECORDED;
+        }
     }
-    // A rebuild at the sequence of the last one changes no other field, but it outdates that one's snapshot.
-    new.generation += u64::from(new != *old || rebuilds);
-    if rebuilds {
-        new.rebuilt_in = new.generation;
+
+    fn count_generation(&mut self) {
+        // A rebuild at the sequence of the last one changes no other field, but outdates that one's snapshot.
+        if self.manifest != self.survey.manifest || self.rebuilds {
+            self.manifest.generation += 1;
+        }
+        if self.rebuilds {
+            self.manifest.rebuilt_in = self.manifest.generation;
+        }
     }
-    // A snapshot has a copy of the manifest, so a new one also protects a changed manifest against damage.
-    let stateful = |it: &Manifest| Vec::from_iter(it.stages.iter().filter(|it| !it.is_effect).cloned());
-    let has_changed = old.generation > 0 && stateful(&new) != stateful(old);
-    let needs_snapshot = !is_empty && (rebuilds || has_changed || !resharded.is_empty());
-    Ok(Plan { manifest: new, snapshot: chosen.map(|it| (it.snapshot, it.bytes)), resharded, needs_snapshot })
+
+    fn needs_snapshot(&self) -> bool {
+        let old = &self.survey.manifest;
+        // A snapshot has a copy of the manifest, so a new one also protects a changed manifest against damage.
+        let stateful = |it: &Manifest| Vec::from_iter(it.stages.iter().filter(|it| !it.is_effect).cloned());
+        let has_changed = old.generation > 0 && stateful(&self.manifest) != stateful(old);
+        !self.is_empty && (self.rebuilds || has_changed || !self.resharded.is_empty())
+    }
 }
 
 /// Fails if the recovery would replay a call without a removed stage that may have sent messages for it.
@@ -136,7 +208,8 @@ fn judge_types(
 /// Returns the index of the newest snapshot from which the log and the outputs can continue.
 fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Failure> {
     let Survey { log, manifest, written, .. } = survey;
-    let is_outdated = |it: &Snapshot| it.age() < (manifest.rebuilt_at, manifest.rebuilt_in);
+    let rebuilt = Age { next: manifest.rebuilt_at, generation: manifest.rebuilt_in };
+    let is_outdated = |it: &Snapshot| it.age() < rebuilt;
     let snapshots = survey.snapshots.iter().map(|it| &*it.snapshot).enumerate();
     let usable: Vec<_> = snapshots
         .filter(|(_, it)| !config.ignores_snapshots && (log.start..=log.end).contains(&it.cursor.next))
@@ -159,32 +232,50 @@ fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Fa
     }
 }
 
-/// Returns the stored stage that each declared stage continues, and the stored stages that none continues.
+struct Matches<'a> {
+    /// For each declared stage, the stored stage that it continues.
+    continued: Vec<Option<&'a Stage>>,
+    /// The stored stages that none continues.
+    vanished: Vec<&'a Stage>,
+}
+
+/// Returns the renames that the stored data doesn't have yet.
+fn open_renames<'a>(
+    old: &Manifest,
+    config: &'a Config,
+    is_empty: bool,
+) -> Result<Vec<&'a RenamedStage>, Failure> {
+    let is_done = |rename: &RenamedStage| {
+        old.stages.iter().any(|stage| stage.name == rename.new && stage.former_names.contains(&rename.old))
+    };
+    let is_stored = |name: &String| old.stages.iter().any(|stage| stage.name == *name);
+    let renames: Vec<_> = config.renamed_stages.iter().filter(|rename| !is_done(rename)).collect();
+    for RenamedStage { old: from, new: to } in &renames {
+        if is_stored(from) && is_stored(to) && !is_empty {
+            let reason = format!("`{from}` can't be renamed to `{to}`, which is another stored stage");
+            return Err(Failure::new(FailureKind::Settings, reason + "; rename or remove that stage first"));
+        }
+    }
+    Ok(renames)
+}
+
+/// Finds the stored stage of each declared stage. It fails if a state would be lost without the program's consent.
 fn match_stages<'a>(
     declared: &[&StageInfo],
     old: &'a Manifest,
     config: &Config,
     is_empty: bool,
-) -> Result<(Vec<Option<&'a Stage>>, Vec<&'a Stage>), Failure> {
-    let (mut left, mut matched) = (Vec::from_iter(&old.stages), vec![None; declared.len()]);
+) -> Result<Matches<'a>, Failure> {
+    let mut left = Vec::from_iter(&old.stages);
+    let mut matched = vec![None; declared.len()];
     let mut pair = |is_pair: &dyn Fn(&Stage, &StageInfo) -> bool| {
         for (info, found) in declared.iter().zip(&mut matched).filter(|(_, found)| found.is_none()) {
             *found = left.iter().position(|stage| is_pair(stage, info)).map(|index| left.remove(index));
         }
     };
     let is_listed = |names: &[String], name: &str| names.iter().any(|listed| listed == name);
-    let is_done = |(from, to): &(String, String)| {
-        old.stages.iter().any(|stage| stage.name == *to && stage.former_names.contains(from))
-    };
-    let renames: Vec<_> = config.renamed_stages.iter().filter(|rename| !is_done(rename)).collect();
-    for (from, to) in &renames {
-        let is_stored = |name: &String| old.stages.iter().any(|stage| stage.name == *name);
-        if is_stored(from) && is_stored(to) && !is_empty {
-            let reason = format!("`{from}` can't be renamed to `{to}`, which is another stored stage");
-            return Err(Failure::new(FailureKind::Settings, reason + "; rename or remove that stage first"));
-        }
-    }
-    pair(&|stage, info| renames.iter().any(|(from, to)| to == info.name && stage.is(from, info)));
+    let renames = open_renames(old, config, is_empty)?;
+    pair(&|stage, info| renames.iter().any(|rename| rename.new == info.name && stage.is(&rename.old, info)));
     pair(&|stage, info| stage.is(info.name, info));
     // The build from before a rename needs no setting, so that it can be deployed again.
     let is_unannounced = |stage: &Stage, info: &StageInfo| {
@@ -196,7 +287,7 @@ fn match_stages<'a>(
 
     let is_lost = |stage: &Stage| !stage.is_effect && !is_listed(&config.removed_stages, &stage.name);
     let lost: Vec<_> = (0..left.len()).filter(|index| is_lost(left[*index]) && !is_empty).collect();
-    let Some(&first) = lost.first() else { return Ok((matched, left)) };
+    let Some(&first) = lost.first() else { return Ok(Matches { continued: matched, vanished: left }) };
     let is_added = |index: &usize| matched[*index].is_none() && is_unannounced(left[first], declared[*index]);
     let added: Vec<_> = (0..declared.len()).filter(is_added).collect();
     // `ignore_snapshots` gives up all saved states, so only the seed of a renamed stage is at stake.
@@ -214,7 +305,7 @@ fn match_stages<'a>(
             return Err(Failure::new(FailureKind::Settings, reason));
         }
     }
-    Ok((matched, left))
+    Ok(Matches { continued: matched, vanished: left })
 }
 
 fn unused_id(name: &str, old: &Manifest) -> String {
@@ -228,7 +319,8 @@ fn layout_change(stored: &Stage, info: &StageInfo, config: &Config, is_rerouted:
     if let Some(workers) = stored.workers.filter(|workers| *workers != info.workers) {
         return Some(format!("the stored stage has {workers} workers, and this build has {}", info.workers));
     }
-    let is_renamed = |old: &str| config.renamed_shard_keys.iter().any(|it| it.0 == info.name && it.1 == old);
+    let is_renamed =
+        |old: &str| config.renamed_shard_keys.iter().any(|it| it.stage == info.name && it.old == old);
     match (stored.shard_key.as_deref(), info.shard_key) {
         _ if info.workers == 1 => None,
         _ if is_rerouted => Some("this build computes other shard keys for recent calls".to_owned()),
@@ -257,9 +349,10 @@ fn must_reshard(
     // The snapshot may be from before a recorded change, so compare the build with the snapshot as well.
     let saved = snapshot.manifest.iter().flat_map(|it| &it.stages).find(|saved| saved.id == stage.id);
     let is_older = workers != info.workers || saved.map_or(0, |it| it.reshards) != stage.reshards;
-    let Some(change) = change.or((workers > 0 && is_older).then_some("the snapshot has other workers"))
-    else {
-        return Ok(false);
+    let change = match change {
+        Some(change) => change,
+        None if workers > 0 && is_older => "the snapshot has other workers",
+        None => return Ok(false),
     };
     let way_out = match next_change {
         // The stage had handled no call, so the new workers start empty.

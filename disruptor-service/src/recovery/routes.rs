@@ -22,13 +22,15 @@ const MAX_SAMPLE_BYTES: usize = 16 << 10;
 
 /// Returns the indices of the stages that must run to route a call. It is empty if no shard can be checked.
 fn routing_stages<D: Declaration>() -> Vec<usize> {
-    let (rows, mut needed) = (D::TOPOLOGY.stages, Vec::new());
+    let rows = D::TOPOLOGY.stages;
+    let mut needed = Vec::new();
     let index =
         |row: usize| D::STAGES.iter().position(|it| it.name == rows[row].name.trim_start_matches("r#"));
     for row in 0..rows.len() {
         let is_shard = |stage: &usize| D::STAGES[*stage].shard_key.is_some() && D::STAGES[*stage].workers > 1;
         let Some(shard) = index(row).filter(is_shard) else { continue };
-        let (mut upstream, mut unvisited) = (Vec::new(), rows[row].after.to_vec());
+        let mut upstream = Vec::new();
+        let mut unvisited = rows[row].after.to_vec();
         while let Some(row) = unvisited.pop() {
             if !upstream.contains(&row) {
                 upstream.push(row);
@@ -47,10 +49,12 @@ fn routing_stages<D: Declaration>() -> Vec<usize> {
 /// run.
 pub(crate) fn recent_inputs<D: Declaration>(
     log: &impl Source,
-    (next, skipped): (Sequence, &[Sequence]),
+    next: Sequence,
+    skipped: &[Sequence],
     previous: &[Sample],
 ) -> Result<Vec<Vec<u8>>, Failure> {
-    let (mut inputs, mut entries) = (Vec::<Vec<u8>>::new(), SAMPLED_ENTRIES);
+    let mut inputs = Vec::<Vec<u8>>::new();
+    let mut entries = SAMPLED_ENTRIES;
     let add = |inputs: &mut Vec<Vec<u8>>, input: &[u8]| {
         if input.len() <= MAX_SAMPLE_BYTES
             && inputs.len() < MAX_SAMPLES
@@ -70,7 +74,9 @@ pub(crate) fn recent_inputs<D: Declaration>(
             }
             sequence >= next || inputs.len() == MAX_SAMPLES
         })?;
-        previous.iter().for_each(|sample| add(&mut inputs, &sample.input));
+        for sample in previous {
+            add(&mut inputs, &sample.input);
+        }
         if entries >= next {
             break;
         }
@@ -101,13 +107,14 @@ pub(super) fn rerouted<D: Declaration>(
     manifest: &Manifest,
     config: &Config,
 ) -> Vec<&'static str> {
-    let (stages, mut rerouted) = (routing_stages::<D>(), Vec::new());
+    let stages = routing_stages::<D>();
+    let mut rerouted = Vec::new();
     let Some(mut router) = Machine::router(recipe, &stages) else { return rerouted };
     // The samples of a snapshot from before a recorded change say nothing about the current workers.
     let saved = || snapshot.manifest.iter().flat_map(|it| &it.stages);
     let is_stage = |id: &String, name: &str| {
         manifest.stages.iter().filter(|stage| stage.id == *id).any(|stage| {
-            let is_renamed = config.renamed_stages.iter().any(|it| it.0 == stage.name && it.1 == name);
+            let is_renamed = config.renamed_stages.iter().any(|it| it.old == stage.name && it.new == name);
             (stage.name == name || is_renamed || stage.former_names.iter().any(|former| former == name))
                 && saved().any(|saved| saved.id == *id && saved.reshards == stage.reshards)
         })

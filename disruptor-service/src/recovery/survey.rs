@@ -41,10 +41,16 @@ pub(crate) struct Survey {
 impl Survey {
     /// Returns the data as it would be if this manifest were recorded, and this snapshot were the only one.
     pub(crate) fn with_only(&self, snapshot: Option<&Candidate>, manifest: &Manifest) -> Self {
-        let (problem, written, pending_effects, rerouted) = Default::default();
-        let (log, manifest, snapshots) =
-            (self.log.clone(), manifest.clone(), Vec::from_iter(snapshot.cloned()));
-        Self { log, manifest, knows_stages: true, snapshots, problem, written, pending_effects, rerouted }
+        Self {
+            log: self.log.clone(),
+            manifest: manifest.clone(),
+            knows_stages: true,
+            snapshots: Vec::from_iter(snapshot.cloned()),
+            problem: None,
+            written: None,
+            pending_effects: Vec::new(),
+            rerouted: Vec::new(),
+        }
     }
 }
 
@@ -59,11 +65,14 @@ pub(crate) struct Candidate {
 
 pub(crate) fn survey<D: Declaration>(
     log: &impl Source,
-    (recipe, config): (&Recipe<D>, &Config),
+    recipe: &Recipe<D>,
+    config: &Config,
     decisions: &Decisions,
     written: Option<Written>,
 ) -> Result<Survey, Failure> {
-    let (sequences, mut snapshots, mut problem) = (log.sequences()?, Vec::new(), None);
+    let sequences = log.sequences()?;
+    let mut snapshots = Vec::new();
+    let mut problem = None;
     for name in NOTES {
         let bytes = match log.note(name) {
             Ok(Some(bytes)) => bytes,
@@ -116,7 +125,8 @@ pub(crate) fn survey<D: Declaration>(
 
 /// Returns what data without a manifest shows about its stages.
 fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
-    let (mut stages, mut retired) = (Vec::new(), Vec::new());
+    let mut stages = Vec::new();
+    let mut retired = Vec::new();
     let saved = snapshot.map_or(&[][..], |it| &it.states);
     for workers in saved.chunk_by(|one, other| one.stage == other.stage) {
         let first = decisions.new_stages.get(&workers[0].stage).copied().unwrap_or(0);

@@ -3,7 +3,7 @@
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
 
-use crate::base::failure::Failure;
+use crate::base::failure::{Failure, RunError};
 use crate::base::skip::Skip;
 use crate::ring::ports::Ports;
 use crate::stored::decisions::{self, Decisions};
@@ -20,7 +20,8 @@ pub(crate) struct Watch {
     /// The end of the log at which a leader has made the plan. `None` if a standby has made it.
     pub(crate) planned_at: Option<Sequence>,
     /// The skips with which the run has started, and the last version of their note that had the same.
-    pub(crate) skips: (Vec<Skip>, Option<u64>),
+    pub(crate) skips: Vec<Skip>,
+    pub(crate) skips_version: Option<u64>,
     /// The first entry that the run has read.
     pub(crate) first: Sequence,
 }
@@ -28,13 +29,13 @@ pub(crate) struct Watch {
 impl Watch {
     /// Adopts a manifest that the leader has recorded since. It reaches a standby before the entries to which
     /// it applies. `next` is the first entry that the run hasn't read.
-    pub(crate) fn follow(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), Failure> {
+    pub(crate) fn follow(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), RunError> {
         // This replica's build may get past the skipped call, so it can't wait for its own failure.
         let version = Some(log.note_version(decisions::NOTE));
-        if std::mem::replace(&mut self.skips.1, version) != version
-            && Decisions::load(log)?.skips != self.skips.0
+        if std::mem::replace(&mut self.skips_version, version) != version
+            && Decisions::load(log)?.skips != self.skips
         {
-            return Err(Failure::replan());
+            return Err(RunError::Replan);
         }
         let version = log.note_version(manifest::NOTE);
         if std::mem::replace(&mut self.note_version, version) == version {
@@ -43,10 +44,11 @@ impl Watch {
         let Some(stored) = Manifest::load(log)?.filter(|it| *it != self.stored) else { return Ok(()) };
         let is_late = stored.strict_from.min(next) != self.planned.strict_from.min(next);
         if is_late || !self.planned.runs_like(&stored) {
-            return Err(Failure::replan());
+            return Err(RunError::Replan);
         }
         ports.strict_from.set(stored.strict_from);
-        (self.planned, self.stored) = (stored.clone(), stored);
+        self.planned = stored.clone();
+        self.stored = stored;
         Ok(())
     }
 
@@ -68,7 +70,7 @@ impl Watch {
     /// Returns the sequence after which the leader's next snapshot must replace this standby's states, if it must.
     pub(crate) fn adopts_snapshot_after(&self, build: u32) -> Option<Sequence> {
         let must_adopt = self.stored.build == build && !self.stored.shares_states(self.first);
-        must_adopt.then_some(self.stored.build_from)
+        if must_adopt { Some(self.stored.build_from) } else { None }
     }
 
     /// Stores the manifest, with its changes at the end of the log.
@@ -87,7 +89,8 @@ impl Watch {
             recorded.save(log)?;
         }
         ports.strict_from.set(recorded.strict_from);
-        (self.planned, self.stored) = (recorded.clone(), recorded);
+        self.planned = recorded.clone();
+        self.stored = recorded;
         Ok(())
     }
 }

@@ -68,19 +68,20 @@ pub(super) fn recorded_outputs(
 ) -> Option<BTreeMap<Sequence, Vec<Vec<u8>>>> {
     let journal = disruptor_journal::Reader::open(stream.join("journal")).ok()?;
     let mut events = journal.replay(journal.first_sequence()).ok()?;
-    let (mut found, mut is_complete) = (BTreeMap::<_, Vec<_>>::new(), journal.first_sequence() == 0);
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    let mut is_complete = journal.first_sequence() == 0;
     while let Some(stored) = events.next_event().ok()? {
         let event = Event::decode(stored.sequence, stored.bytes)?;
-        match parse_causation(&event) {
-            Some((earlier, _)) if earlier < entries.start => is_complete = true,
-            Some((entry, _)) if entry < entries.end => {
+        match parse_causation(&event).map(|cause| cause.sequence) {
+            Some(earlier) if earlier < entries.start => is_complete = true,
+            Some(entry) if entry < entries.end => {
                 found.entry(entry).or_default().push(event.payload().to_vec())
             }
             Some(_) => break,
             None => {}
         }
     }
-    is_complete.then_some(found)
+    if is_complete { Some(found) } else { None }
 }
 
 pub(super) fn unreadable(error: impl fmt::Display) -> Failure {

@@ -1,4 +1,9 @@
 //! Replays a stored log through this build, without changing any file.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `directory` | reads the streams while the service may be running |
+//! | `pass` | one replay, and its comparison with the recorded results |
 
 mod directory;
 mod pass;
@@ -92,32 +97,46 @@ impl<D: Declaration> Replay<D> {
     /// # Errors
     /// Returns the [`Failure`] that would stop the service, other than a divergence.
     pub fn verify(&self) -> Result<Verification, Failure> {
-        let (mut stored, config) = (self.open()?, &self.shared.config);
-        let (manifest, end) = (self.plan(stored.survey.clone())?.manifest, stored.survey.log.end);
-        let (mut skips, mut accepted) = (config.skips.clone(), config.accepted_divergences.clone());
-        let is_allowed = |allowed: &mut Vec<Sequence>, at| allowed.extract_if(.., |it| *it == at).count() > 0;
-        let start = loop {
-            match self.check(&stored, &stored.survey, &manifest) {
-                Ok(Verification { difference: Some(it), .. }) if is_allowed(&mut accepted, it.sequence) => {
-                    stored.decisions.accepted_below = end;
-                }
-                Err(failure) => match failure.sequence.filter(|_| failure.can_be_skipped()) {
-                    Some(at) if failure.is_refusal && !self.is_handled(&stored, at)? => {
-                        stored.decisions.allow(&failure, Some(&manifest), end);
-                    }
-                    Some(at) if is_allowed(&mut skips, at) && self.may_skip(&stored, &failure, at)? => {
-                        stored.decisions.allow(&failure, Some(&manifest), end);
-                    }
-                    _ => return Err(failure),
-                },
-                Ok(verified) => break Verification { starts: verified.difference.is_none(), ..verified },
-            }
-        };
+        let mut stored = self.open()?;
+        let manifest = self.plan(stored.survey.clone())?.manifest;
+        let start = self.recover(&mut stored, &manifest)?;
         let mut earlier = self.earlier_starts(&stored, &manifest);
         earlier.retain(|(first, _)| (manifest.replays_from..start.first).contains(first));
         let Some((_, oldest)) = earlier.pop() else { return Ok(start) };
         let whole = self.check(&stored, &oldest, &manifest)?;
         Ok(Verification { difference: whole.difference.or(start.difference), starts: start.starts, ..whole })
+    }
+
+    /// Replays from the newest snapshot, and takes the decisions that a start would take.
+    fn recover(&self, stored: &mut Stored, manifest: &Manifest) -> Result<Verification, Failure> {
+        let end = stored.survey.log.end;
+        let mut skips = self.shared.config.skips.clone();
+        let mut accepted = self.shared.config.accepted_divergences.clone();
+        // Each permission is used only once.
+        let use_up = |allowed: &mut Vec<Sequence>, at| allowed.extract_if(.., |it| *it == at).count() > 0;
+        loop {
+            match self.check(stored, &stored.survey, manifest) {
+                Ok(Verification { difference: Some(it), .. }) if use_up(&mut accepted, it.sequence) => {
+                    stored.decisions.accepted_below = end;
+                }
+                Ok(verified) => {
+                    return Ok(Verification { starts: verified.difference.is_none(), ..verified });
+                }
+                Err(failure) => {
+                    let at = match failure.sequence {
+                        Some(at) if failure.can_be_skipped() => at,
+                        _ => return Err(failure),
+                    };
+                    let is_refused = failure.is_refusal && !self.is_handled(stored, at)?;
+                    let is_skipped =
+                        is_refused || use_up(&mut skips, at) && self.may_skip(stored, &failure, at)?;
+                    if !is_skipped {
+                        return Err(failure);
+                    }
+                    stored.decisions.allow(&failure, Some(manifest), end);
+                }
+            }
+        }
     }
 
     /// Returns the state after the entry with this sequence.
@@ -127,14 +146,17 @@ impl<D: Declaration> Replay<D> {
     pub fn state_at(&self, sequence: Sequence) -> Result<StateAt<D>, Failure> {
         let stored = self.open()?;
         let starts = self.earlier_starts(&stored, &self.plan(stored.survey.clone())?.manifest);
-        let (oldest, last) =
-            (starts.last().map_or(0, |(first, _)| (first - 1).max(0)), stored.survey.log.end - 1);
+        let oldest = starts.last().map_or(0, |(first, _)| (first - 1).max(0));
+        let last = stored.survey.log.end - 1;
         let start = starts.into_iter().find(|(first, _)| *first <= sequence + 1);
-        let Some((_, start)) = start.filter(|_| (oldest..=last).contains(&sequence)) else {
-            return Err(unreadable(match last {
-                ..0 => "the log is empty".to_owned(),
-                _ => format!("the log has no state at sequence {sequence}; choose from {oldest} to {last}"),
-            }));
+        let start = match start {
+            Some((_, start)) if (oldest..=last).contains(&sequence) => start,
+            _ if last < 0 => return Err(unreadable("the log is empty")),
+            _ => {
+                let reason =
+                    format!("the log has no state at sequence {sequence}; choose from {oldest} to {last}");
+                return Err(unreadable(reason));
+            }
         };
         let mut pass = self.start(&stored, start)?;
         while pass.machine.next() <= sequence && pass.step()?.is_some() {}
@@ -163,12 +185,15 @@ impl<D: Declaration> Replay<D> {
     }
 
     fn open(&self) -> Result<Stored, Failure> {
-        let (log, config) = (LogDirectory::open(&self.log)?, &self.shared.config);
+        let log = LogDirectory::open(&self.log)?;
+        let config = &self.shared.config;
         let as_unreadable =
             |it: Failure| if it.kind == FailureKind::Storage { unreadable(it.reason) } else { it };
         let mut decisions = Decisions::load(&log).map_err(as_unreadable)?;
-        config.forced_skips.iter().for_each(|sequence| decisions.force_skip(*sequence));
-        let survey = survey(&log, (&*lock(&self.shared.recipe), config), &decisions, None);
+        for sequence in &config.forced_skips {
+            decisions.force_skip(*sequence);
+        }
+        let survey = survey(&log, &lock(&self.shared.recipe), config, &decisions, None);
         Ok(Stored { survey: survey.map_err(as_unreadable)?, log, decisions })
     }
 
@@ -201,14 +226,15 @@ impl<D: Declaration> Replay<D> {
         let snapshots = stored.survey.snapshots.iter().map(|it| (it.snapshot.cursor.next, Some(it)));
         let starts =
             snapshots.chain([(0, None)]).map(|(first, it)| (first, stored.survey.with_only(it, manifest)));
-        let starts_at = |plan: Plan| plan.snapshot.map_or(0, |(snapshot, _)| snapshot.cursor.next);
+        let starts_at = |plan: Plan| plan.snapshot.map_or(0, |snapshot| snapshot.cursor.next);
         starts.filter(|(first, survey)| self.plan(survey.clone()).map(starts_at) == Ok(*first)).collect()
     }
 
     fn start(&self, stored: &Stored, survey: Survey) -> Result<Pass<D>, Failure> {
-        let (recipe, decisions) = (lock(&self.shared.recipe), stored.decisions.clone());
+        let recipe = lock(&self.shared.recipe);
+        let decisions = stored.decisions.clone();
         let machine =
-            Machine::new((&*recipe, &self.shared.config), self.plan(survey)?, decisions, Limits::NONE)?;
+            Machine::new(&recipe, &self.shared.config, self.plan(survey)?, decisions, Limits::NONE)?;
         Ok(Pass { entries: stored.log.journal.replay(machine.next()).map_err(unreadable)?, machine })
     }
 
@@ -285,12 +311,14 @@ impl fmt::Display for Verification {
         };
         write!(f, "first difference at sequence {}: {}", it.sequence, it.reason)?;
         for (name, bytes) in [("input", &it.input), ("reply of this build", &it.reply)] {
-            bytes.iter().try_for_each(|bytes| write!(f, "\n  {name}: {}", show(bytes)))?;
+            if let Some(bytes) = bytes {
+                write!(f, "\n  {name}: {}", show(bytes))?;
+            }
         }
         write!(f, "\n  outputs of this build: {}", show_all(&it.outputs))?;
-        it.recorded_outputs
-            .iter()
-            .try_for_each(|outputs| write!(f, "\n  recorded outputs: {}", show_all(outputs)))?;
+        if let Some(outputs) = &it.recorded_outputs {
+            write!(f, "\n  recorded outputs: {}", show_all(outputs))?;
+        }
         if self.starts {
             f.write_str("\nthis build would start, because the newest snapshot is after that sequence")?;
         }

@@ -10,6 +10,7 @@ use super::directory::{recorded_outputs, unreadable};
 use super::{Difference, Verification};
 use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
+use crate::base::stamp::Stamp;
 use crate::stages::machine::{Machine, Results};
 use crate::stored::entry::{Entry, SnapshotHash};
 use crate::stored::hashes::{Hashes, SnapshotHashes};
@@ -30,20 +31,28 @@ pub(super) struct Compared<'a> {
     pub(super) outputs: &'a Path,
 }
 
-/// An entry's sequence, the entry, its results, and the machine that has applied the entry.
-type Stepped<'a, D> = (Sequence, Entry<'a>, Results, &'a mut Machine<D>);
+/// An entry that the machine has just applied.
+pub(super) struct Stepped<'a, D: Declaration> {
+    sequence: Sequence,
+    entry: Entry<'a>,
+    results: Results,
+    machine: &'a mut Machine<D>,
+}
+
+/// An entry for which the log has no hash so far.
+struct Unverified {
+    is_call: bool,
+    results: Results,
+}
 
 impl<D: Declaration> Pass<D> {
     pub(super) fn step(&mut self) -> Result<Option<Stepped<'_, D>>, Failure> {
         let Some(stored) = self.entries.next_event().map_err(unreadable)? else { return Ok(None) };
-        let event = Event::decode(stored.sequence, stored.bytes);
-        let Some((event, entry)) = event.and_then(|event| Some((event, Entry::decode(&event)?))) else {
-            return Err(
-                Failure::new(FailureKind::Version, "the entry has an unknown format").at(stored.sequence)
-            );
-        };
-        let results = self.machine.apply((event.sequence, event.time_nanos()), entry)?;
-        Ok(Some((event.sequence, entry, results, &mut self.machine)))
+        let unknown = || Failure::unknown_entry(stored.sequence);
+        let event = Event::decode(stored.sequence, stored.bytes).ok_or_else(unknown)?;
+        let entry = Entry::decode(&event).ok_or_else(unknown)?;
+        let results = self.machine.apply(Stamp::of(&event), entry)?;
+        Ok(Some(Stepped { sequence: event.sequence, entry, results, machine: &mut self.machine }))
     }
 
     /// Replays the rest of the log. Returns the counts, and the first divergence.
@@ -52,20 +61,25 @@ impl<D: Declaration> Pass<D> {
         compared: Compared<'_>,
     ) -> Result<(Verification, Option<Failure>), Failure> {
         let first = self.machine.next();
-        let (mut hashes, mut snapshot_hashes) =
-            (Hashes::new(first, compared.replays_from), SnapshotHashes::default());
+        let mut hashes = Hashes::new(first, compared.replays_from);
+        let mut snapshot_hashes = SnapshotHashes::default();
         let mut report =
             Verification { first, next: first, calls: 0, unverified: 0, difference: None, starts: true };
-        // The entries without a recorded hash so far: whether each is a call, and its outputs.
-        let (mut unverified, mut unsaved, mut divergence) = (BTreeMap::new(), None, None);
+
+        let mut unverified = BTreeMap::new();
+        let mut unsaved = None;
+        let mut divergence = None;
         while divergence.is_none()
-            && let Some((sequence, entry, results, machine)) = self.step()?
+            && let Some(Stepped { sequence, entry, results, machine }) = self.step()?
         {
             hashes.push(sequence, results.hash());
-            machine.schedule_changes.iter().for_each(|change| hashes.push_schedule(sequence, change));
+            for change in &machine.schedule_changes {
+                hashes.push_schedule(sequence, change);
+            }
             let is_call = matches!(entry, Entry::Call { .. });
-            unverified.insert(sequence, (is_call, results));
-            (report.next, report.calls) = (sequence + 1, report.calls + u64::from(is_call));
+            unverified.insert(sequence, Unverified { is_call, results });
+            report.next = sequence + 1;
+            report.calls += u64::from(is_call);
             let verified = match entry {
                 Entry::Hashes(record) => {
                     let verified = hashes.verify(sequence, record);
@@ -74,8 +88,9 @@ impl<D: Declaration> Pass<D> {
                 }
                 Entry::Snapshot => match machine.snapshot() {
                     Ok(snapshot) => {
-                        let (next, build, hash) = (sequence + 1, compared.build, snapshot.hash());
-                        snapshot_hashes.verify(SnapshotHash { next, build, hash })
+                        let hash =
+                            SnapshotHash { next: sequence + 1, build: compared.build, hash: snapshot.hash() };
+                        snapshot_hashes.verify(hash)
                     }
                     Err(failure) => {
                         unsaved = Some((sequence + 1, failure));
@@ -91,26 +106,30 @@ impl<D: Declaration> Pass<D> {
                 }
                 _ => Ok(()),
             };
-            divergence = verified.err().filter(|_| sequence >= compared.accepted_below);
+            if sequence >= compared.accepted_below {
+                divergence = verified.err();
+            }
         }
-        report.unverified = unverified.values().filter(|(is_call, _)| *is_call).count() as u64;
+        report.unverified = unverified.values().filter(|entry| entry.is_call).count() as u64;
         let outputs = || differing_outputs(&unverified.split_off(&compared.accepted_below), compared.outputs);
         Ok((report, divergence.or_else(outputs)))
     }
 
     /// Replays up to the entry that differs, because [`verify`](Self::verify) keeps only hashes.
     pub(super) fn explain(mut self, failure: Failure, outputs: &Path) -> Result<Difference, Failure> {
-        let (sequence, mut reason) = (failure.sequence.unwrap_or_default(), failure.reason);
-        let (mut input, mut results) = (None, Results::default());
+        let sequence = failure.sequence.unwrap_or_default();
+        let mut reason = failure.reason;
+        let mut input = None;
+        let mut results = Results::default();
         while self.machine.next() <= sequence
-            && let Some((_, entry, latest, _)) = self.step()?
+            && let Some(Stepped { entry, results: latest, .. }) = self.step()?
         {
             input = if let Entry::Call { input, .. } = entry { Some(input.to_vec()) } else { None };
             results = latest;
         }
         let recorded = recorded_outputs(outputs, sequence..sequence + 1);
-        let (outputs, recorded_outputs) =
-            (results.payloads(), recorded.map(|mut it| it.remove(&sequence).unwrap_or_default()));
+        let outputs = results.payloads();
+        let recorded_outputs = recorded.map(|mut it| it.remove(&sequence).unwrap_or_default());
         match &recorded_outputs {
             Some(recorded) if *recorded != outputs => "the outputs differ".clone_into(&mut reason),
             Some(_) if input.is_some() => {
@@ -124,14 +143,19 @@ impl<D: Declaration> Pass<D> {
 
 /// Compares the entries that have no hash with the output stream, as a recovery does. A crash may have cut
 /// that stream short, even within an entry.
-fn differing_outputs(entries: &BTreeMap<Sequence, (bool, Results)>, stream: &Path) -> Option<Failure> {
-    entries.values().find(|(is_call, results)| *is_call || results.outputs().next().is_some())?;
+fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) -> Option<Failure> {
+    if !entries.values().any(|entry| entry.is_call || entry.results.outputs().next().is_some()) {
+        return None;
+    }
     let recorded = recorded_outputs(stream, *entries.keys().next()?..*entries.keys().last()? + 1)?;
     let last = *recorded.keys().last()?;
-    let differs = |(sequence, (_, results)): &(&Sequence, &(bool, Results))| {
-        let (own, recorded) = (results.payloads(), recorded.get(sequence).map_or(&[][..], Vec::as_slice));
-        if **sequence == last { !own.starts_with(recorded) } else { own != recorded }
-    };
-    let (sequence, _) = entries.range(..=last).find(differs)?;
-    Some(Failure::new(FailureKind::Diverged, "the outputs differ").at(*sequence))
+    for (&sequence, entry) in entries.range(..=last) {
+        let own = entry.results.payloads();
+        let recorded = recorded.get(&sequence).map_or(&[][..], Vec::as_slice);
+        let is_same = if sequence == last { own.starts_with(recorded) } else { own == recorded };
+        if !is_same {
+            return Some(Failure::new(FailureKind::Diverged, "the outputs differ").at(sequence));
+        }
+    }
+    None
 }

@@ -15,6 +15,7 @@ use crate::base::session::Session;
 use crate::base::sync::{lock, nanos};
 use crate::calls::callers::Connect;
 use crate::calls::clients::{LastReply, Mailbox, Resumed};
+use crate::calls::gate::{NumberedCalls, Opening};
 use crate::calls::pending::{Answer, Outcome, promise};
 use crate::calls::retry::{Comparison, Repeat, RepeatedInput};
 use crate::run::shared::Shared;
@@ -75,7 +76,9 @@ pub struct Connection<D: Declaration> {
 
 impl<D: Declaration> Drop for Connection<D> {
     fn drop(&mut self) {
-        self.attachment.iter().for_each(|attachment| attachment.detach(nanos(SystemTime::now())));
+        if let Some(attachment) = &self.attachment {
+            attachment.detach(nanos(SystemTime::now()));
+        }
     }
 }
 
@@ -99,10 +102,11 @@ impl<D: Declaration> Registration<D> {
         since: Option<Sequence>,
         opening: Option<Entry<'_>>,
     ) -> Result<(Receipt, Answer<Resumed<D::Reply>>), CallError> {
-        let (Self { shared, client, mailbox }, opening) =
-            (self, opening.map(|entry| (entry, Instant::now())));
+        let Self { shared, client, mailbox } = self;
+        let opening = opening.map(|entry| Opening { entry, arrived: Instant::now() });
         let (previous, resumed) = loop {
-            let (changed, (promise, resumed)) = (shared.gate.changed(), promise(None));
+            let changed = shared.gate.changed();
+            let (promise, resumed) = promise(None);
             match shared.gate.add_connection(mailbox, Connect { client: *client, since, promise }, opening) {
                 Ok(previous) => break (previous, resumed),
                 Err(CallError::Busy) => changed.await,
@@ -115,9 +119,11 @@ impl<D: Declaration> Registration<D> {
 
     /// Looks for the client's session, after [`catch_up`](Self::catch_up).
     fn attach(&self, resume: Resume, caller: Option<&Caller>) -> Result<Attached, CallError> {
-        let run = lock(&self.shared.current).run.clone();
+        let run = self.shared.run().ok_or(CallError::Recovering)?;
         // The end of a run closes the mailbox before the next run begins.
-        let run = run.filter(|_| !self.mailbox.is_closed()).ok_or(CallError::Recovering)?;
+        if self.mailbox.is_closed() {
+            return Err(CallError::Recovering);
+        }
         match Attachment::attach(&run.ports.sessions, self.client, resume) {
             Attached::Missing => match lock(&run.ports.sessions).exceeded_limit(caller) {
                 Some(limit) => Err(CallError::TooManySessions { limit }),
@@ -143,27 +149,34 @@ impl<D: Declaration> Connection<D> {
         let limits =
             lock(&shared.current).streams.as_ref().map(|it| (it.log.ring_size(), it.log.max_event_bytes()));
         let (ring_slots, max_event_bytes) = limits.ok_or(CallError::Closed)?;
-        let run = session.and_then(|_| lock(&shared.current).run.clone());
+        let run = if session.is_some() { shared.run() } else { None };
         let _hold = run.and_then(|run| Hold::new(&run.ports.sessions, client));
-        let (mut opening, caller_text) = (None, caller.as_ref().map(Caller::as_str));
-        let (previous, Answer { sequence, value: resumed }, attached) = loop {
+        let mut opening = None;
+        let caller_text = caller.as_ref().map(Caller::as_str);
+        let mut attachment = None;
+        let mut ending = None;
+        let (previous, Answer { sequence, value: resumed }) = loop {
             let (previous, resumed) = registration.catch_up(since, opening).await?;
-            if let Some(lost) = last_reply.filter(|call| resumed.value.lacks(*call)) {
-                return Err(CallError::HistoryLost { sequence: lost.sequence });
+            if let Some(call) = last_reply
+                && resumed.value.lacks(call)
+            {
+                return Err(CallError::HistoryLost { sequence: call.sequence });
             }
             // A build without sessions still serves those that it has inherited.
-            let resume = session.filter(|it| it.session.is_some() || shared.config.grace.is_some());
-            match resume.map(|resume| registration.attach(resume, caller.as_ref())).transpose()? {
-                Some(Attached::Missing) => {
-                    opening = Some(Entry::Session(SessionEntry::Open { client }, caller_text))
+            if let Some(resume) = session
+                && (resume.session.is_some() || shared.config.grace.is_some())
+            {
+                match registration.attach(resume, caller.as_ref())? {
+                    Attached::Missing => {
+                        opening = Some(Entry::Session(SessionEntry::Open { client }, caller_text));
+                        continue;
+                    }
+                    Attached::Open(open) => attachment = Some(open),
+                    Attached::Closed(closed) => ending = Some(closed),
+                    Attached::Closing => {}
                 }
-                attached => break (previous, resumed, attached),
             }
-        };
-        let (attachment, ending) = match attached {
-            Some(Attached::Open(attachment)) => (Some(attachment), None),
-            Some(Attached::Closed(ending)) => (None, Some(ending)),
-            _ => (None, None),
+            break (previous, resumed);
         };
         Ok(Self {
             registration,
@@ -216,12 +229,16 @@ impl<D: Declaration> Connection<D> {
 
     /// Drops the messages below this number.
     pub fn acknowledge_messages(&self, below: u64) {
-        self.attachment.iter().for_each(|attachment| attachment.acknowledge(below));
+        if let Some(attachment) = &self.attachment {
+            attachment.acknowledge(below);
+        }
     }
 
     /// Closes the session soon, which ends the connection.
     pub fn leave(&self) {
-        self.attachment.iter().for_each(Attachment::leave);
+        if let Some(attachment) = &self.attachment {
+            attachment.leave();
+        }
         self.registration.shared.signals.supervisor.wake();
     }
 
@@ -308,9 +325,9 @@ impl<D: Declaration> Connection<D> {
             return Ok(());
         }
         let shared = &self.registration.shared;
-        let log = lock(&shared.current).streams.as_ref().map(|streams| streams.log.clone());
-        let log = log.ok_or(CallError::Closed)?;
-        let (gate, repeats) = (Arc::clone(&shared.gate), std::mem::take(&mut self.repeats));
+        let log = shared.log().ok_or(CallError::Closed)?;
+        let gate = Arc::clone(&shared.gate);
+        let repeats = std::mem::take(&mut self.repeats);
         let announce = move || _ = gate.changed.notify(usize::MAX);
         self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, repeats, announce));
         Err(CallError::Busy)
@@ -348,13 +365,9 @@ impl<D: Declaration> Connection<D> {
             self.causation.clear();
             call.encode(&mut self.causation);
             let inputs = inputs.skip((number - first) as usize);
-            let admitted = shared.gate.admit_from_connection(
-                (mailbox, number),
-                (&self.causation, self.caller.as_ref().map(Caller::as_str)),
-                arrived,
-                inputs,
-                &mut self.previous,
-            );
+            let caller = self.caller.as_ref().map(Caller::as_str);
+            let calls = NumberedCalls { mailbox, number, causation: &self.causation, caller, arrived };
+            let admitted = shared.gate.admit_from_connection(calls, inputs, &mut self.previous);
             admitted.map_err(|error| shared.explain(error))?;
         }
         self.retries.extend(first..number);
@@ -379,7 +392,9 @@ impl<D: Declaration> Connection<D> {
         // opposite order finds everything that must come first.
         let released = self.attachment.as_ref().map(|attachment| attachment.released(context.waker()));
         let is_over = self.registration.mailbox.take(&mut self.replies, context);
-        if let Some((attachment, released)) = self.attachment.as_mut().zip(released) {
+        if let Some(attachment) = &mut self.attachment
+            && let Some(released) = released
+        {
             attachment.read(-1, |_, _| false);
             let awaited = self.resumed.first_sequence(self.next.max(self.acknowledged));
             self.messages_end = awaited.map_or(released, |sequence| sequence.min(released));
@@ -393,7 +408,9 @@ impl<D: Declaration> Connection<D> {
                 None => each(number, self.resumed.outcome(number)),
             }
         }
-        self.replies.drain(..).for_each(|(number, answer)| each(number, Ok(answer)));
+        for (number, answer) in self.replies.drain(..) {
+            each(number, Ok(answer));
+        }
         Poll::Ready(Ok(()))
     }
 }

@@ -57,11 +57,14 @@ impl<D: Declaration> Inner<D> {
     /// Connects if necessary, and sends the calls that the connection lacks.
     fn flush(&mut self, shared: &Arc<Shared<D>>) -> Result<&mut Connection<D>, CallError> {
         if self.connection.is_none() {
-            self.hello.since = self.hello.since.filter(|_| !self.unanswered.is_empty());
+            if self.unanswered.is_empty() {
+                self.hello.since = None;
+            }
             let mut opening = pin!(Connection::open(shared, self.hello.clone()));
             let deadline = Instant::now().checked_add(shared.config.timeout);
             let opened = block_on(deadline, |context| opening.as_mut().poll(context));
-            (self.connection, self.sent) = (Some(opened.ok_or(CallError::Recovering)??), 0);
+            self.connection = Some(opened.ok_or(CallError::Recovering)??);
+            self.sent = 0;
             self.replies.clear();
         }
         let connection = self.connection.as_mut().expect("it is connected");
@@ -87,10 +90,13 @@ impl<D: Declaration> Inner<D> {
         if self.is_closing {
             return Err(CallError::SessionClosed);
         }
-        let (number, waiting) = (self.first + self.unanswered.len() as u64, self.unanswered.len());
-        let (first, connection) = (self.first, self.flush(shared)?);
+        let number = self.first + self.unanswered.len() as u64;
+        let waiting = self.unanswered.len();
+        let first = self.first;
+        let connection = self.flush(shared)?;
         let since = connection.processed();
-        let (most, input) = (connection.max_input_bytes(), connection.encode(input)?.to_vec());
+        let most = connection.max_input_bytes();
+        let input = connection.encode(input)?.to_vec();
         if input.len() > most {
             return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most }));
         } else if waiting >= connection.max_calls() {
@@ -101,7 +107,9 @@ impl<D: Declaration> Inner<D> {
             self.connection = None;
         }
         sent?;
-        self.hello.since = self.hello.since.filter(|_| waiting > 0).or(Some(since));
+        if waiting == 0 || self.hello.since.is_none() {
+            self.hello.since = Some(since);
+        }
         self.unanswered.push_back(input);
         self.sent += 1;
         Ok(())
@@ -118,10 +126,11 @@ impl<D: Declaration> Inner<D> {
         connection.acknowledge(self.first);
         connection.acknowledge_messages(resume.received);
         let polled = connection.poll_replies(context, |_, outcome| self.replies.push_back(outcome));
-        let (mut message, before) =
-            (None, self.replies.front().map(|it| it.as_ref().map_or(-1, |it| it.sequence)));
+        let mut message = None;
+        let before = self.replies.front().map(|it| it.as_ref().map_or(-1, |it| it.sequence));
         connection.read_messages(before, |number, found| {
-            (resume.received, resume.time) = (number + 1, found.time);
+            resume.received = number + 1;
+            resume.time = found.time;
             message = Some(String::from_utf8_lossy(&found.json).into_owned());
             false
         });
@@ -129,8 +138,11 @@ impl<D: Declaration> Inner<D> {
             return Poll::Ready(Ok(Delivery::Message(message)));
         } else if let Some(outcome) = self.replies.pop_front() {
             // The later calls may have been sent before this reply was seen, but the log has them after it.
-            self.hello.since = outcome.as_ref().map_or(self.hello.since, |answer| Some(answer.sequence));
-            (self.first, self.sent) = (self.first + 1, self.sent - 1);
+            if let Ok(answer) = &outcome {
+                self.hello.since = Some(answer.sequence);
+            }
+            self.first += 1;
+            self.sent -= 1;
             if self.unanswered.len() >= connection.max_calls() {
                 // A sender waits for this room.
                 shared.gate.changed.notify(usize::MAX);
@@ -143,7 +155,10 @@ impl<D: Declaration> Inner<D> {
             self.connection = None;
             return Poll::Ready(Err(error));
         }
-        flushed.map_or_else(|error| Poll::Ready(Err(error)), |()| Poll::Pending)
+        match flushed {
+            Ok(()) => Poll::Pending,
+            Err(error) => Poll::Ready(Err(error)),
+        }
     }
 }
 
@@ -153,9 +168,15 @@ impl<D: Declaration> LocalSession<D> {
         let random = RandomState::new();
         let client = u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1));
         let hello = Hello { client, caller, session: Some(Resume::default()), ..Hello::default() };
-        let (unanswered, replies) = Default::default();
-        let mut inner =
-            Inner { hello, connection: None, unanswered, first: 0, sent: 0, replies, is_closing: false };
+        let mut inner = Inner {
+            hello,
+            connection: None,
+            unanswered: VecDeque::new(),
+            first: 0,
+            sent: 0,
+            replies: VecDeque::new(),
+            is_closing: false,
+        };
         let opened = Request::new(shared).retry(|_| inner.flush(shared).map(|it| it.session()))?;
         let reason = "the service has no sessions: call `sessions` or `on_session` on its builder".to_owned();
         let (session, _) = opened.ok_or(CallError::Invalid { reason })?;

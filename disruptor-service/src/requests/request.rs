@@ -26,6 +26,9 @@ use crate::stored::codec::{InputChecker, encode_input, is_same_input};
 /// How often an effect that waits for its own service checks whether it is what holds the service up.
 const EFFECT_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
+/// The first input of a batch reserves at most this much for each of the others.
+const MAX_ESTIMATED_INPUT_BYTES: usize = 256;
+
 thread_local! {
     static BUFFER: RefCell<EncodeBuffer> = RefCell::new(EncodeBuffer::new());
 }
@@ -78,9 +81,11 @@ impl<'a, D: Declaration> Request<'a, D> {
 
     /// Returns the id as the log stores it. An `Idempotency-Key` has no space, so it can't name a user's id.
     fn logged_id(&self) -> Option<Cow<'a, str>> {
-        let of_user =
-            |id| self.caller.filter(|it| it.is_user()).map(|it| format!("{} {it} {id}", it.name().len()));
-        self.id.map(|id| of_user(id).map_or(Cow::Borrowed(id), Cow::Owned))
+        let id = self.id?;
+        Some(match self.caller {
+            Some(user) if user.is_user() => Cow::Owned(format!("{} {user} {id}", user.name().len())),
+            _ => Cow::Borrowed(id),
+        })
     }
 
     /// Sets how long the request may take, instead of the service's [default](crate::Builder::timeout).
@@ -113,7 +118,8 @@ impl<'a, D: Declaration> Request<'a, D> {
             // The first attempt reads no clock. The next one finds the reason if it fails.
             if self.id.is_none()
                 && let Ok(pending) = self.shared.gate.admit(
-                    (input, self.caller_text()),
+                    input,
+                    self.caller_text(),
                     self.arrived,
                     Deadline::After(self.timeout),
                 )
@@ -188,7 +194,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     {
         const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `query_workers`") };
         let mut read = Some(read);
-        self.retry(|deadline| self.try_query((STAGE, 0), &mut read, deadline))?.wait()
+        self.retry(|deadline| self.try_query(STAGE, 0, &mut read, deadline))?.wait()
     }
 
     /// Like [`query`](Self::query), for a task on any executor.
@@ -201,7 +207,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     {
         const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `query_workers_async`") };
         let mut read = Some(read);
-        self.retry_async(|deadline| self.try_query((STAGE, 0), &mut read, deadline)).await?.await
+        self.retry_async(|deadline| self.try_query(STAGE, 0, &mut read, deadline)).await?.await
     }
 
     /// Runs a [query](Self::query) on every worker of a shard, and returns the results in worker order. The
@@ -226,7 +232,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     where
         D: Keeps<S, STAGE>,
     {
-        let (read, mut answers) = (Arc::new(read), Vec::new());
+        let read = Arc::new(read);
+        let mut answers = Vec::new();
         for pending in self.retry_async(|deadline| self.try_query_workers(STAGE, &read, deadline)).await? {
             answers.push(pending.await?);
         }
@@ -246,7 +253,7 @@ impl<'a, D: Declaration> Request<'a, D> {
                 let input = checker.encode(buffer, input).map_err(invalid)?;
                 if encoded.bytes.is_empty() {
                     // Use the size of the first input to estimate the size of the other inputs.
-                    encoded.bytes.reserve(input.len().min(256) * inputs.len());
+                    encoded.bytes.reserve(input.len().min(MAX_ESTIMATED_INPUT_BYTES) * inputs.len());
                 }
                 encoded.bytes.extend_from_slice(input);
                 encoded.ends.push(encoded.bytes.len());
@@ -265,13 +272,16 @@ impl<'a, D: Declaration> Request<'a, D> {
         if self.id == Some("") {
             return Err(invalid("the id is empty: use a unique id, or none".to_owned()));
         }
-        let (gate, arrived) = (&self.shared.gate, self.arrival(deadline));
+        let gate = &self.shared.gate;
+        let arrived = self.arrival(deadline);
         let refusal = match input {
             Ok(input) => {
-                let input = (input, self.caller_text());
+                let caller = self.caller_text();
                 let admitted = match self.logged_id() {
-                    None => gate.admit(input, arrived, Deadline::At(deadline)).map(|it| (it, Admission::New)),
-                    Some(id) => gate.admit_once((&id, body.map(Body::hash)), input, arrived, deadline),
+                    None => gate
+                        .admit(input, caller, arrived, Deadline::At(deadline))
+                        .map(|it| (it, Admission::New)),
+                    Some(id) => gate.admit_once(&id, body.map(Body::hash), input, caller, arrived, deadline),
                 };
                 match admitted {
                     Ok((pending, admission)) => {
@@ -298,12 +308,13 @@ impl<'a, D: Declaration> Request<'a, D> {
         body: Option<Body<'_>>,
         deadline: Option<Instant>,
     ) -> Result<Option<Sent<D::Reply>>, CallError> {
-        let (Some(id), (promise, pending)) = (self.logged_id(), promise(deadline)) else { return Ok(None) };
-        let (gate, refusal) = (&self.shared.gate, || self.shared.refusal());
+        let Some(id) = self.logged_id() else { return Ok(None) };
+        let (promise, pending) = promise(deadline);
+        let gate = &self.shared.gate;
         let admitted = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain(error))?;
         let Some(sequence) = admitted else { return Ok(None) };
         self.shared.send_marker();
-        let log = lock(&self.shared.current).streams.as_ref().map(|streams| streams.log.clone());
+        let log = self.shared.log().ok_or_else(|| self.shared.refusal())?;
         let claim = Claim {
             id: id.into_owned(),
             caller: self.caller.cloned(),
@@ -312,8 +323,7 @@ impl<'a, D: Declaration> Request<'a, D> {
             body: body.map(|body| body.bytes().to_vec()),
             is_same_input: is_same_input::<D>,
         };
-        let doubt =
-            Doubt { claim, log: log.ok_or_else(refusal)?, reader: Arc::clone(&gate.reader), deadline };
+        let doubt = Doubt { claim, log, reader: Arc::clone(&gate.reader), deadline };
         Ok(Some(Sent { pending, doubt: Some(Box::new(doubt)) }))
     }
 
@@ -322,7 +332,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         Inputs { bytes, ends }: &Inputs,
         deadline: Option<Instant>,
     ) -> Result<Pending<Vec<D::Reply>>, CallError> {
-        let (gate, inputs) = (&self.shared.gate, ends.windows(2).map(|ends| &bytes[ends[0]..ends[1]]));
+        let gate = &self.shared.gate;
+        let inputs = ends.windows(2).map(|ends| &bytes[ends[0]..ends[1]]);
         if inputs.len() == 0 {
             let (promise, pending) = promise(deadline);
             promise.complete(Ok(Answer::new(gate.processed(), Vec::new())));
@@ -361,7 +372,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// Takes the closure out of `read` only if the query is sent.
     pub(crate) fn try_query<S: State, T: Send + 'static>(
         &self,
-        (stage, worker): (usize, usize),
+        stage: usize,
+        worker: usize,
         read: &mut Option<impl FnOnce(&S) -> T + Send + 'static>,
         deadline: Option<Instant>,
     ) -> Result<Pending<T>, CallError> {
@@ -371,7 +383,8 @@ impl<'a, D: Declaration> Request<'a, D> {
             let reason = format!("a closure can't be sent to the process that runs `{name}`: use `ask`");
             return Err(CallError::Invalid { reason });
         }
-        let (read, (promise, pending)) = (read.take().expect("a query is sent once"), promise(deadline));
+        let read = read.take().expect("a query is sent once");
+        let (promise, pending) = promise(deadline);
         ports.workers[ports.worker(stage, worker)].desk.push(Box::new(|state, sequence| {
             let state = state.downcast_ref().expect("the declaration names this type");
             let value = catch(|| read(state)).map_err(|reason| CallError::QueryPanicked { reason });
@@ -389,7 +402,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     ) -> Result<Vec<Pending<T>>, CallError> {
         let send = |worker| {
             let read = Arc::clone(read);
-            self.try_query((stage, worker), &mut Some(move |state: &S| read(state)), deadline)
+            self.try_query(stage, worker, &mut Some(move |state: &S| read(state)), deadline)
         };
         (0..D::STAGES[stage].workers).map(send).collect()
     }
@@ -434,11 +447,15 @@ impl<'a, D: Declaration> Request<'a, D> {
         mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
     ) -> Result<T, CallError> {
         let deadline = Instant::now().checked_add(self.timeout);
-        let (mut changed, mut timeout) = (None::<Changed<D::Reply>>, None::<Delay>);
+        let mut changed = None::<Changed<D::Reply>>;
+        let mut timeout = None::<Delay>;
         loop {
-            match attempt(deadline) {
-                result if !must_wait(&result, deadline) => return result,
-                _ => {}
+            // The block ends the result's life, so that the future needn't hold it while it waits.
+            {
+                let result = attempt(deadline);
+                if !must_wait(&result, deadline) {
+                    return result;
+                }
             }
             // Listening costs an allocation, so it begins only after the first refusal.
             if let Some(mut changed) = changed.take() {

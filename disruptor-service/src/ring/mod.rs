@@ -5,16 +5,21 @@
 //! | `plan` | what a run starts with |
 //! | `sequencer` | converts entries to slots |
 //! | `ports` | the data that the stages share with the service's own threads |
-//! | `link` | copies that data between processes, with the feature `processes` |
+//! | `effect_port`, `parts` | among that data: an effect's position and follow-ups, and a snapshot's parts |
+//! | `signals` | what all runs of a service share |
+//! | `link` | copies the ports between processes, with the feature `processes` |
 //! | `queries` | how queries reach the states |
 //! | `side_run` | lets a recovery end although an effect is stuck |
 //! | `placement` | the cores and the wait strategy |
 
+pub(crate) mod effect_port;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 pub(crate) mod link;
+pub(crate) mod parts;
 pub(crate) mod placement;
 pub(crate) mod plan;
 pub(crate) mod ports;
 pub(crate) mod queries;
 pub(crate) mod sequencer;
 pub(crate) mod side_run;
+pub(crate) mod signals;

@@ -20,8 +20,12 @@ impl Placement {
     pub(crate) fn check(&self) -> Result<(), String> {
         for (index, core) in self.cores.iter().enumerate() {
             // Only an attempt shows what a container allows.
-            let attempt = |core| thread::Builder::new().spawn(move || pin(core).map(drop)).ok()?.join().ok();
-            attempt(*core).unwrap_or(Ok(()))?;
+            let attempted = *core;
+            if let Ok(attempt) = thread::Builder::new().spawn(move || pin(attempted).map(drop))
+                && let Ok(Err(reason)) = attempt.join()
+            {
+                return Err(reason);
+            }
             if self.cores[..index].contains(core) {
                 return Err(format!("core {core} is listed twice: give each thread its own core"));
             }

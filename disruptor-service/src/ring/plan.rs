@@ -13,8 +13,10 @@ use crate::stored::manifest::Manifest;
 pub(crate) struct Plan {
     /// The manifest under which the build runs. A standby can't place its changes, so they have no sequence.
     pub(crate) manifest: Manifest,
-    /// The snapshot and its size in bytes, or `None` if the whole log is replayed.
-    pub(crate) snapshot: Option<(Arc<Snapshot>, usize)>,
+    /// `None` if the whole log is replayed.
+    pub(crate) snapshot: Option<Arc<Snapshot>>,
+    /// The stored size of that snapshot.
+    pub(crate) snapshot_bytes: usize,
     /// The shards whose saved states must be divided among other workers.
     pub(crate) resharded: Vec<String>,
     /// True if the stored snapshots don't hold the states that this plan arrives at.

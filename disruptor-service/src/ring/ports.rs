@@ -1,70 +1,34 @@
 //! The data that the stages of one run share with the service's own threads.
 
+use super::effect_port::EffectPort;
+use super::parts::Part;
+use super::signals::Signals;
+use crate::base::relaxed::{Flag, Number};
 use std::any::Any;
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use disruptor_engine::{Position, Receipt};
+use disruptor_engine::Receipt;
 use disruptor_journal::Sequence;
 use disruptor_pipeline::HandlerResult;
 
 use super::queries::Desk;
 use super::side_run::SideRun;
 use crate::base::declaration::{Declaration, StageKind};
-use crate::base::failure::Failure;
+use crate::base::failure::{Failure, RunError};
 use crate::base::identity::{Identities, Identity};
 use crate::base::status::Warning;
 use crate::base::sync::{Waker, lock};
-use crate::channels::{ChannelPorts, Inboxes, Outboxes};
-use crate::handler::follow_up::FollowUpCall;
-use crate::handler::isolation::{Guard, Isolation};
+use crate::channels::ChannelPorts;
 use crate::handler::stopwatch::HandlerTime;
 use crate::sessions::Sessions;
 use crate::snapshot::{CloneCost, Usage};
-use crate::stored::cursor::Cursor;
-use crate::stored::entry::{ClientCall, Entry, Origin};
-use crate::stored::hashes::Digest;
-use crate::stored::outputs::Produced;
-use crate::stored::replies::Replies;
+use crate::stored::entry::{ClientCall, Entry, OwnCall};
 use crate::stored::timers::{self, Due, NEVER, Offer};
-
-/// Encodes a frozen copy of a state.
-pub(crate) type Frozen = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
-
-/// A worker's copy of its state.
-pub(crate) struct FrozenState {
-    /// The index in [`Ports::workers`].
-    pub(crate) worker: usize,
-    pub(crate) frozen: Frozen,
-    /// How long the copy took.
-    pub(crate) pause: Duration,
-}
-
-/// A message to the thread that writes snapshots. Only one snapshot is in progress at a time.
-pub(crate) enum Part {
-    /// A snapshot starts. If `is_logged`, the other replicas take a snapshot at the same sequence.
-    Begin { cursor: Cursor, continued: Identity, inboxes: Inboxes, is_logged: bool },
-    /// If the snapshot [is replayed](Ports::is_snapshot_replayed), it only checks that the worker allows that.
-    State(FrozenState),
-    /// The effect with this index in [`Ports::effects`] has seen every call before the snapshot.
-    Effect { effect: usize, is_in_batch: bool },
-    /// The collector's state, and the receipt of the last output before the snapshot.
-    Collector {
-        replies: Replies,
-        clients: Frozen,
-        sessions: Box<Sessions>,
-        outboxes: Outboxes,
-        produced: Produced,
-        receipt: Option<Receipt>,
-        digest: Digest,
-    },
-    /// The run is over.
-    End,
-}
 
 /// Connects one worker of a stage with state.
 pub(crate) struct Port {
@@ -89,70 +53,17 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    /// Returns when the worker's first timers are due, and the number of its timers.
-    pub(crate) fn timers(&self) -> (Due, usize) {
+    /// Returns when the worker's first timers are due.
+    pub(crate) fn due(&self) -> Due {
         // SeqCst: pairs with `set_timers`.
         let [plain, call] = self.due.each_ref().map(|due| due.load(Ordering::SeqCst));
+        Due { plain, call }
+    }
+
+    /// Returns the number of the worker's timers.
+    pub(crate) fn timers(&self) -> usize {
         // Relaxed: the count guards no other data.
-        (Due { plain, call }, self.timers.load(Ordering::Relaxed))
-    }
-}
-
-/// The follow-up calls of an effect that aren't committed yet.
-#[derive(Default)]
-pub(crate) struct Outbox {
-    pub(crate) calls: VecDeque<FollowUpCall>,
-    /// The effect has run for every call below this sequence.
-    finished: Sequence,
-    /// The cause of the last follow-up that the log has. Earlier ones come from a repeated effect.
-    pub(crate) logged: Option<(Sequence, u32)>,
-}
-
-/// Connects a stage with an effect.
-pub(crate) struct EffectPort {
-    pub(crate) stage: usize,
-    /// The effect has handled every entry below this position.
-    pub(crate) position: Option<Position>,
-    /// Replaces the stored position in a simulation, or in a process that doesn't own the log.
-    unstored: AtomicI64,
-    /// True on a standby while the leader runs a build without this effect.
-    pub(crate) is_unknown_to_leader: Flag,
-    /// The effect's last error. The error stops the service only if the stage's `on_error` policy says so.
-    pub(crate) error: Mutex<Option<Failure>>,
-    pub(crate) outbox: Mutex<Outbox>,
-}
-
-impl EffectPort {
-    pub(crate) fn new(stage: usize, position: Option<Position>) -> Self {
-        let (unstored, is_unknown_to_leader, error, outbox) = Default::default();
-        Self { stage, position, unstored, is_unknown_to_leader, error, outbox }
-    }
-
-    /// Returns the sequence below which the effect has handled every entry.
-    pub(crate) fn next(&self) -> Sequence {
-        // Relaxed: the position guards no other data.
-        self.position.as_ref().map_or_else(|| self.unstored.load(Ordering::Relaxed), Position::get)
-    }
-
-    /// Changes the outbox, and moves the position as far as the outbox allows. The position stops at the
-    /// cause of the first follow-up that isn't committed, so that a crash repeats the effect instead of
-    /// losing it.
-    pub(crate) fn update_outbox<T>(&self, finished: Sequence, change: impl FnOnce(&mut Outbox) -> T) -> T {
-        let mut outbox = lock(&self.outbox);
-        let result = change(&mut outbox);
-        outbox.finished = outbox.finished.max(finished);
-        self.advance(outbox.calls.front().map_or(outbox.finished, |call| call.cause.0));
-        result
-    }
-
-    /// Moves the position forward, in memory only.
-    #[inline]
-    pub(crate) fn advance(&self, next: Sequence) {
-        match &self.position {
-            Some(position) => position.advance(next),
-            // Relaxed: the position guards no other data.
-            None => _ = self.unstored.fetch_max(next, Ordering::Relaxed),
-        }
+        self.timers.load(Ordering::Relaxed)
     }
 }
 
@@ -186,66 +97,11 @@ pub(crate) trait Peers: Any + Send + Sync {
     }
 }
 
-/// The values that exist once for each service, rather than once for each run.
-#[derive(Debug, Default)]
-pub(crate) struct Signals {
-    /// Wakes the supervisor.
-    pub(crate) supervisor: Waker,
-    pub(crate) leads: Flag,
-    /// True once the server accepts no more connections, so that no session may expire.
-    pub(crate) is_unreachable: Flag,
-    /// True while a server is about to start the service for the first time.
-    pub(crate) is_expected: Flag,
-    pub(crate) isolation: Mutex<Option<Arc<dyn Isolation>>>,
-}
-
-impl Signals {
-    /// Returns the guard of a stage. The decoder of the inputs has an empty name.
-    pub(crate) fn guard(&self, stage: &str) -> Guard {
-        Guard::new(lock(&self.isolation).clone(), stage)
-    }
-
-    /// Calls a method of the service's isolation, if the service has one.
-    pub(crate) fn with_isolation<T>(&self, call: impl FnOnce(&dyn Isolation) -> T) -> Option<T> {
-        let isolation = lock(&self.isolation).clone();
-        isolation.map(|isolation| call(&*isolation))
-    }
-}
-
-/// A flag that guards no other data. A thread that needs to see a change promptly is woken separately.
-#[derive(Debug, Default)]
-pub(crate) struct Flag(AtomicBool);
-
-impl Flag {
-    #[inline]
-    pub(crate) fn get(&self) -> bool {
-        // Relaxed: the flag guards no other data.
-        self.0.load(Ordering::Relaxed)
-    }
-
-    /// Sets the flag, and returns its previous value.
-    pub(crate) fn set(&self, value: bool) -> bool {
-        // Relaxed: the flag guards no other data.
-        self.0.swap(value, Ordering::Relaxed)
-    }
-}
-
-/// A number that guards no other data.
-#[derive(Debug, Default)]
-pub(crate) struct Number(AtomicI64);
-
-impl Number {
-    #[inline]
-    pub(crate) fn get(&self) -> i64 {
-        // Relaxed: the number guards no other data.
-        self.0.load(Ordering::Relaxed)
-    }
-
-    #[inline]
-    pub(crate) fn set(&self, value: i64) {
-        // Relaxed: the number guards no other data.
-        self.0.store(value, Ordering::Relaxed);
-    }
+/// An owned [`Record`](crate::stored::entry::Record).
+#[derive(Default)]
+pub(crate) struct QueuedRecord {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) scheduled: Option<u32>,
 }
 
 pub(crate) struct Ports {
@@ -260,8 +116,8 @@ pub(crate) struct Ports {
     /// Set if the run has several processes.
     pub(crate) peers: OnceLock<Arc<dyn Peers>>,
     pub(crate) parts: Sender<Part>,
-    /// The fields of the hash records whose slots haven't reached the collector yet.
-    pub(crate) hash_records: Mutex<VecDeque<(Vec<u8>, Option<u32>)>>,
+    /// The hash records whose slots haven't reached the collector yet.
+    pub(crate) hash_records: Mutex<VecDeque<QueuedRecord>>,
     /// The same for the calls that name their client.
     pub(crate) client_calls: Mutex<VecDeque<ClientCall>>,
     pub(crate) identities: Arc<Identities>,
@@ -307,7 +163,7 @@ pub(crate) struct Ports {
     pub(crate) wake_at_work: Number,
     /// The time until which the supervisor sleeps. A timer that is due earlier wakes it.
     sleeps_until: AtomicU64,
-    failure: Mutex<Option<Failure>>,
+    error: Mutex<Option<RunError>>,
 }
 
 impl Ports {
@@ -359,16 +215,16 @@ impl Ports {
             wants_hashes: Flag::default(),
             work: Number::default(),
             outputs: Number::default(),
-            mismatch: Number(Sequence::MAX.into()),
-            strict_from: Number(Sequence::MAX.into()),
+            mismatch: Number::new(Sequence::MAX),
+            strict_from: Number::new(Sequence::MAX),
             void_calls: Number::default(),
             queries: Waker::default(),
             warnings: Mutex::default(),
             version: Number::default(),
-            wake_at_sequence: Number(Sequence::MAX.into()),
-            wake_at_work: Number(i64::MAX.into()),
+            wake_at_sequence: Number::new(Sequence::MAX),
+            wake_at_work: Number::new(i64::MAX),
             sleeps_until: AtomicU64::new(0),
-            failure: Mutex::default(),
+            error: Mutex::default(),
         }
     }
 
@@ -381,7 +237,9 @@ impl Ports {
 
     /// Returns the index by which slots refer to the identity, in all processes.
     pub(crate) fn add_identity(&self, identity: Identity) -> u64 {
-        self.peers.get().inspect(|peers| peers.share(&identity));
+        if let Some(peers) = self.peers.get() {
+            peers.share(&identity);
+        }
         self.identities.push(identity)
     }
 
@@ -391,29 +249,38 @@ impl Ports {
 
     /// Returns the index in [`workers`](Self::workers) of a stage's worker.
     pub(crate) fn worker(&self, stage: usize, worker: usize) -> usize {
-        let port = self.workers.iter().position(|port| (port.stage, port.worker) == (stage, worker));
+        let port = self.workers.iter().position(|port| port.stage == stage && port.worker == worker);
         port.expect("the declaration lists this worker")
     }
 
     /// Stops the run. If several stages fail, the failure with the lowest sequence is reported.
     #[cold]
-    pub(crate) fn fail(&self, failure: Failure) {
-        let order = |failure: &Failure| failure.sequence.unwrap_or(Sequence::MAX);
-        let mut first = lock(&self.failure);
-        if first.as_ref().is_none_or(|first| order(&failure) < order(first)) {
-            *first = Some(failure);
+    pub(crate) fn fail(&self, error: impl Into<RunError>) {
+        let order = |error: &RunError| error.failure().and_then(|it| it.sequence).unwrap_or(Sequence::MAX);
+        let error = error.into();
+        let mut first = lock(&self.error);
+        if first.as_ref().is_none_or(|first| order(&error) < order(first)) {
+            *first = Some(error);
         }
         self.signals.supervisor.wake();
     }
 
+    /// Returns why the run must end, if it must.
+    pub(crate) fn error(&self) -> Option<RunError> {
+        lock(&self.error).clone()
+    }
+
+    /// Like [`error`](Self::error), where neither a feeder nor a supervisor can have asked for a new plan.
     pub(crate) fn failure(&self) -> Option<Failure> {
-        lock(&self.failure).clone()
+        lock(&self.error).as_ref()?.failure().cloned()
     }
 
     /// The thread that runs queries while their workers are idle. It returns when the run ends.
     pub(crate) fn serve_queries(&self) {
         while !self.is_stopping.get() {
-            self.workers.iter().for_each(|port| port.desk.serve());
+            for port in &self.workers {
+                port.desk.serve();
+            }
             self.queries.wait(Duration::MAX);
         }
     }
@@ -448,12 +315,14 @@ impl Ports {
         let port = &self.workers[worker];
         // Relaxed: the count is only for the status.
         port.timers.store(count, Ordering::Relaxed);
-        if port.timers().0 == due {
+        if port.due() == due {
             return;
         }
-        // SeqCst: pairs with `sleep_until` and `Port::timers`. Either the supervisor sees these due times, or
+        // SeqCst: pairs with `sleep_until` and `Port::due`. Either the supervisor sees these due times, or
         // this worker sees that the supervisor would sleep past them.
-        port.due.iter().zip([due.plain, due.call]).for_each(|(it, due)| it.store(due, Ordering::SeqCst));
+        for (stored, due) in port.due.iter().zip([due.plain, due.call]) {
+            stored.store(due, Ordering::SeqCst);
+        }
         if due.first() < self.sleeps_until.load(Ordering::SeqCst) {
             self.signals.supervisor.wake();
         }
@@ -467,27 +336,37 @@ impl Ports {
 
     /// Returns when the first timers of all workers are due.
     pub(crate) fn due(&self) -> Due {
-        self.workers.iter().map(|port| port.timers().0).fold(Due::NEVER, Due::earliest)
+        self.workers.iter().map(|port| port.due()).fold(Due::NEVER, Due::earliest)
     }
 
     /// Returns the entries for the scheduled calls that are due by `until`, once every worker that has such
     /// calls has offered them, after it handled the entries below `next`.
     pub(crate) fn take_due_calls(
         &self,
-        (until, next): (u64, Sequence),
+        until: u64,
+        next: Sequence,
         max_calls: usize,
-    ) -> Option<Vec<(Origin, u64, Vec<u8>)>> {
-        let has_due_calls = |port: &&Port| port.timers().0.call <= until;
+    ) -> Option<Vec<OwnCall>> {
+        let has_due_calls = |port: &Port| port.due().call <= until;
         let has_offered =
             |port: &Port| lock(&port.offer).as_ref().is_some_and(|it| it.until == until && it.next >= next);
-        self.workers.iter().filter(has_due_calls).all(has_offered).then_some(())?;
-        let (mut calls, mut others) = (Vec::new(), self.due().plain);
-        for port in &self.workers {
-            let offer = lock(&port.offer).take().filter(|_| has_due_calls(&port));
-            others = others.min(offer.as_ref().map_or(port.timers().0.call, |offer| offer.later));
-            calls.extend(offer.into_iter().flat_map(|offer| offer.calls));
+        if self.workers.iter().any(|port| has_due_calls(port) && !has_offered(port)) {
+            return None;
         }
-        Some(timers::entries(calls, others, (until, max_calls))).filter(|entries| !entries.is_empty())
+        let mut calls = Vec::new();
+        let mut others = self.due().plain;
+        for port in &self.workers {
+            let offer = lock(&port.offer).take();
+            match offer {
+                Some(offer) if has_due_calls(port) => {
+                    others = others.min(offer.later);
+                    calls.extend(offer.calls);
+                }
+                _ => others = others.min(port.due().call),
+            }
+        }
+        let entries = timers::entries(calls, others, until, max_calls);
+        if entries.is_empty() { None } else { Some(entries) }
     }
 
     /// Turns a tentative call into a tick unless its timer is the first of all. The stages must have handled
@@ -497,7 +376,7 @@ impl Ports {
         let Some(timer) = entry.tentative_timer() else { return entry };
         let first = self.due().first();
         let is_first =
-            |port: &Port| port.timers().0.call == first && port.first_timer.get() == timer.cast_signed();
+            |port: &Port| port.due().call == first && port.first_timer.get() == timer.cast_signed();
         if first != NEVER && self.workers.iter().any(is_first) {
             return entry;
         }
@@ -506,6 +385,6 @@ impl Ports {
     }
 
     pub(crate) fn timers(&self) -> usize {
-        self.workers.iter().map(|port| port.timers().1).sum()
+        self.workers.iter().map(|port| port.timers()).sum()
     }
 }

@@ -48,12 +48,19 @@ impl Desk {
     fn run(&self, parked: &Parked) {
         let Some((state, sequence)) = parked else { return };
         let queries = std::mem::take(&mut *lock(&self.queries));
-        queries.into_iter().for_each(|query| query(&**state, *sequence));
+        for query in queries {
+            query(&**state, *sequence);
+        }
     }
 
     /// Fails the queued queries, and drops the state unless a query is still reading it.
     pub(crate) fn close(&self) {
         let queries = std::mem::take(&mut *lock(&self.queries));
-        drop((queries, self.parked.try_lock().ok().and_then(|mut parked| parked.take())));
+
+        let Ok(mut parked) = self.parked.try_lock() else { return };
+        let state = parked.take();
+        drop(parked);
+        drop(queries);
+        drop(state);
     }
 }

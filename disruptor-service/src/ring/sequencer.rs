@@ -12,6 +12,7 @@ use crate::base::failure::{Failure, FailureKind};
 use crate::base::identity::{Caller, Identity};
 use crate::base::session::{Session, SessionEvent};
 use crate::base::slot::{Header, Slot};
+use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
 use crate::handler::isolation::Guard;
 use crate::sessions::Change;
@@ -41,7 +42,8 @@ pub(crate) struct Sequencer<D: Declaration> {
     /// The open session of each client.
     sessions: HashMap<u128, Session>,
     /// The identity that was last added to the ports, and its index.
-    latest: (Identity, u64),
+    latest: Identity,
+    latest_index: u64,
     /// [`Header::IDENTIFIED`] if the last call that named its client has the latest identity, and otherwise 0.
     continued_flag: u32,
 }
@@ -49,7 +51,8 @@ pub(crate) struct Sequencer<D: Declaration> {
 impl<D: Declaration> Sequencer<D> {
     /// `continued` is what [`continued`](Self::continued) has returned at this cursor.
     pub(crate) fn new(
-        (cursor, continued): (Cursor, Identity),
+        cursor: Cursor,
+        continued: Identity,
         build: u32,
         skipped: Vec<Sequence>,
         ports: &Arc<Ports>,
@@ -66,7 +69,8 @@ impl<D: Declaration> Sequencer<D> {
             guard: ports.signals.guard(""),
             ports: Arc::clone(ports),
             sessions: lock(&ports.sessions).open(),
-            latest: (Identity::default(), 0),
+            latest: Identity::default(),
+            latest_index: 0,
             continued_flag: 0,
         };
         sequencer.continued_flag =
@@ -79,7 +83,7 @@ impl<D: Declaration> Sequencer<D> {
         if self.continued_flag == 0 {
             Identity::default()
         } else {
-            Identity { event: None, ..self.latest.0.clone() }
+            Identity { event: None, ..self.latest.clone() }
         }
     }
 
@@ -94,12 +98,12 @@ impl<D: Declaration> Sequencer<D> {
         if caller.is_none() && session.is_none() {
             return 0;
         }
-        let latest = &self.latest.0;
-        if (latest.caller.as_ref().map(Caller::as_str), latest.session, latest.event)
-            != (caller, session, event)
-        {
-            let identity = Identity { caller: caller.and_then(Caller::parse), session, event };
-            self.latest = (identity.clone(), self.ports.add_identity(identity));
+        let is_latest = self.latest.caller.as_ref().map(Caller::as_str) == caller
+            && self.latest.session == session
+            && self.latest.event == event;
+        if !is_latest {
+            self.latest = Identity { caller: caller.and_then(Caller::parse), session, event };
+            self.latest_index = self.ports.add_identity(self.latest.clone());
         }
         Header::IDENTIFIED
     }
@@ -107,21 +111,23 @@ impl<D: Declaration> Sequencer<D> {
     /// Returns the flags of the entry's slot. An entry that would open or close a session again does nothing.
     #[cold]
     fn change_session(&mut self, sequence: Sequence, entry: SessionEntry, caller: Option<&str>) -> u32 {
-        let (session, event, change) = match entry {
+        let (session, event) = match entry {
             SessionEntry::Open { client } if !self.sessions.contains_key(&client) => {
                 let session = Session(sequence.cast_unsigned());
                 self.sessions.insert(client, session);
-                (session, SessionEvent::Opened(session), Change::Open(client, caller.and_then(Caller::parse)))
+                let change = Change::Open(client, caller.and_then(Caller::parse));
+                lock(&self.ports.sessions).queue(change);
+                (session, SessionEvent::Opened(session))
             }
             SessionEntry::Close { client, session, reason }
                 if self.sessions.get(&client) == Some(&session) =>
             {
                 self.sessions.remove(&client);
-                (session, SessionEvent::Closed(session, reason), Change::Close(session, reason))
+                lock(&self.ports.sessions).queue(Change::Close(session, reason));
+                (session, SessionEvent::Closed(session, reason))
             }
             _ => return Header::TICK,
         };
-        lock(&self.ports.sessions).queue(change);
         let told = if self.skipped.binary_search(&sequence).is_ok() { 0 } else { Header::SESSION_EVENT };
         self.identify(caller, Some(session), Some(event)) | told | Header::CHANGES_SESSIONS | Header::TICK
     }
@@ -148,40 +154,51 @@ impl<D: Declaration> Sequencer<D> {
         Header { sequence: next - 1, time, timer: 0, version, flags: 0 }
     }
 
-    /// Fills a slot with the entry that was written at `time`. After an error, the slot's header is stale.
+    /// Fills a slot with an entry. After an error, the slot's header is stale.
     #[inline(always)]
     pub(crate) fn fill(
         &mut self,
         slot: &mut Slot<D::Event>,
-        (sequence, time): (Sequence, u64),
+        Stamp { sequence, time }: Stamp,
         entry: Entry<'_>,
     ) -> Result<(), Failure> {
-        let entry = match entry {
-            Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. }
-                // A message is logged again if a disk failure has hidden its first copy from the courier.
-                if !self.ports.channels.accept(sender, end, input) =>
-            {
-                Entry::Tick
-            }
-            entry => entry,
+        let entry = self.accept_message(entry);
+        let mut flags = self.read(&mut slot.event, sequence, entry)?;
+        self.cursor.next = sequence + 1;
+        self.cursor.time = self.cursor.time.max(time);
+        flags |= Header::ENTRY | self.rule_flags(sequence) | self.origin_flags(entry);
+        let timer = match entry {
+            Entry::Call { origin: Origin::Timer { timer, .. }, .. } => timer,
+            _ => self.latest_index,
         };
-        let flags = match entry {
+        slot.header = Header { flags, timer, ..self.marker() };
+        Ok(())
+    }
+
+    /// Moves an inbox past a message, or returns a tick instead of a message that isn't the next one. A message
+    /// is logged again if a disk failure has hidden its first copy from the courier.
+    #[inline(always)]
+    fn accept_message<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
+        if let Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. } = entry
+            && !self.ports.channels.accept(sender, end, input)
+        {
+            return Entry::Tick;
+        }
+        entry
+    }
+
+    /// Decodes a call into the event, or acts on another entry. Returns the flags that say what the slot holds.
+    #[inline(always)]
+    fn read(&mut self, event: &mut D::Event, sequence: Sequence, entry: Entry<'_>) -> Result<u32, Failure> {
+        Ok(match entry {
             Entry::Call { input, has_id, .. } if self.skipped.binary_search(&sequence).is_err() => {
-                let decoded = self.guard.run(sequence, FailureKind::Input, || {
-                    // In a replay, the call may land in a different slot, so no data from the slot's previous
-                    // call may remain.
-                    D::reset(&mut slot.event, &self.initial);
-                    if self.has_later_input && !self.ports.is_live.get() {
-                        check_fields::<D>(input)?;
-                    }
-                    D::decode_input(&mut slot.event, input)
-                });
-                match decoded {
-                    Ok(Ok(())) if has_id => Header::CALL | Header::FROM_CLIENT | Header::HAS_ID,
-                    Ok(Ok(())) if entry.is_from_client() => Header::CALL | Header::FROM_CLIENT,
-                    Ok(Ok(())) => Header::CALL,
-                    Ok(Err(error)) => return Err(undecodable(sequence, &error)),
-                    Err(panic) => return Err(undecodable(sequence, &panic)),
+                self.decode(event, sequence, input)?;
+                if has_id {
+                    Header::CALL | Header::FROM_CLIENT | Header::HAS_ID
+                } else if entry.is_from_client() {
+                    Header::CALL | Header::FROM_CLIENT
+                } else {
+                    Header::CALL
                 }
             }
             Entry::Call { .. } | Entry::Tick => Header::TICK,
@@ -197,32 +214,54 @@ impl<D: Declaration> Sequencer<D> {
             }
             Entry::Channel(entry) => self.change_channel(entry),
             Entry::Hashes(_) | Entry::Snapshot | Entry::SnapshotHash(_) => 0,
-        };
-        self.cursor.next = sequence + 1;
-        self.cursor.time = self.cursor.time.max(time);
-        let rules = match self.strict_from {
+        })
+    }
+
+    #[inline(always)]
+    fn decode(&self, event: &mut D::Event, sequence: Sequence, input: &[u8]) -> Result<(), Failure> {
+        let decoded = self.guard.run(sequence, FailureKind::Input, || {
+            // In a replay, the call may land in a different slot, so no data from the slot's previous call may
+            // remain.
+            D::reset(event, &self.initial);
+            if self.has_later_input && !self.ports.is_live.get() {
+                check_fields::<D>(input)?;
+            }
+            D::decode_input(event, input)
+        });
+        match decoded {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => Err(undecodable(sequence, &error)),
+            Err(panic) => Err(undecodable(sequence, &panic)),
+        }
+    }
+
+    /// Returns the flags that say which checks apply to an entry.
+    #[inline(always)]
+    fn rule_flags(&self, sequence: Sequence) -> u32 {
+        let strict = match self.strict_from {
             0 => Header::STRICT | Header::ALL_STRICT,
             from if sequence >= from => Header::STRICT,
             _ => 0,
         };
         let is_checked = sequence < self.handled_below || self.checked.contains(&sequence);
-        let checked = if is_checked { Header::CHECKED } else { 0 };
-        let (origin, timer) = match entry {
-            Entry::Call { origin: Origin::Timer { timer, .. }, .. } => (Header::SCHEDULED, Some(timer)),
+        if is_checked { strict | Header::CHECKED } else { strict }
+    }
+
+    /// Returns the flags that say who has made a call, and makes that identity the latest one.
+    #[inline(always)]
+    fn origin_flags(&mut self, entry: Entry<'_>) -> u32 {
+        match entry {
+            Entry::Call { origin: Origin::Timer { .. }, .. } => Header::SCHEDULED,
             Entry::Call { origin: Origin::Connection(call), caller, .. } => {
                 if let Some(call) = call {
-                    self.continued_flag =
-                        self.identify(caller, self.sessions.get(&call.client).copied(), None);
+                    let session = self.sessions.get(&call.client).copied();
+                    self.continued_flag = self.identify(caller, session, None);
                 }
-                (Header::FROM_CONNECTION | self.continued_flag, None)
+                Header::FROM_CONNECTION | self.continued_flag
             }
-            Entry::Call { caller: caller @ Some(_), .. } => (self.identify(caller, None, None), None),
-            _ => (0, None),
-        };
-        let (flags, timer) =
-            (flags | origin | rules | checked | Header::ENTRY, timer.unwrap_or(self.latest.1));
-        slot.header = Header { flags, timer, ..self.marker() };
-        Ok(())
+            Entry::Call { caller: caller @ Some(_), .. } => self.identify(caller, None, None),
+            _ => 0,
+        }
     }
 }
 

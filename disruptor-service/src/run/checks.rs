@@ -37,7 +37,7 @@ pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result
 
 /// Returns true if any stored data shows that the stages have handled this entry.
 pub(super) fn is_handled(Streams { log, outputs }: &Streams, sequence: Sequence) -> Result<bool, Failure> {
-    let has_output = matches!(Written::find(outputs)?, Written::UpTo(last, _) if last >= sequence);
+    let has_output = matches!(Written::find(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
     Ok(has_output || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)
 }
 
@@ -46,7 +46,10 @@ pub(crate) fn skip_obstacle(streams: &Streams, sequence: Sequence) -> Result<Opt
     if let Some(effect) = effect_beyond(&streams.log, sequence)? {
         return Ok(Some(format!("the effect `{effect}` has acted on call {sequence}")));
     }
-    Ok(is_handled(streams, sequence)?.then(|| format!("an earlier run has answered call {sequence}")))
+    if is_handled(streams, sequence)? {
+        return Ok(Some(format!("an earlier run has answered call {sequence}")));
+    }
+    Ok(None)
 }
 
 /// Records skips of inputs that the service hasn't tried. A skip is permanent, so it is refused if the stored
@@ -61,16 +64,15 @@ pub(super) fn force_skips(
         if decisions.skipped_inputs().contains(&sequence) {
             continue;
         }
-        let reason = if !(0..log.next_sequence()).contains(&sequence) {
-            "`force_skip` names a sequence that isn't in the log"
-        } else if is_handled(streams, sequence)? {
-            "`force_skip` names an input that the stages have already handled"
-        } else {
-            decisions.force_skip(sequence);
-            decisions.save(log)?;
-            continue;
-        };
-        return Err(Failure::new(FailureKind::Settings, reason).at(sequence));
+        let refuse = |reason| Err(Failure::new(FailureKind::Settings, reason).at(sequence));
+        if !(0..log.next_sequence()).contains(&sequence) {
+            return refuse("`force_skip` names a sequence that isn't in the log");
+        }
+        if is_handled(streams, sequence)? {
+            return refuse("`force_skip` names an input that the stages have already handled");
+        }
+        decisions.force_skip(sequence);
+        decisions.save(log)?;
     }
     Ok(decisions)
 }

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
 
-use crate::base::declaration::{Declaration, StageKind};
+use crate::base::declaration::{Declaration, effect_stages};
 use crate::base::failure::Failure;
 use crate::calls::gate::Gate;
-use crate::ring::ports::{EffectPort, Ports};
+use crate::ring::effect_port::EffectPort;
+use crate::ring::ports::Ports;
 use crate::stored::effect_names::{NOTE, position_name};
 use crate::stored::manifest::Manifest;
 use crate::stored::source::Source;
@@ -25,22 +26,24 @@ pub(super) struct EffectWatchdog<'a, R> {
     ports: &'a Ports,
     gate: &'a Gate<R>,
     /// The sum of the effects' positions, and since when it has been the same while an effect had work.
-    progress: Cell<(Sequence, Instant)>,
+    positions: Cell<Sequence>,
+    unchanged_since: Cell<Instant>,
 }
 
 impl<'a, R> EffectWatchdog<'a, R> {
     pub(super) fn new(ports: &'a Ports, gate: &'a Gate<R>) -> Self {
-        Self { ports, gate, progress: Cell::new((-1, Instant::now())) }
+        Self { ports, gate, positions: Cell::new(-1), unchanged_since: Cell::new(Instant::now()) }
     }
 
     pub(super) fn is_stuck(&self) -> bool {
         let positions = || self.ports.effects.iter().map(EffectPort::next);
         let has_work = positions().any(|next| next < self.gate.processed());
         let sum = positions().sum();
-        if !has_work || sum != self.progress.get().0 {
-            self.progress.set((sum, Instant::now()));
+        if !has_work || sum != self.positions.get() {
+            self.positions.set(sum);
+            self.unchanged_since.set(Instant::now());
         }
-        self.progress.get().1.elapsed() >= MAX_STALL_AT_STOP
+        self.unchanged_since.get().elapsed() >= MAX_STALL_AT_STOP
     }
 }
 
@@ -75,13 +78,12 @@ pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
 /// the snapshot.
 pub(super) fn open<D: Declaration>(log: &Stream, manifest: &Manifest) -> Result<Vec<EffectPort>, Failure> {
     let is_new = |id: &String| log.listed_effects().is_ok_and(|ids| !ids.unwrap_or_default().contains(id));
-    let effects = D::STAGES.iter().enumerate().filter(|(_, info)| info.kind == StageKind::Effect);
-    effects
-        .map(|(stage, info)| {
-            let id = &manifest.stage(info.name).id;
-            let start = if is_new(id) { log.next_sequence() } else { 0 };
-            let position = log.position(&position_name(id), start).map_err(Failure::storage)?;
-            Ok(EffectPort::new(stage, Some(position)))
-        })
-        .collect()
+    let mut ports = Vec::new();
+    for stage in effect_stages::<D>() {
+        let id = &manifest.stage(D::STAGES[stage].name).id;
+        let start = if is_new(id) { log.next_sequence() } else { 0 };
+        let position = log.position(&position_name(id), start).map_err(Failure::storage)?;
+        ports.push(EffectPort::new(stage, Some(position)));
+    }
+    Ok(ports)
 }

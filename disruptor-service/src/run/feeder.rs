@@ -3,6 +3,14 @@
 //!
 //! The feeder also moves the ring's stage `replicate`, which passes a slot once its entry is committed. So on
 //! the live leader, calls can enter the ring as soon as they are synced, for the stages that don't wait for it.
+//!
+//! A new leader may replace an entry that isn't committed, so these rules keep such an entry from having any
+//! result:
+//!
+//! - Only the calls of clients run ahead of the commit. Every other entry acts when the sequencer reads it.
+//! - A marker waits until no slot is ahead, so a snapshot or an answer to a retry includes only committed
+//!   entries.
+//! - At most half of the ring is ahead. Only the feeder can release those slots, so it must never wait for them.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -17,10 +25,12 @@ use disruptor_pipeline::Batch;
 use super::pace::{Pace, Role};
 use super::shared::{Requests, RunHandle, Shared};
 use crate::base::declaration::Declaration;
-use crate::base::failure::{Failure, FailureKind};
+use crate::base::failure::{Failure, RunError};
 use crate::base::slot::{Header, Slot};
+use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
-use crate::ring::ports::Part;
+use crate::ring::parts::Part;
+use crate::ring::ports::QueuedRecord;
 use crate::ring::sequencer::Sequencer;
 use crate::stages::wiring::Feed;
 use crate::stored::entry::{Entry, Origin};
@@ -68,11 +78,18 @@ impl Replicate {
         Self { word, ..Self::default() }
     }
 
+    /// Returns how many more slots may be ahead of the commit.
+    fn room(&self, half_ring: usize) -> usize {
+        assert!(self.ahead.len() <= half_ring, "at most half of the ring is ahead of the commit");
+        half_ring - self.ahead.len()
+    }
+
     /// Passes the slots whose entries are committed, and runs the stages of this thread.
     fn advance(&mut self, committed: Sequence, guests: &mut Option<&mut Guests<'_>>) {
         self.committed = committed;
         self.ahead.drain(..self.ahead.partition_point(|sequence| *sequence < committed));
         assert!(self.ahead.is_empty() || self.word.is_some(), "only `replicate` can hold a slot back");
+        assert!(self.ahead.len() as Sequence <= self.published, "only published slots are held back");
         if let Some(guests) = guests {
             guests.run(self.word.map(|word| (word, self.published - self.ahead.len() as Sequence)));
         }
@@ -84,30 +101,45 @@ impl<D: Declaration> Feeder<D> {
         self.consumer.read_ahead();
         let fed = self.feed(&mut *feed, &mut guests);
         drop(feed);
-        // After a failure, the stages still get every slot before it.
-        loop {
-            self.handle.stopper.resume();
-            self.replicate.advance(self.consumer.ends().0, &mut guests);
-            let Some(&first) = self.replicate.ahead.front().filter(|_| !lock(&self.handle.requests).stop)
-            else {
-                break;
-            };
-            let is_committed = |(committed, _)| committed > first;
-            if !self.consumer.wait_until(self.wait, is_committed) && !self.handle.stopper.is_stopped() {
-                break;
-            }
-        }
+        self.release_remaining_slots(&mut guests);
         match fed {
             Ok(()) => self.handle.ports.signals.supervisor.wake(),
-            Err(failure) => self.handle.ports.fail(failure),
+            Err(error) => self.handle.ports.fail(error),
         }
+    }
+
+    /// Lets the stages have the slots that are still ahead, as they are committed. So after a failure, they still
+    /// get every slot before it.
+    fn release_remaining_slots(&mut self, guests: &mut Option<&mut Guests<'_>>) {
+        loop {
+            self.handle.stopper.resume();
+            let (committed, _) = self.consumer.ends();
+            self.replicate.advance(committed, guests);
+            let Some(&first) = self.replicate.ahead.front() else { return };
+            if lock(&self.handle.requests).stop || !self.wait_for_log(|(committed, _)| committed > first) {
+                return;
+            }
+        }
+    }
+
+    /// Waits until the log's committed and synced ends meet a condition, or for a request. Returns false if the
+    /// log was closed.
+    #[inline]
+    fn wait_for_log(&mut self, holds: impl Fn((Sequence, Sequence)) -> bool) -> bool {
+        self.consumer.wait_until(self.wait, holds) || self.handle.stopper.is_stopped()
+    }
+
+    /// Returns the sequence of the first entry that isn't in the ring.
+    #[inline]
+    fn next_unpublished(&self) -> Sequence {
+        self.consumer.next_sequence() - Sequence::from(self.holds_entry)
     }
 
     fn feed(
         &mut self,
         feed: &mut dyn Feed<D::Event>,
         guests: &mut Option<&mut Guests<'_>>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RunError> {
         let half_ring = (self.handle.monitor.ring_size() / 2).max(1);
         let mut pace = Pace::default();
         loop {
@@ -125,21 +157,24 @@ impl<D: Declaration> Feeder<D> {
             }
             // A marker waits until all earlier slots are committed, so that markers can't fill the ring.
             let wants_marker = requests.marker || requests.snapshot || requests.due_calls.is_some();
-            let marker =
-                (wants_marker && self.replicate.ahead.is_empty()).then(|| std::mem::take(&mut *requests));
+            let sends_marker = wants_marker && self.replicate.ahead.is_empty();
+            let marker = if sends_marker { Some(std::mem::take(&mut *requests)) } else { None };
             drop(requests);
-            if marker.is_some_and(|requests| !self.publish_marker(feed, requests)) {
+            if let Some(requests) = marker
+                && !self.publish_marker(feed, requests)
+            {
                 return Ok(());
             }
-            self.holds_entry = self.holds_entry || self.consumer.try_next().map_err(unreadable)?.is_some();
-            let next = self.consumer.next_sequence() - Sequence::from(self.holds_entry);
+            if !self.holds_entry {
+                self.holds_entry = self.consumer.try_next().map_err(unreadable)?.is_some();
+            }
+            let next = self.next_unpublished();
             let mut count = if self.holds_entry { usize::try_from(committed - next).unwrap_or(0) } else { 0 };
             if count == 0 && self.holds_entry && !wants_marker && self.may_run_ahead()? {
-                // The feeder must never wait for slots that only it can release.
-                count = ((synced - next).max(1) as usize).min(half_ring - self.replicate.ahead.len());
+                count = ((synced - next).max(1) as usize).min(self.replicate.room(half_ring));
             }
             if count > 0 {
-                if marker.is_some() {
+                if sends_marker {
                     self.replicate.advance(committed, guests);
                 }
                 let turn = pace.next_turn(self.role(), Instant::now);
@@ -149,13 +184,14 @@ impl<D: Declaration> Feeder<D> {
                 if turn.yields && count > turn.max_entries {
                     thread::yield_now();
                 }
-            } else if marker.is_none() {
+            } else if !sends_marker {
                 pace.note_caught_up();
                 let reads_ahead = !self.holds_entry && self.replicate.word.is_some();
-                let has_moved =
-                    |ends: (Sequence, Sequence)| ends.0 > committed || reads_ahead && ends.1 > next;
-                if !self.consumer.wait_until(self.wait, has_moved) && !self.handle.stopper.is_stopped() {
-                    return Err(Failure::storage("the log was closed"));
+                let has_moved = |(now_committed, now_synced)| {
+                    now_committed > committed || reads_ahead && now_synced > next
+                };
+                if !self.wait_for_log(has_moved) {
+                    return Err(Failure::storage("the log was closed").into());
                 }
             }
         }
@@ -184,25 +220,32 @@ impl<D: Declaration> Feeder<D> {
 
     /// Returns false if the run is ending.
     fn publish_marker(&mut self, feed: &mut dyn Feed<D::Event>, requests: Requests) -> bool {
+        assert!(self.replicate.ahead.is_empty(), "a marker follows only committed entries");
         // Catch up with the consumer, which may have skipped sequences. It skips timer events that someone
         // has published directly to the log.
-        let next = self.consumer.next_sequence() - Sequence::from(self.holds_entry);
+        let next = self.next_unpublished();
         self.sequencer.cursor.next = self.sequencer.cursor.next.max(next.min(self.replicate.committed));
         let mut header = self.sequencer.marker();
         if requests.snapshot {
             header.flags |= self.begin_snapshot(false);
         }
         if let Some(due) = requests.due_calls {
-            (header.timer, header.flags) = (due, header.flags | Header::ASKS_FOR_CALLS);
+            header.timer = due;
+            header.flags |= Header::ASKS_FOR_CALLS;
         }
-        let is_open = feed.publish(1, &mut |slots| slots.for_each(|slot| slot.header = header));
+        let is_open = feed.publish(1, &mut |slots| {
+            for slot in slots {
+                slot.header = header;
+            }
+        });
         self.replicate.published += Sequence::from(is_open);
         is_open
     }
 
     /// Publishes a batch that begins with the consumer's current entry. Returns false if the run is ending.
-    fn publish(&mut self, feed: &mut dyn Feed<D::Event>, mut count: usize) -> Result<bool, Failure> {
-        let (ports, next) = (&self.handle.ports, self.sequencer.cursor.next);
+    fn publish(&mut self, feed: &mut dyn Feed<D::Event>, mut count: usize) -> Result<bool, RunError> {
+        let ports = &self.handle.ports;
+        let next = self.sequencer.cursor.next;
         if !ports.is_live.get() && ports.side_run.is_aside() {
             // The other run judges each entry first, so that no effect acts on a call at which it fails.
             let first = self.consumer.next_sequence() - 1;
@@ -211,8 +254,7 @@ impl<D: Declaration> Feeder<D> {
             }
             count = count.min((self.shared.gate.processed() - first).max(1) as usize);
         } else if !ports.is_live.get() {
-            let log = lock(&self.shared.current).streams.as_ref().map(|streams| streams.log.clone());
-            let Some(log) = log else { return Ok(false) };
+            let Some(log) = self.shared.log() else { return Ok(false) };
             lock(&self.handle.watch).follow(&log, ports, next)?;
             self.sequencer.checked = self.consumer.checked();
         }
@@ -225,9 +267,10 @@ impl<D: Declaration> Feeder<D> {
             return Ok(false);
         }
         let mut filled = Ok(());
-        let is_open =
-            feed.publish(if is_scheduled { 1 } else { count }, &mut |slots| filled = self.fill(slots));
-        filled.map(|()| is_open)
+        let count = if is_scheduled { 1 } else { count };
+        let is_open = feed.publish(count, &mut |slots| filled = self.fill(slots));
+        filled?;
+        Ok(is_open)
     }
 
     /// Returns the sequence below which every entry has passed this run's collector.
@@ -243,7 +286,7 @@ impl<D: Declaration> Feeder<D> {
             if self.handle.ports.is_stopping.get() {
                 return false;
             }
-            self.shared.wait(Some(Instant::now() + STOP_POLL_INTERVAL), || holds().then_some(()));
+            self.shared.wait_until(Instant::now() + STOP_POLL_INTERVAL, &holds);
         }
         true
     }
@@ -251,7 +294,8 @@ impl<D: Declaration> Feeder<D> {
     /// Fills the slots, starting with the consumer's current entry. Unused slots become markers.
     fn fill(&mut self, mut slots: Batch<'_, Slot<D::Event>>) -> Result<(), Failure> {
         let mut last_call: Option<&mut Header> = None;
-        let (mut filled, mut is_first) = (Ok(()), true);
+        let mut filled = Ok(());
+        let mut is_first = true;
         self.holds_entry = false;
         self.replicate.published += slots.len() as Sequence;
         for slot in slots.by_ref() {
@@ -305,10 +349,11 @@ impl<D: Declaration> Feeder<D> {
         let Replicate { committed, ahead, .. } = &self.replicate;
         let call = self.consumer.next_if(|event| {
             let may_enter = !is_first && (event.sequence < *committed || !ahead.is_empty());
-            Some((Entry::decode_plain(&event).filter(|_| may_enter)?, event.sequence, event.time_nanos()))
+            let call = Entry::decode_plain(&event)?;
+            if may_enter { Some((call, Stamp::of(&event))) } else { None }
         });
-        let Some((call, sequence, time)) = call else { return Ok(false) };
-        self.sequencer.fill(slot, (sequence, time), call)?;
+        let Some((call, stamp)) = call else { return Ok(false) };
+        self.sequencer.fill(slot, stamp, call)?;
         Ok(true)
     }
 
@@ -319,21 +364,20 @@ impl<D: Declaration> Feeder<D> {
         let Some(event) = event.map_err(unreadable)? else { return Ok(false) };
         let entry = Entry::decode(&event);
         let is_ahead = event.sequence >= self.replicate.committed;
-        let must_wait = |entry: Entry<'_>| match is_ahead {
-            true => self.replicate.ahead.is_empty() || !entry.is_from_client(),
-            false => entry.tentative_timer().is_some(),
+        let must_wait = |entry: Entry<'_>| {
+            if is_ahead {
+                self.replicate.ahead.is_empty() || !entry.is_from_client()
+            } else {
+                entry.tentative_timer().is_some()
+            }
         };
         if !is_first && entry.map_or(is_ahead, must_wait) {
             self.holds_entry = true;
             return Ok(false);
         }
-        let Some(entry) = entry else {
-            return Err(
-                Failure::new(FailureKind::Version, "the entry has an unknown format").at(event.sequence)
-            );
-        };
+        let Some(entry) = entry else { return Err(Failure::unknown_entry(event.sequence)) };
         let ports = &self.handle.ports;
-        self.sequencer.fill(slot, (event.sequence, event.time_nanos()), ports.confirm(entry))?;
+        self.sequencer.fill(slot, Stamp::of(&event), ports.confirm(entry))?;
         match entry {
             Entry::Call { origin: Origin::Connection(Some(call)), .. } => {
                 lock(&ports.client_calls).push_back(call);
@@ -347,7 +391,8 @@ impl<D: Declaration> Feeder<D> {
                 }
             }
             Entry::Hashes(record) => {
-                lock(&ports.hash_records).push_back((record.bytes.to_vec(), record.scheduled));
+                let queued = QueuedRecord { bytes: record.bytes.to_vec(), scheduled: record.scheduled };
+                lock(&ports.hash_records).push_back(queued);
                 slot.header.flags |= Header::HASHES;
             }
             // Standbys and the live leader take the snapshot. A leader that is still replaying ignores the

@@ -25,17 +25,19 @@ const WARNING_DELAY: Duration = Duration::from_secs(3);
 
 /// Waits for processes that run all the stages that this process doesn't run.
 pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<(), Failure> {
-    let Some(directory) = shared.config.directory.as_deref().filter(|_| !wiring.elsewhere.is_empty()) else {
+    let Some(directory) = shared.config.directory.as_deref() else { return Ok(()) };
+    if wiring.elsewhere.is_empty() {
         return Ok(());
-    };
+    }
     let unusable = |error| Failure::storage(format!("cannot listen in {}: {error}", directory.display()));
     let is_stopping = {
         let shared = Arc::clone(shared);
-        move || lock(&shared.commands).stop.is_some()
+        move || shared.is_stopping()
     };
     let listener = Listener::bind(directory).map_err(unusable)?;
     let ring = ring_name(directory, wiring.ports.has_side_run.get()).map_err(unusable)?;
-    let (mut missing, mut links) = (wiring.elsewhere.clone(), Vec::new());
+    let mut missing = wiring.elsewhere.clone();
+    let mut links = Vec::new();
     let mut warn_at = Some(Instant::now() + WARNING_DELAY);
     let gathered = loop {
         let names: Vec<_> = missing.iter().map(|stage| D::STAGES[*stage].name).collect();
@@ -52,8 +54,13 @@ pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
             warn::<D>(&names, directory);
         }
         match listener.accept(STOP_POLL_INTERVAL) {
-            // A process that isn't admitted sees the connection close, and tries again.
-            Ok(stream) => links.extend(stream.and_then(|it| admit::<D>(it, shared, &mut missing).ok()?)),
+            Ok(None) => {}
+            Ok(Some(stream)) => {
+                // A process that isn't admitted sees the connection close, and tries again.
+                if let Ok(Some(link)) = admit::<D>(stream, shared, &mut missing) {
+                    links.push(link);
+                }
+            }
             Err(error) => break Err(unusable(error)),
         }
     };
@@ -99,6 +106,9 @@ fn admit<D: Declaration>(
         return message::write(&stream, &Down::Refused { build }, &[]).map(|()| None);
     }
     let stages: Vec<_> = missing.extract_if(.., |stage| hello.stages.contains(stage)).collect();
+    if stages.is_empty() {
+        return Ok(None);
+    }
     let names: Vec<_> = stages.iter().map(|stage| D::STAGES[*stage].name).collect();
-    Ok((!stages.is_empty()).then(|| Arc::new(Link::new(stream, stages, names.join("`, `")))))
+    Ok(Some(Arc::new(Link::new(stream, stages, names.join("`, `")))))
 }

@@ -1,12 +1,25 @@
 //! Starts a run: loads a snapshot, creates the stages, and starts the threads.
+//!
+//! A recovery trusts only the stored data, and the feeder replays the log as it would read new calls. Each kind
+//! of result has its own record of what has already left the service, so the replay repeats none:
+//!
+//! | result | record |
+//! |---|---|
+//! | outputs | the last output in the stream. The snapshot is chosen so that none before it is missing |
+//! | effects | their stored positions, and the follow-up calls in the log |
+//! | replies, private messages, channels | the snapshot's tables, which the replay continues |
+//!
+//! An error before the stages have started leaves no thread behind. From then on, errors go to the ports, so
+//! that the supervisor ends the run in the usual way.
 
-use std::io;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use disruptor_engine::{HOLD_PREFIX, Start};
+use disruptor_engine::{Consumer, HOLD_PREFIX, Position, Start, Stream};
+use disruptor_journal::Sequence;
+use disruptor_pipeline::__private::HostWork;
 
 use super::effects;
 use super::feeder::{Feeder, Replicate};
@@ -17,25 +30,30 @@ use super::snapshots::SnapshotWriter;
 use super::threads::Threads;
 use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
+use crate::base::identity::Identity;
 use crate::base::status::SnapshotStatus;
 use crate::base::sync::{catch, lock, time};
 use crate::calls::clients::Clients;
+use crate::channels::SavedChannels;
 use crate::recovery::watch::Watch;
 use crate::recovery::{judge, survey};
-use crate::ring::placement::pin;
+use crate::ring::effect_port::EffectPort;
+use crate::ring::parts::Part;
+use crate::ring::placement::{Placement, pin};
 use crate::ring::plan::{Basis, Plan};
-use crate::ring::ports::{EffectPort, Ports};
+use crate::ring::ports::Ports;
 use crate::ring::sequencer::Sequencer;
-use crate::snapshot::{CloneCost, Snapshot, Store};
+use crate::sessions::Sessions;
+use crate::snapshot::{CloneCost, Sample, Saved, Snapshot, Store};
 use crate::stages::collector::Setup;
-use crate::stages::wiring::{Launched, Wiring};
+use crate::stages::wiring::{Feed, Launched, Wiring};
 use crate::stored::cursor::Cursor;
 use crate::stored::decisions::Decisions;
 use crate::stored::effect_names::origin_of;
 use crate::stored::hashes::Digest;
 use crate::stored::limits::Limits;
-use crate::stored::manifest;
-use crate::stored::outputs::{self, OutputWriter, Produced, Written};
+use crate::stored::manifest::{self, Manifest};
+use crate::stored::outputs::{self, OutputWriter, Produced, Tail, Written};
 use crate::stored::replies::Replies;
 
 /// `side_effects` are the ports of a [side run](crate::ring::side_run), which then runs the effects.
@@ -45,171 +63,406 @@ pub(super) fn start<D: Declaration>(
     decisions: Decisions,
     side_effects: Option<Arc<[EffectPort]>>,
 ) -> Result<Run<D>, Failure> {
-    let (Streams { log, outputs }, config) = (streams, &shared.config);
+    let Streams { log, outputs } = streams;
     if let Some(Err(reason)) = shared.signals.with_isolation(|it| it.begin_recovery()) {
         return Err(Failure::new(FailureKind::Crash, reason));
     }
     let store = Store::open(log)?;
-    let first_output = outputs.first_sequence().map_err(outputs::unavailable)?;
-    let hold =
-        outputs.position(&format!("{HOLD_PREFIX}service"), first_output).map_err(outputs::unavailable)?;
-    let (written, leads) = (Written::find(outputs)?, shared.signals.leads.get());
-    let note_version = log.note_version(manifest::NOTE);
-    let found = survey(log, (&*lock(&shared.recipe), config), &decisions, Some(written))?;
-    let (stored, problem, end) = (found.manifest.clone(), found.problem.clone(), found.log.end);
-    let samples = found.snapshots.first().map_or_else(Vec::new, |it| it.snapshot.samples.clone());
-    let newest_snapshot = found.snapshots.first().map_or(0, |it| it.snapshot.cursor.next);
-    let Plan { manifest, snapshot: loaded, resharded, needs_snapshot } =
-        judge(D::STAGES, config, found, leads)?;
-    let mut loaded = loaded.map(|(snapshot, bytes)| (Arc::unwrap_or_clone(snapshot), bytes));
-    let snapshot = loaded.as_ref().map(|(Snapshot { cursor, .. }, bytes)| SnapshotStatus {
-        next: cursor.next,
-        time: time(cursor.time),
-        bytes: *bytes,
-        pause: Duration::ZERO,
-    });
-    let loaded_hash = loaded.as_ref().map(|(snapshot, _)| snapshot.hash());
-    let sessions = loaded.as_ref().map(|(it, _)| it.sessions()).transpose()?.unwrap_or_default();
-    let continued = loaded.as_ref().map(|(it, _)| it.continued.clone()).unwrap_or_default();
-    let channels = loaded.as_mut().map(|(it, _)| std::mem::take(&mut it.channels)).unwrap_or_default();
-    let (cursor, produced, replies, states, clients) = match loaded {
-        Some((it, _)) => (it.cursor, it.produced, it.replies, it.states, it.clients),
-        None => (Cursor::START, Produced::NONE, Replies::default(), Vec::new(), Vec::new()),
-    };
-    // An older build has forgotten all clients when it wrote its snapshot.
-    let clients = Clients::decode(&clients, D::decode_reply).unwrap_or_else(|| Clients::new(cursor.next - 1));
-    let last_output = if let Written::UpTo(sequence, _) = written { sequence } else { -1 };
-    let handled_below = newest_snapshot.max(last_output + 1);
-    let preconditions = Preconditions { handled_below, needs_snapshot, has_resharded: !resharded.is_empty() };
-    let tail = outputs::read_tail(outputs, cursor.next.max(decisions.accepted_below))?;
-    shared.gate.set_processed(cursor.next);
-    shared.update(|current| {
-        let status = &mut current.status;
-        (status.recovery_from, status.recovery_to) = (cursor.next, log.committed().max(cursor.next));
-        (status.snapshot, status.snapshot_problem) = (snapshot, problem);
-        status.skips.clone_from(&decisions.skips);
-        for stage in status.skips.iter_mut().filter_map(|skip| skip.stage.as_mut()) {
-            manifest.stages.iter().find(|it| it.id == *stage).inspect(|it| stage.clone_from(&it.name));
-        }
-        current.manifest = Some(manifest.clone());
-    });
+    let outputs_hold = hold_outputs(outputs)?;
+    let (recovery, loaded) = Recovery::plan(shared, streams, decisions)?;
+    let tail = outputs::read_tail(outputs, recovery.cursor.next.max(recovery.decisions.accepted_below))?;
+    recovery.report(loaded.status);
 
     let (sender, parts) = channel();
-    let has_side_run = side_effects.is_some();
-    let effects = match side_effects {
-        Some(effects) => effects,
-        None => effects::open::<D>(log, &manifest)?.into(),
-    };
-    let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::clone(&shared.signals), sender));
-    ports.has_side_run.set(has_side_run);
-    let loaded_bytes = states.iter().map(|saved| saved.bytes.len()).sum();
-    *lock(&ports.clone_cost) = CloneCost::of_loaded(loaded_bytes, ports.usage());
-    if config.always_clones_states {
-        lock(&ports.clone_cost).forbid_replays();
-    }
-    ports.channels.restore(channels, D::TARGETS);
-    ports.strict_from.set(manifest.strict_from);
-    ports.version.set(cursor.version.into());
-    ports.outputs.set(produced.count as i64);
-    let (skipped, accepted_below) = (decisions.skipped_inputs(), decisions.accepted_below);
-    let collector = Setup {
-        gate: Arc::clone(&shared.gate),
-        first: cursor.next,
-        replies,
-        clients,
-        // Keep replies longer than the log keeps ids. After the log has recognized a retry, the calls in
-        // flight may still be processed before the collector looks up the reply.
-        reply_window: log.id_window() + 2 * log.ring_size() as i64,
-        writer: OutputWriter::new(outputs.publisher().linger(outputs::LINGER), written, tail, produced),
-        skipped: skipped.clone(),
-        accepted_below,
-        max_entry_bytes: log.max_event_bytes(),
-        replays_from: manifest.replays_from,
-        max_backlog: config.max_backlog,
-    };
-    let checked_from = decisions.skips.iter().map(|skip| skip.sequence + 1).fold(cursor.next, i64::max);
-    let skipped_effects = decisions.skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
-    let skipped_effects = skipped_effects.map(|skip| skip.sequence).collect();
-    let effect_origins = manifest.effects().map(|effect| origin_of(&effect.id)).collect();
-    let (planned_at, skips) = (leads.then_some(end), (decisions.skips.clone(), None));
-    let watch =
-        Watch { planned: manifest.clone(), stored, note_version, planned_at, skips, first: cursor.next };
-    let limits = Limits::new(log.max_event_bytes(), outputs.max_event_bytes());
-    let has_later_input = manifest.schemas.has_later_input(&config.contract);
-    let mut replayer = Replayer { baselines: Vec::new(), decisions: decisions.clone(), limits };
-    if resharded.is_empty() {
-        replayer.add_baseline(Baseline { next: cursor.next, hash: loaded_hash, digest: Digest::default() });
-    }
-    let basis = Basis { first: cursor.next, manifest, resharded, decisions, limits };
-    let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
-    wiring.collector = Some(collector);
-    wiring.placement = lock(&shared.placement).clone();
-    wiring.elsewhere = lock(&shared.recipe).places.elsewhere(D::STAGES, config).map_err(Failure::storage)?;
-    #[cfg(all(feature = "processes", target_os = "linux"))]
-    super::gather::gather(shared, &mut wiring)?;
-    let launched = catch(|| (lock(&shared.recipe).launch)(&mut wiring));
-    let Launched { feed, monitor, join, host, replicate } =
-        launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}")))??;
+    let ports = recovery.open_ports(side_effects, loaded.sessions, &loaded.states, sender)?;
+    ports.channels.restore(loaded.channels, D::TARGETS);
+    let collector = recovery.collector(loaded.replies, loaded.clients, tail);
+    let mut wiring = recovery.wire(&ports, loaded.states, collector)?;
+    let Launched { feed, monitor, join, host, replicate } = launch(shared, &mut wiring)?;
 
-    let consumer = log.consumer(Start::At(cursor.next));
-    let (requests, watch, stalls) = (Mutex::default(), watch.into(), vec![None; ports.effects.len()].into());
-    let handle = Arc::new(RunHandle { ports, monitor, stopper: consumer.stopper(), requests, watch, stalls });
-    let snapshot_hashes = Arc::default();
-    let mut sequencer = Sequencer::new((cursor, continued), config.version, skipped.clone(), &handle.ports);
-    sequencer.handled_below = handled_below;
-    sequencer.has_later_input = has_later_input;
-    let feeder = Feeder::<D> {
-        shared: Arc::clone(shared),
-        holds_entry: false,
-        consumer,
-        wait: wiring.placement.wait.unwrap_or_default(),
-        replicate: Replicate::new(replicate),
-        sequencer,
-        handle: Arc::clone(&handle),
-        snapshot_hashes: Arc::clone(&snapshot_hashes),
-        accepted_below,
-        checked_from,
-        skipped_effects,
-        effect_origins,
+    let consumer = log.consumer(Start::At(recovery.cursor.next));
+    let handle = Arc::new(RunHandle {
+        stalls: Mutex::new(vec![None; ports.effects.len()]),
+        ports,
+        monitor,
+        stopper: consumer.stopper(),
+        requests: Mutex::default(),
+        watch: Mutex::new(recovery.watch()),
+    });
+    let writer = recovery.snapshot_writer(&handle, store, outputs_hold, loaded.hash);
+    let sequencer = recovery.sequencer(&handle.ports, loaded.continued);
+    let feeder = recovery.feeder(&writer, consumer, sequencer, replicate, &wiring.placement);
+    let threads = Threads {
+        stages: join,
+        snapshots: spawn_snapshots(writer, parts),
+        feeder: spawn_feeder(feeder, feed, host, &wiring.placement),
     };
-    let writer = SnapshotWriter {
-        shared: Arc::clone(shared),
-        handle: Arc::clone(&handle),
-        log: log.clone(),
-        outputs: outputs.clone(),
-        skipped,
-        samples,
-        store,
-        outputs_hold: hold,
-        replayer,
-        snapshot_hashes,
-    };
-    let named = |job: &str| thread::Builder::new().name(format!("{}/{job}", D::NAME));
-    let started = |spawned: io::Result<JoinHandle<()>>| {
-        let fail = |error| handle.ports.fail(Failure::storage(format!("cannot start a thread: {error}")));
-        spawned.map_err(fail).ok()
-    };
-    let snapshots = started(named("snapshots").spawn(move || writer.run(&parts)));
-    let feeder = match (host, wiring.placement.cores.first().copied()) {
-        (Some(host), _) => {
-            // If that thread has ended, the ring has failed, which the supervisor notices.
-            drop(host.send(Box::new(move |guests| feeder.run(feed, Some(guests)))));
+    spawn_queries::<D>(&handle.ports);
+    shared.update(|current| current.run = Some(Arc::clone(&handle)));
+    Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, recovery.preconditions))
+}
+
+/// Opens the position that keeps the last output from retention.
+fn hold_outputs(outputs: &Stream) -> Result<Position, Failure> {
+    let first = outputs.first_sequence().map_err(outputs::unavailable)?;
+    outputs.position(&format!("{HOLD_PREFIX}service"), first).map_err(outputs::unavailable)
+}
+
+/// The parts of the chosen snapshot that a run takes over, or those of an empty log.
+struct Loaded<R> {
+    status: Option<SnapshotStatus>,
+    hash: Option<u64>,
+    states: Vec<Saved>,
+    replies: Replies,
+    clients: Clients<R>,
+    continued: Identity,
+    sessions: Sessions,
+    channels: SavedChannels,
+}
+
+impl<R> Loaded<R> {
+    fn empty() -> Self {
+        Self {
+            status: None,
+            hash: None,
+            states: Vec::new(),
+            replies: Replies::default(),
+            clients: Clients::new(-1),
+            continued: Identity::default(),
+            sessions: Sessions::default(),
+            channels: SavedChannels::default(),
+        }
+    }
+
+    fn of<D: Declaration<Reply = R>>(snapshot: Snapshot, bytes: usize) -> Result<Self, Failure> {
+        let next = snapshot.cursor.next;
+        Ok(Self {
+            status: Some(SnapshotStatus {
+                next,
+                time: time(snapshot.cursor.time),
+                bytes,
+                pause: Duration::ZERO,
+            }),
+            hash: Some(snapshot.hash()),
+            sessions: snapshot.sessions()?,
+            // An older build has forgotten all clients when it wrote its snapshot.
+            clients: Clients::decode(&snapshot.clients, D::decode_reply)
+                .unwrap_or_else(|| Clients::new(next - 1)),
+            states: snapshot.states,
+            replies: snapshot.replies,
+            continued: snapshot.continued,
+            channels: snapshot.channels,
+        })
+    }
+}
+
+/// What is known about a run before it has any thread.
+struct Recovery<'a, D: Declaration> {
+    shared: &'a Arc<Shared<D>>,
+    log: &'a Stream,
+    outputs: &'a Stream,
+    decisions: Decisions,
+    /// Where the replay begins, and the outputs up to there.
+    cursor: Cursor,
+    produced: Produced,
+    written: Written,
+    /// The manifest under which the stages run.
+    manifest: Manifest,
+    /// The stored manifest, and the version that its note had before it was read.
+    stored: Manifest,
+    note_version: u64,
+    /// See [`Watch::planned_at`].
+    planned_at: Option<Sequence>,
+    resharded: Vec<String>,
+    /// See [`Sequencer::has_later_input`].
+    has_later_input: bool,
+    /// The samples of the newest snapshot, and why a snapshot was left out.
+    samples: Vec<Sample>,
+    snapshot_problem: Option<String>,
+    preconditions: Preconditions,
+}
+
+impl<'a, D: Declaration> Recovery<'a, D> {
+    /// Reads the stored data, lets the judge decide, and loads the snapshot that it has chosen.
+    fn plan(
+        shared: &'a Arc<Shared<D>>,
+        Streams { log, outputs }: &'a Streams,
+        decisions: Decisions,
+    ) -> Result<(Self, Loaded<D::Reply>), Failure> {
+        let written = Written::find(outputs)?;
+        let leads = shared.signals.leads.get();
+        let note_version = log.note_version(manifest::NOTE);
+        let found = survey(log, &lock(&shared.recipe), &shared.config, &decisions, Some(written))?;
+        let stored = found.manifest.clone();
+        let snapshot_problem = found.problem.clone();
+        let end = found.log.end;
+        let newest = found.snapshots.first().map(|newest| &newest.snapshot);
+        let samples = newest.map_or_else(Vec::new, |it| it.samples.clone());
+        let last_output = if let Written::UpTo(last) = written { last.sequence } else { -1 };
+        let handled_below = newest.map_or(0, |it| it.cursor.next).max(last_output + 1);
+
+        let Plan { manifest, snapshot, snapshot_bytes, resharded, needs_snapshot } =
+            judge(D::STAGES, &shared.config, found, leads)?;
+        let cursor = snapshot.as_ref().map_or(Cursor::START, |it| it.cursor);
+        assert!(cursor.next <= end, "the judge chooses only a snapshot that the log reaches");
+        let produced = snapshot.as_ref().map_or(Produced::NONE, |it| it.produced);
+        let loaded = match snapshot {
+            Some(snapshot) => Loaded::of::<D>(Arc::unwrap_or_clone(snapshot), snapshot_bytes)?,
+            None => Loaded::empty(),
+        };
+        let preconditions =
+            Preconditions { handled_below, needs_snapshot, has_resharded: !resharded.is_empty() };
+        let planned_at = if leads { Some(end) } else { None };
+        let has_later_input = manifest.schemas.has_later_input(&shared.config.contract);
+        let recovery = Self {
+            shared,
+            log,
+            outputs,
+            decisions,
+            cursor,
+            produced,
+            written,
+            manifest,
+            stored,
+            note_version,
+            planned_at,
+            resharded,
+            has_later_input,
+            samples,
+            snapshot_problem,
+            preconditions,
+        };
+        Ok((recovery, loaded))
+    }
+
+    /// Shows in the status where the recovery begins and ends.
+    fn report(&self, snapshot: Option<SnapshotStatus>) {
+        let first = self.cursor.next;
+        self.shared.gate.set_processed(first);
+        self.shared.update(|current| {
+            let status = &mut current.status;
+            status.recovery_from = first;
+            status.recovery_to = self.log.committed().max(first);
+            status.snapshot = snapshot;
+            status.snapshot_problem.clone_from(&self.snapshot_problem);
+            status.skips.clone_from(&self.decisions.skips);
+            // A stored skip has the id of its stage, and the status shows the name.
+            for id in status.skips.iter_mut().filter_map(|skip| skip.stage.as_mut()) {
+                if let Some(stage) = self.manifest.stages.iter().find(|stage| stage.id == *id) {
+                    id.clone_from(&stage.name);
+                }
+            }
+            current.manifest = Some(self.manifest.clone());
+        });
+    }
+
+    fn open_ports(
+        &self,
+        side_effects: Option<Arc<[EffectPort]>>,
+        sessions: Sessions,
+        states: &[Saved],
+        parts: Sender<Part>,
+    ) -> Result<Arc<Ports>, Failure> {
+        let has_side_run = side_effects.is_some();
+        let effects = match side_effects {
+            Some(effects) => effects,
+            None => effects::open::<D>(self.log, &self.manifest)?.into(),
+        };
+        let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::clone(&self.shared.signals), parts));
+        ports.has_side_run.set(has_side_run);
+        let loaded_bytes = states.iter().map(|saved| saved.bytes.len()).sum();
+        *lock(&ports.clone_cost) = CloneCost::of_loaded(loaded_bytes, ports.usage());
+        if self.shared.config.always_clones_states {
+            lock(&ports.clone_cost).forbid_replays();
+        }
+        ports.strict_from.set(self.manifest.strict_from);
+        ports.version.set(self.cursor.version.into());
+        ports.outputs.set(self.produced.count as i64);
+        Ok(ports)
+    }
+
+    fn collector(&self, replies: Replies, clients: Clients<D::Reply>, tail: Tail) -> Setup<D::Reply> {
+        let publisher = self.outputs.publisher().linger(outputs::LINGER);
+        Setup {
+            gate: Arc::clone(&self.shared.gate),
+            first: self.cursor.next,
+            replies,
+            clients,
+            // Keep replies longer than the log keeps ids. After the log has recognized a retry, the calls in
+            // flight may still be processed before the collector looks up the reply.
+            reply_window: self.log.id_window() + 2 * self.log.ring_size() as i64,
+            writer: OutputWriter::new(publisher, self.written, tail, self.produced),
+            skipped: self.decisions.skipped_inputs(),
+            accepted_below: self.decisions.accepted_below,
+            max_entry_bytes: self.log.max_event_bytes(),
+            replays_from: self.manifest.replays_from,
+            max_backlog: self.shared.config.max_backlog,
+        }
+    }
+
+    fn limits(&self) -> Limits {
+        Limits::new(self.log.max_event_bytes(), self.outputs.max_event_bytes())
+    }
+
+    fn wire(
+        &self,
+        ports: &Arc<Ports>,
+        states: Vec<Saved>,
+        collector: Setup<D::Reply>,
+    ) -> Result<Wiring<D>, Failure> {
+        let Shared { config, placement, recipe, .. } = &**self.shared;
+        let basis = Basis {
+            first: self.cursor.next,
+            manifest: self.manifest.clone(),
+            resharded: self.resharded.clone(),
+            decisions: self.decisions.clone(),
+            limits: self.limits(),
+        };
+        let mut wiring = Wiring::new(Arc::clone(ports), basis, states, config);
+        wiring.collector = Some(collector);
+        wiring.placement = lock(placement).clone();
+        wiring.elsewhere = lock(recipe).places.elsewhere(D::STAGES, config).map_err(Failure::storage)?;
+        Ok(wiring)
+    }
+
+    fn watch(&self) -> Watch {
+        Watch {
+            planned: self.manifest.clone(),
+            stored: self.stored.clone(),
+            note_version: self.note_version,
+            planned_at: self.planned_at,
+            skips: self.decisions.skips.clone(),
+            skips_version: None,
+            first: self.cursor.next,
+        }
+    }
+
+    /// `loaded_hash` is that of the states with which the run begins.
+    fn snapshot_writer(
+        &self,
+        handle: &Arc<RunHandle>,
+        store: Store,
+        outputs_hold: Position,
+        loaded_hash: Option<u64>,
+    ) -> SnapshotWriter<D> {
+        let mut replayer =
+            Replayer { baselines: Vec::new(), decisions: self.decisions.clone(), limits: self.limits() };
+        if self.resharded.is_empty() {
+            replayer.add_baseline(Baseline {
+                next: self.cursor.next,
+                hash: loaded_hash,
+                digest: Digest::default(),
+            });
+        }
+        SnapshotWriter {
+            shared: Arc::clone(self.shared),
+            handle: Arc::clone(handle),
+            log: self.log.clone(),
+            outputs: self.outputs.clone(),
+            skipped: self.decisions.skipped_inputs(),
+            samples: self.samples.clone(),
+            store,
+            outputs_hold,
+            replayer,
+            snapshot_hashes: Arc::default(),
+        }
+    }
+
+    fn sequencer(&self, ports: &Arc<Ports>, continued: Identity) -> Sequencer<D> {
+        let config = &self.shared.config;
+        let skipped = self.decisions.skipped_inputs();
+        let mut sequencer = Sequencer::new(self.cursor, continued, config.version, skipped, ports);
+        sequencer.handled_below = self.preconditions.handled_below;
+        sequencer.has_later_input = self.has_later_input;
+        sequencer
+    }
+
+    /// The feeder compares the leader's hashes of snapshots with those of `writer`.
+    fn feeder(
+        &self,
+        writer: &SnapshotWriter<D>,
+        consumer: Consumer,
+        sequencer: Sequencer<D>,
+        replicate: Option<usize>,
+        placement: &Placement,
+    ) -> Feeder<D> {
+        let skips = &self.decisions.skips;
+        let skipped_effects = skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
+        Feeder {
+            shared: Arc::clone(self.shared),
+            holds_entry: false,
+            consumer,
+            wait: placement.wait.unwrap_or_default(),
+            replicate: Replicate::new(replicate),
+            sequencer,
+            handle: Arc::clone(&writer.handle),
+            snapshot_hashes: Arc::clone(&writer.snapshot_hashes),
+            accepted_below: self.decisions.accepted_below,
+            checked_from: skips.iter().map(|skip| skip.sequence + 1).fold(self.cursor.next, i64::max),
+            skipped_effects: skipped_effects.map(|skip| skip.sequence).collect(),
+            effect_origins: self.manifest.effects().map(|effect| origin_of(&effect.id)).collect(),
+        }
+    }
+}
+
+/// Waits for the stage processes, if there are any, and starts the stages.
+fn launch<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<Launched<D>, Failure> {
+    #[cfg(all(feature = "processes", target_os = "linux"))]
+    super::gather::gather(shared, wiring)?;
+    let launched = catch(|| (lock(&shared.recipe).launch)(wiring));
+    launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}")))?
+}
+
+/// Starts a thread of a run. If it can't, the run fails.
+fn spawn<D: Declaration>(
+    job: &str,
+    ports: &Ports,
+    work: impl FnOnce() + Send + 'static,
+) -> Option<JoinHandle<()>> {
+    match thread::Builder::new().name(format!("{}/{job}", D::NAME)).spawn(work) {
+        Ok(thread) => Some(thread),
+        Err(error) => {
+            ports.fail(Failure::no_thread(error));
             None
         }
-        (None, core) => started(named("feeder").spawn(move || {
-            let _pinned = core
-                .map(pin)
-                .transpose()
-                .inspect_err(|error| feeder.handle.ports.fail(Failure::storage(error)));
-            feeder.run(feed, None);
-        })),
-    };
-    // Nobody joins this thread, because a query may never return.
-    let ports = Arc::clone(&handle.ports);
-    if !ports.workers.is_empty() {
-        started(named("queries").spawn(move || ports.serve_queries()));
     }
-    let threads = Threads { stages: join, feeder, snapshots };
-    shared.update(|current| current.run = Some(Arc::clone(&handle)));
-    Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, preconditions))
+}
+
+fn spawn_snapshots<D: Declaration>(
+    writer: SnapshotWriter<D>,
+    parts: Receiver<Part>,
+) -> Option<JoinHandle<()>> {
+    let ports = Arc::clone(&writer.handle.ports);
+    spawn::<D>("snapshots", &ports, move || writer.run(&parts))
+}
+
+/// Gives the feeder to the ring's thread that waits for it, or else to a thread of its own.
+fn spawn_feeder<D: Declaration>(
+    feeder: Feeder<D>,
+    feed: Box<dyn Feed<D::Event>>,
+    host: Option<Sender<HostWork>>,
+    placement: &Placement,
+) -> Option<JoinHandle<()>> {
+    if let Some(host) = host {
+        // If that thread has ended, the ring has failed, which the supervisor notices.
+        drop(host.send(Box::new(move |guests| feeder.run(feed, Some(guests)))));
+        return None;
+    }
+    let core = placement.cores.first().copied();
+    let ports = Arc::clone(&feeder.handle.ports);
+    spawn::<D>("feeder", &ports, move || {
+        let pinned = core.map(pin);
+        if let Some(Err(error)) = &pinned {
+            feeder.handle.ports.fail(Failure::storage(error));
+        }
+        feeder.run(feed, None);
+    })
+}
+
+/// Nobody joins this thread, because a query may never return.
+fn spawn_queries<D: Declaration>(ports: &Arc<Ports>) {
+    if !ports.workers.is_empty() {
+        let served = Arc::clone(ports);
+        spawn::<D>("queries", ports, move || served.serve_queries());
+    }
 }

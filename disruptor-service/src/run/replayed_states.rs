@@ -13,9 +13,10 @@ use disruptor_journal::Sequence;
 use super::shared::{RunHandle, Shared};
 use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
+use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
+use crate::ring::parts::FrozenState;
 use crate::ring::plan::Basis;
-use crate::ring::ports::FrozenState;
 use crate::snapshot::{NOTES, Snapshot};
 use crate::stages::machine::Machine;
 use crate::stored::decisions::Decisions;
@@ -94,7 +95,7 @@ impl Replayer {
 
     fn replay<D: Declaration>(&self, target: &Target<'_, D>) -> Result<Vec<FrozenState>, Unreplayed> {
         let Target { shared, handle, log, next, .. } = *target;
-        let is_ending = || handle.ports.is_stopping.get() || lock(&shared.commands).stop.is_some();
+        let is_ending = || handle.ports.is_stopping.get() || shared.is_stopping();
         let (baseline, snapshot) = self.load_baseline(log)?;
         if is_ending() {
             return Err(Unreplayed::Abandoned);
@@ -104,7 +105,7 @@ impl Replayer {
         let basis =
             Basis { first: baseline.next, manifest, resharded: Vec::new(), decisions, limits: self.limits };
         let recipe = lock(&shared.recipe);
-        let mut machine = Machine::repeating((&recipe, &shared.config), snapshot, basis, next)?;
+        let mut machine = Machine::repeating(&recipe, &shared.config, snapshot, basis, next)?;
         drop(recipe);
 
         let mut digest = baseline.digest;
@@ -118,7 +119,7 @@ impl Replayer {
             let Some((event, entry)) = event.and_then(|event| Some((event, Entry::decode(&event)?))) else {
                 return Err(Unreplayed::Failed(format!("the log lacks sequence {}", machine.next())));
             };
-            let results = machine.apply((event.sequence, event.time_nanos()), entry)?;
+            let results = machine.apply(Stamp::of(&event), entry)?;
             digest.add_entry(event.sequence, results.hash());
             for change in &machine.schedule_changes {
                 digest.add_schedule(event.sequence, change);
@@ -144,7 +145,7 @@ impl Replayer {
             for name in NOTES {
                 // A recovery reports a snapshot that can't be read, and the next snapshot replaces it.
                 let Ok(Some(bytes)) = log.note(name) else { continue };
-                if !Snapshot::head(&bytes).is_ok_and(|(cursor, ..)| cursor.next == baseline.next) {
+                if !Snapshot::head(&bytes).is_ok_and(|head| head.cursor.next == baseline.next) {
                     continue;
                 }
                 let snapshot = Snapshot::decode(&bytes)?;

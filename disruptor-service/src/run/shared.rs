@@ -17,9 +17,14 @@ use crate::channels::Route;
 use crate::config::Config;
 use crate::recovery::watch::Watch;
 use crate::ring::placement::Placement;
-use crate::ring::ports::{Ports, Signals};
+use crate::ring::ports::Ports;
+use crate::ring::signals::Signals;
 use crate::stages::wiring::Recipe;
 use crate::stored::manifest::Manifest;
+
+/// How long one wait for the replication of notes takes, and the pause before the next.
+const NOTES_TIMEOUT: Duration = Duration::from_millis(250);
+const NOTES_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) struct Shared<D: Declaration> {
     pub(crate) config: Config,
@@ -80,8 +85,15 @@ pub(crate) struct RunHandle {
     pub(crate) stopper: Stopper,
     pub(crate) requests: Mutex<Requests>,
     pub(crate) watch: Mutex<Watch>,
-    /// For each effect that has work: its position, and since when it has been there.
-    pub(crate) stalls: Mutex<Vec<Option<(Sequence, Instant)>>>,
+    /// For each effect. It is `None` unless the effect has work.
+    pub(crate) stalls: Mutex<Vec<Option<Stall>>>,
+}
+
+/// An effect's position, and since when it has been there.
+#[derive(Clone, Copy)]
+pub(crate) struct Stall {
+    pub(crate) next: Sequence,
+    pub(crate) since: Instant,
 }
 
 /// What the feeder has been asked to do.
@@ -109,7 +121,8 @@ impl RunHandle {
 
 impl<D: Declaration> Shared<D> {
     pub(crate) fn new(config: Config, recipe: Recipe<D>) -> Self {
-        let (skips, accepted_divergences) = (config.skips.clone(), config.accepted_divergences.clone());
+        let skips = config.skips.clone();
+        let accepted_divergences = config.accepted_divergences.clone();
         let status = Status { build_version: config.version, ..Status::default() };
         Self {
             placement: Mutex::new(config.placement.clone()),
@@ -134,25 +147,46 @@ impl<D: Declaration> Shared<D> {
         self.signals.supervisor.wake();
     }
 
+    /// Returns true once the supervisor has been told to stop.
+    pub(crate) fn is_stopping(&self) -> bool {
+        lock(&self.commands).stop.is_some()
+    }
+
+    /// Returns the log, unless the service is detached.
+    pub(crate) fn log(&self) -> Option<Stream> {
+        lock(&self.current).streams.as_ref().map(|streams| streams.log.clone())
+    }
+
+    pub(crate) fn run(&self) -> Option<Arc<RunHandle>> {
+        lock(&self.current).run.clone()
+    }
+
     pub(crate) fn status(&self) -> Status {
         let current = lock(&self.current);
         let mut status = current.status.clone();
-        (status.leads, status.processed) = (self.signals.leads.get(), self.gate.processed());
+        status.leads = self.signals.leads.get();
+        status.processed = self.gate.processed();
         status.committed = current.streams.as_ref().map_or(status.processed, |it| it.log.committed());
         if let Some(run) = &current.run {
             status.version = run.ports.version.get() as u32;
-            (status.timers, status.outputs) = (run.ports.timers(), run.ports.outputs.get() as u64);
+            status.timers = run.ports.timers();
+            status.outputs = run.ports.outputs.get() as u64;
             let sessions = lock(&run.ports.sessions);
-            (status.sessions, status.dropped_messages) = (sessions.len(), sessions.dropped());
+            status.sessions = sessions.len();
+            status.dropped_messages = sessions.dropped();
             drop(sessions);
             status.warnings.clone_from(&lock(&run.ports.warnings));
             for (stage, time) in D::STAGES.iter().zip(&run.ports.handler_times) {
-                status.handlers.extend(time.get().map(|time| HandlerStatus { stage: stage.name, time }));
+                if let Some(time) = time.get() {
+                    status.handlers.push(HandlerStatus { stage: stage.name, time });
+                }
             }
             let stalls = lock(&run.stalls);
             let effects = run.ports.effects.iter().zip(&*stalls).map(|(port, stall)| {
-                let stall = stall.filter(|(next, _)| *next == port.next());
-                let stalled = stall.map_or(Duration::ZERO, |(_, since)| since.elapsed());
+                let stalled = match stall {
+                    Some(stall) if stall.next == port.next() => stall.since.elapsed(),
+                    _ => Duration::ZERO,
+                };
                 EffectStatus { stage: D::STAGES[port.stage].name, next: port.next(), stalled }
             });
             status.effects = effects.collect();
@@ -182,7 +216,9 @@ impl<D: Declaration> Shared<D> {
 
     /// Makes the collector run, so that it answers retries and new connections.
     pub(crate) fn send_marker(&self) {
-        lock(&self.current).run.iter().for_each(|run| run.send_marker());
+        if let Some(run) = &lock(&self.current).run {
+            run.send_marker();
+        }
     }
 
     /// Replaces the error of a closed gate with its reason.
@@ -196,9 +232,22 @@ impl<D: Declaration> Shared<D> {
         match self.readable_run() {
             Err(error @ (CallError::Closed | CallError::Failed(_))) => error,
             _ if !self.signals.leads.get() => CallError::NotLeader,
-            _ if lock(&self.commands).stop.is_some() => CallError::Closed,
+            _ if self.is_stopping() => CallError::Closed,
             _ => CallError::Recovering,
         }
+    }
+
+    /// On the supervisor's thread, waits until the log's notes are replicated. A standby that took over without
+    /// them would compute a different state.
+    pub(crate) fn wait_for_standbys(&self, log: &Stream) {
+        while !log.wait_for_notes(NOTES_TIMEOUT) && !self.is_stopping() {
+            self.signals.supervisor.wait(NOTES_RETRY_INTERVAL);
+        }
+    }
+
+    /// Like [`wait`](Self::wait), for a condition.
+    pub(crate) fn wait_until(&self, deadline: Instant, holds: impl Fn() -> bool) {
+        self.wait(Some(deadline), || if holds() { Some(()) } else { None });
     }
 
     /// Waits until `check` returns a value, or until the deadline. `check` runs again whenever the status or

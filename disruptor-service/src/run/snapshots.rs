@@ -1,10 +1,15 @@
 //! Collects the parts of a snapshot from the stages, and saves them.
+//!
+//! A snapshot is a slot of the ring, so every stage contributes its part between the same two entries. A
+//! recovery from the snapshot repeats nothing before that slot. So the snapshot is stored only once everything
+//! that the earlier entries have caused is durable: their outputs, the work of their effects, and the follow-up
+//! calls of those. [`crate::snapshot`] says what retention may then remove.
 
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_engine::{Position, Stream};
+use disruptor_engine::{Position, Receipt, Stream};
 use disruptor_journal::Sequence;
 
 use super::replayed_states::{Baseline, Replayer, Target, Unreplayed};
@@ -15,7 +20,8 @@ use crate::base::status::{SnapshotStatus, Warning};
 use crate::base::sync::{lock, time};
 use crate::channels::{Inboxes, Outboxes, SavedChannels};
 use crate::recovery::{recent_inputs, sample};
-use crate::ring::ports::{EffectPort, FrozenState, Part};
+use crate::ring::effect_port::EffectPort;
+use crate::ring::parts::{FrozenState, Part};
 use crate::snapshot::{Sample, Saved, Sizing, Snapshot, Store};
 use crate::stored::cursor::Cursor;
 use crate::stored::entry::{Entry, SnapshotHash};
@@ -54,6 +60,21 @@ struct Collected {
     digest: Digest,
 }
 
+/// The parts of a snapshot, as the stages have sent them.
+struct Received {
+    states: Vec<FrozenState>,
+    /// An effect that was in the middle of a batch.
+    unfinished_effect: Option<usize>,
+    replies: Replies,
+    encoded_clients: Result<Vec<u8>, String>,
+    encoded_sessions: Vec<u8>,
+    outboxes: Outboxes,
+    produced: Produced,
+    /// The receipt of the last output before the snapshot.
+    receipt: Option<Receipt>,
+    digest: Digest,
+}
+
 /// Why a snapshot isn't saved.
 enum Unsaved {
     RunEnded,
@@ -71,6 +92,7 @@ impl<D: Declaration> SnapshotWriter<D> {
     pub(super) fn run(mut self, parts: &Receiver<Part>) {
         let mut began = Instant::now();
         while let Ok(Part::Begin { cursor, continued, inboxes, is_logged }) = parts.recv() {
+            assert!(self.handle.ports.is_snapshotting.get(), "only one snapshot is in progress at a time");
             let interval = began.elapsed();
             began = Instant::now();
             let is_live = self.handle.ports.is_live.get();
@@ -96,7 +118,8 @@ impl<D: Declaration> SnapshotWriter<D> {
             self.shared.update(|current| match saved {
                 Ok(None) => {}
                 Ok(Some(snapshot)) => {
-                    (current.status.snapshot, current.status.snapshot_problem) = (Some(snapshot), None);
+                    current.status.snapshot = Some(snapshot);
+                    current.status.snapshot_problem = None;
                     current.status.snapshots += 1;
                 }
                 Err(failure) => current.status.snapshot_problem = Some(failure.reason),
@@ -127,6 +150,48 @@ impl<D: Declaration> SnapshotWriter<D> {
         lock(&self.shared.commands).snapshot = true;
     }
 
+    /// Waits for a part from each worker, from each effect, and from the collector.
+    fn receive(&self, parts: &Receiver<Part>) -> Result<Received, Unsaved> {
+        let ports = &self.handle.ports;
+        let mut received = Received {
+            states: Vec::new(),
+            unfinished_effect: None,
+            replies: Replies::default(),
+            encoded_clients: Ok(Vec::new()),
+            encoded_sessions: Vec::new(),
+            outboxes: Outboxes::new(),
+            produced: Produced::NONE,
+            receipt: None,
+            digest: Digest::default(),
+        };
+        for _ in 0..ports.workers.len() + ports.effects.len() + 1 {
+            match parts.recv().map_err(|_| Unsaved::RunEnded)? {
+                Part::State(state) => received.states.push(state),
+                Part::Collector { replies, clients, sessions, outboxes, produced, receipt, digest } => {
+                    let encoded_sessions = sessions.encode();
+                    let encoded_clients = clients();
+                    received = Received {
+                        replies,
+                        encoded_clients,
+                        encoded_sessions,
+                        outboxes,
+                        produced,
+                        receipt,
+                        digest,
+                        ..received
+                    };
+                }
+                Part::Effect { effect, is_in_batch } => {
+                    if is_in_batch {
+                        received.unfinished_effect.get_or_insert(effect);
+                    }
+                }
+                Part::Begin { .. } | Part::End => return Err(Unsaved::RunEnded),
+            }
+        }
+        Ok(received)
+    }
+
     /// Waits for every stage's part, and for the effects and the outputs of all earlier calls.
     fn collect(
         &self,
@@ -135,44 +200,26 @@ impl<D: Declaration> SnapshotWriter<D> {
         inboxes: Inboxes,
     ) -> Result<Collected, Unsaved> {
         let ports = &self.handle.ports;
-        let mut unfinished = None;
-        let mut states = Vec::new();
-        let mut collected = (Replies::default(), Produced::NONE, None, Digest::default());
-        let (mut encoded_clients, mut encoded_sessions) = (Ok(Vec::new()), Vec::new());
-        let mut saved_outboxes = Outboxes::new();
-        for _ in 0..ports.workers.len() + ports.effects.len() + 1 {
-            match parts.recv().map_err(|_| Unsaved::RunEnded)? {
-                Part::State(state) => states.push(state),
-                Part::Collector { replies, clients, sessions, outboxes, produced, receipt, digest } => {
-                    saved_outboxes = outboxes;
-                    encoded_sessions = sessions.encode();
-                    (collected, encoded_clients) = ((replies, produced, receipt, digest), clients())
-                }
-                Part::Effect { effect, is_in_batch } => {
-                    unfinished = unfinished.or(is_in_batch.then_some(effect))
-                }
-                Part::Begin { .. } | Part::End => return Err(Unsaved::RunEnded),
-            }
-        }
-        let (replies, produced, receipt, digest) = collected;
+        let received = self.receive(parts)?;
+        let mut states = received.states;
         let pause = longest_pause(&states);
         if ports.is_snapshot_replayed.get() {
-            states = self.replay(states, cursor.next, digest)?;
+            states = self.replay(states, cursor.next, received.digest)?;
         }
         states.sort_by_key(|state| state.worker);
         let states: Vec<_> = states.into_iter().map(|state| (state.frozen)()).collect();
         self.wait_for_effects(cursor.next)?;
-        if let Some(effect) = unfinished {
+        if let Some(effect) = received.unfinished_effect {
             let name = D::STAGES[ports.effects[effect].stage].name;
             let reason = format!("the effect `{name}` hasn't finished its batch; the next call finishes it");
             return Err(Failure::storage(reason).into());
         }
         // Wait for the earlier outputs, because a recovery from this snapshot won't produce them again.
-        if let Some(receipt) = receipt {
+        if let Some(receipt) = received.receipt {
             self.outputs_hold.advance(receipt.wait_unless_broken().map_err(outputs::unavailable)?);
             self.outputs_hold.store().map_err(outputs::unavailable)?;
         }
-        self.release_last_output(produced)?;
+        self.release_last_output(received.produced)?;
         let manifest = lock(&self.handle.watch).planned.clone();
         let mut saved = Vec::new();
         for (port, bytes) in ports.workers.iter().zip(states) {
@@ -180,12 +227,12 @@ impl<D: Declaration> SnapshotWriter<D> {
             saved.push(Saved { stage, bytes: bytes.map_err(Failure::storage)? });
         }
         let snapshot = Snapshot {
-            clients: encoded_clients.map_err(Failure::storage)?,
-            sessions: encoded_sessions,
-            channels: SavedChannels::new(inboxes, saved_outboxes),
-            ..Snapshot::new(cursor, (produced, replies), saved, &manifest)
+            clients: received.encoded_clients.map_err(Failure::storage)?,
+            sessions: received.encoded_sessions,
+            channels: SavedChannels::new(inboxes, received.outboxes),
+            ..Snapshot::new(cursor, received.produced, received.replies, saved, &manifest)
         };
-        Ok(Collected { snapshot, pause, digest })
+        Ok(Collected { snapshot, pause, digest: received.digest })
     }
 
     /// Runs the live workers' checks, and returns the states of a replay instead.
@@ -212,13 +259,13 @@ impl<D: Declaration> SnapshotWriter<D> {
         let ports = &self.handle.ports;
         let is_pending = |port: &EffectPort| {
             let is_behind = ports.has_side_run.get() && port.next() < next;
-            is_behind || lock(&port.outbox).calls.front().is_some_and(|it| it.cause.0 < next)
+            is_behind || lock(&port.outbox).calls.front().is_some_and(|it| it.cause.sequence < next)
         };
         while ports.effects.iter().any(is_pending) {
             if ports.is_stopping.get() || ports.side_run.is_aside() {
                 return Err(Unsaved::RunEnded);
             }
-            self.shared.wait(Some(Instant::now() + FOLLOW_UP_POLL_INTERVAL), || None::<()>);
+            self.shared.wait_until(Instant::now() + FOLLOW_UP_POLL_INTERVAL, || false);
         }
         Ok(())
     }
@@ -248,9 +295,9 @@ impl<D: Declaration> SnapshotWriter<D> {
         let next = snapshot.cursor.next;
         let hash = SnapshotHash { next, build: self.shared.config.version, hash };
         if !is_live {
-            lock(&self.snapshot_hashes)
-                .verify(hash)
-                .unwrap_or_else(|failure| self.handle.ports.fail(failure));
+            if let Err(failure) = lock(&self.snapshot_hashes).verify(hash) {
+                self.handle.ports.fail(failure);
+            }
             return Ok(None);
         }
         // Store the effects' positions first, so that the effects aren't repeated even if a recovery falls
@@ -264,7 +311,7 @@ impl<D: Declaration> SnapshotWriter<D> {
             self.samples.clear();
         }
         let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
-        let inputs = recent_inputs::<D>(&self.log, (next, &self.skipped), &self.samples)?;
+        let inputs = recent_inputs::<D>(&self.log, next, &self.skipped, &self.samples)?;
         self.samples = sample(&lock(&self.shared.recipe), manifest, inputs);
         snapshot.samples.clone_from(&self.samples);
         let bytes = snapshot.encode();

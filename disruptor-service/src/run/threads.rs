@@ -4,7 +4,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::shared::RunHandle;
-use crate::ring::ports::{Part, Ports};
+use crate::ring::parts::Part;
+use crate::ring::ports::Ports;
 
 /// A thread that has panicked has already printed its message, so nothing reports that here.
 pub(super) struct Threads {
@@ -19,7 +20,7 @@ impl Threads {
     /// Gives up a snapshot that lacks parts, and releases the store.
     pub(super) fn stop_snapshots(&mut self, ports: &Ports) {
         ports.contribute(Part::End);
-        self.snapshots.take().into_iter().for_each(join);
+        join(self.snapshots.take());
     }
 
     pub(super) fn stop(self, handle: &RunHandle, timeout: Duration) {
@@ -31,11 +32,16 @@ impl Threads {
         ports.contribute(Part::End);
         ports.queries.wake();
         ports.channels.changed.notify(usize::MAX);
-        ports.workers.iter().for_each(|port| port.desk.close());
-        self.snapshots.into_iter().chain(self.feeder).for_each(join);
+        for port in &ports.workers {
+            port.desk.close();
+        }
+        join(self.snapshots);
+        join(self.feeder);
     }
 }
 
-fn join(thread: JoinHandle<()>) {
-    drop(thread.join());
+fn join(thread: Option<JoinHandle<()>>) {
+    if let Some(thread) = thread {
+        drop(thread.join());
+    }
 }

@@ -6,7 +6,8 @@ use std::time::SystemTime;
 
 use disruptor_journal::Sequence;
 
-use super::presence::{Presence, Verdict};
+use super::leader::Presence;
+use super::presence::Verdict;
 use super::{Ending, Message, Resume, Sessions};
 use crate::base::session::{CloseReason, Session};
 use crate::base::sync::{lock, nanos};
@@ -36,18 +37,22 @@ pub enum Fate {
 }
 
 /// Keeps a session from expiring while its client has returned, but waits for the service.
-pub(crate) struct Hold(Arc<Mutex<Sessions>>, (Session, u64));
+pub(crate) struct Hold {
+    sessions: Arc<Mutex<Sessions>>,
+    session: Session,
+    connection: u64,
+}
 
 impl Hold {
     pub(crate) fn new(sessions: &Arc<Mutex<Sessions>>, client: u128) -> Option<Self> {
-        lock(sessions).connect(client).map(|held| Self(Arc::clone(sessions), held))
+        let (session, connection) = lock(sessions).connect(client)?;
+        Some(Self { sessions: Arc::clone(sessions), session, connection })
     }
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        let Self(sessions, (session, connection)) = self;
-        lock(sessions).detach(*session, *connection, nanos(SystemTime::now()));
+        lock(&self.sessions).detach(self.session, self.connection, nanos(SystemTime::now()));
     }
 }
 
@@ -119,7 +124,7 @@ impl Attachment {
         let sessions = lock(&self.sessions);
         let Some(record) = sessions.records.get(&self.session) else { return Fate::Open };
         match (record.closed, record.presence) {
-            (Some((reason, _)), _) => Fate::Closed(record.ending(reason, self.received)),
+            (Some(closed), _) => Fate::Closed(record.ending(closed.reason, self.received)),
             (None, Presence::Closing(_)) => Fate::Closing,
             (None, _) => Fate::Open,
         }

@@ -6,10 +6,12 @@
 //! | module | contents |
 //! |---|---|
 //! | `table` | the sessions and their messages, as they follow from the log |
+//! | `leader` | what only the leader knows of them: who is connected, and the deadlines |
 //! | `presence` | the leader's decisions: who may attach, and which sessions must close |
 //! | `attachment` | a connection's place in the messages of its session |
 
 mod attachment;
+mod leader;
 mod presence;
 mod table;
 

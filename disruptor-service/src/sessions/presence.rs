@@ -1,17 +1,16 @@
 //! The leader's decisions: who may attach to a session, and which sessions must close. It does no I/O.
 
-use std::collections::BTreeSet;
-
+use super::leader::{Leader, Presence};
 use super::table::{Record, Sessions};
 use crate::base::identity::Caller;
 use crate::base::session::{CloseReason, Session};
+use crate::base::stamp::Stamp;
 use crate::stored::entry::SessionEntry;
 
 const MAX_SESSIONS: usize = 100_000;
 const MAX_USER_SESSIONS: usize = 100;
 
-/// Above these sizes of unacknowledged messages, the session closes, or the sessions with the most do.
-const MAX_SESSION_BYTES: usize = 32 << 20;
+/// Above this size of all unacknowledged messages, the sessions with the most close.
 const MAX_TOTAL_BYTES: usize = 256 << 20;
 
 /// Where a client stands in its session.
@@ -36,39 +35,6 @@ pub struct Ending {
     pub missed: Option<u64>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Presence {
-    /// This replica doesn't lead, or the session is closed.
-    Unknown,
-    /// The number identifies the connection.
-    Connected(u64),
-    /// The session expires at this time.
-    Absent(u64),
-    /// No connection may attach, because the closing entry may be in the log already.
-    Closing(CloseReason),
-}
-
-impl Presence {
-    fn deadline(self) -> Option<u64> {
-        match self {
-            Self::Absent(deadline) => Some(deadline),
-            Self::Closing(_) => Some(0),
-            Self::Unknown | Self::Connected(_) => None,
-        }
-    }
-}
-
-/// What only the leader keeps.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Leader {
-    grace_nanos: u64,
-    connections: u64,
-    /// A session stays here until its closing entry is applied, so a lost entry is written again.
-    deadlines: BTreeSet<(u64, Session)>,
-    /// The sessions with acknowledgements that the standbys don't know.
-    unlogged: BTreeSet<Session>,
-}
-
 /// The answer to a client that asks for its session.
 pub(super) enum Verdict {
     Attached {
@@ -84,7 +50,7 @@ pub(super) enum Verdict {
 impl Record {
     /// Describes the end of this session to a client that has received this many messages.
     pub(super) fn ending(&self, reason: CloseReason, received: u64) -> Ending {
-        let missed = self.sent.checked_sub(received).filter(|_| reason != CloseReason::Lost);
+        let missed = if reason == CloseReason::Lost { None } else { self.sent.checked_sub(received) };
         Ending { reason: Some(reason), missed }
     }
 }
@@ -93,56 +59,36 @@ impl Sessions {
     /// Makes this replica decide. No client could connect before, so each gets the whole grace period.
     pub(crate) fn lead(&mut self, now: u64, grace_nanos: u64) {
         self.leader = Some(Leader { grace_nanos, ..Leader::default() });
-        self.open().into_values().for_each(|session| self.start_grace(session, now));
-    }
-
-    pub(super) fn set_presence(&mut self, session: Session, presence: Presence) {
-        let Some((leader, record)) = self.leader.as_mut().zip(self.records.get_mut(&session)) else { return };
-        if let Some(deadline) = std::mem::replace(&mut record.presence, presence).deadline() {
-            leader.deadlines.remove(&(deadline, session));
-        }
-        leader.deadlines.extend(presence.deadline().map(|deadline| (deadline, session)));
-    }
-
-    pub(super) fn start_grace(&mut self, session: Session, now: u64) {
-        let grace_nanos = self.leader.as_ref().map_or(0, |leader| leader.grace_nanos);
-        self.set_presence(session, Presence::Absent(now.saturating_add(grace_nanos)));
-    }
-
-    /// Decides to close an open session. The first reason stays.
-    pub(super) fn condemn(&mut self, session: Session, reason: CloseReason) {
-        if let Some(Record { presence: Presence::Connected(_) | Presence::Absent(_), .. }) =
-            self.records.get(&session)
-        {
-            self.set_presence(session, Presence::Closing(reason));
-        }
-    }
-
-    pub(super) fn check_backlog(&mut self, session: Session) {
-        if self.records[&session].bytes > MAX_SESSION_BYTES {
-            self.condemn(session, CloseReason::Overflow);
+        for session in self.open().into_values() {
+            self.start_grace(session, now);
         }
     }
 
     /// Returns the limit that another session of this caller would exceed.
     pub(crate) fn exceeded_limit(&self, caller: Option<&Caller>) -> Option<usize> {
         let own = caller.filter(|caller| caller.is_user()).and_then(|caller| self.by_caller.get(caller));
-        let of_user = own.is_some_and(|own| *own >= MAX_USER_SESSIONS).then_some(MAX_USER_SESSIONS);
-        of_user.or((self.len() >= MAX_SESSIONS).then_some(MAX_SESSIONS))
+        if own.is_some_and(|own| *own >= MAX_USER_SESSIONS) {
+            Some(MAX_USER_SESSIONS)
+        } else if self.len() >= MAX_SESSIONS {
+            Some(MAX_SESSIONS)
+        } else {
+            None
+        }
     }
 
     pub(super) fn attach(&mut self, client: u128, resume: Resume) -> Verdict {
         let found = self.by_client.get(&client).filter(|own| resume.session.is_none_or(|it| it == **own));
-        let Some((&session, record)) = found.map(|session| (session, &self.records[session])) else {
+        let Some(&session) = found else {
             let forgotten = Verdict::Closed(Ending { reason: None, missed: None });
             return if resume.session.is_some() { forgotten } else { Verdict::Missing };
         };
+        let record = &self.records[&session];
         let last = resume.received.checked_sub(1).and_then(|last| record.message(last));
         let is_same_history = last.is_some_and(|last| last.time == resume.time)
-            || (resume.received, resume.time) == record.acknowledged;
+            || resume.received == record.acknowledged && resume.time == record.acknowledged_time;
         match (record.closed, record.presence) {
             (Some(_), _) if resume.session.is_none() => Verdict::Missing,
-            (Some((reason, _)), _) => Verdict::Closed(record.ending(reason, resume.received)),
+            (Some(closed), _) => Verdict::Closed(record.ending(closed.reason, resume.received)),
             (None, Presence::Closing(_) | Presence::Unknown) => Verdict::Closing,
             (None, _) if !is_same_history => {
                 self.condemn(session, CloseReason::Lost);
@@ -159,8 +105,10 @@ impl Sessions {
     /// Gives a client's open session to a new connection, and returns that connection's number too.
     pub(super) fn connect(&mut self, client: u128) -> Option<(Session, u64)> {
         let session = *self.by_client.get(&client)?;
-        let is_open = matches!(self.records[&session].presence, Presence::Connected(_) | Presence::Absent(_));
-        let leader = self.leader.as_mut().filter(|_| is_open)?;
+        if !matches!(self.records[&session].presence, Presence::Connected(_) | Presence::Absent(_)) {
+            return None;
+        }
+        let leader = self.leader.as_mut()?;
         leader.connections += 1;
         let connection = leader.connections;
         self.set_presence(session, Presence::Connected(connection));
@@ -189,8 +137,10 @@ impl Sessions {
     }
 
     pub(super) fn acknowledge(&mut self, session: Session, below: u64) {
-        if self.trim(session, below) {
-            self.leader.iter_mut().for_each(|leader| _ = leader.unlogged.insert(session));
+        if self.trim(session, below)
+            && let Some(leader) = &mut self.leader
+        {
+            leader.unlogged.insert(session);
         }
     }
 
@@ -206,7 +156,8 @@ impl Sessions {
             let mut by_size: Vec<_> = self.records.iter().map(|(id, record)| (record.bytes, *id)).collect();
             by_size.sort_unstable();
             let mut left_bytes = self.bytes;
-            while let Some((bytes, session)) = by_size.pop().filter(|_| left_bytes > MAX_TOTAL_BYTES / 10 * 9)
+            while left_bytes > MAX_TOTAL_BYTES / 10 * 9
+                && let Some((bytes, session)) = by_size.pop()
             {
                 left_bytes -= bytes;
                 self.condemn(session, CloseReason::Overflow);
@@ -215,15 +166,16 @@ impl Sessions {
         let deadlines = self.leader.iter().flat_map(|leader| &leader.deadlines);
         let due: Vec<_> =
             deadlines.take_while(|(deadline, _)| *deadline <= now).take(max_entries).copied().collect();
-        let entry = |(_, session)| {
+        let mut entries = Vec::new();
+        for (_, session) in due {
             self.condemn(session, CloseReason::Expired);
             let Record { client, caller, presence: Presence::Closing(reason), .. } = &self.records[&session]
             else {
                 unreachable!("a session with a deadline is open")
             };
-            (SessionEntry::Close { client: *client, session, reason: *reason }, caller.clone())
-        };
-        due.into_iter().map(entry).collect()
+            entries.push((SessionEntry::Close { client: *client, session, reason: *reason }, caller.clone()));
+        }
+        entries
     }
 
     /// Takes new acknowledgements, as the payload of an entry. It is empty if there are none.
@@ -233,7 +185,7 @@ impl Sessions {
             && let Some(session) = self.leader.as_mut().and_then(|leader| leader.unlogged.pop_first())
         {
             if let Some(record) = self.records.get(&session) {
-                pairs.extend([session.0, record.acknowledged.0].into_iter().flat_map(u64::to_le_bytes));
+                pairs.extend([session.0, record.acknowledged].into_iter().flat_map(u64::to_le_bytes));
             }
         }
         pairs
@@ -250,7 +202,7 @@ mod tests {
         sessions.lead(0, 10);
         for id in 0..count {
             sessions.queue(Change::Open(id.into(), Some(Caller::user("anna"))));
-            sessions.apply((id.cast_signed(), 0));
+            sessions.apply(Stamp::new(id.cast_signed(), 0));
         }
         sessions
     }
@@ -261,7 +213,7 @@ mod tests {
         let close = |(entry, _)| {
             let SessionEntry::Close { session, reason, .. } = entry else { unreachable!() };
             sessions.queue(Change::Close(session, reason));
-            sessions.apply((999, now));
+            sessions.apply(Stamp::new(999, now));
             (session.0, reason)
         };
         due.into_iter().map(close).collect()
@@ -271,7 +223,7 @@ mod tests {
     fn a_client_from_another_history_loses_its_session() {
         for (received, time, fits) in [(0, 0, true), (1, 7, true), (1, 8, false), (2, 7, false)] {
             let mut sessions = with_sessions(1);
-            sessions.push(Session(0), (1, 7), b"1");
+            sessions.push(Session(0), Stamp::new(1, 7), b"1");
             let mut sessions = Sessions::decode(&sessions.encode(), 2).expect("it decodes");
             sessions.lead(100, 10);
             let verdict = sessions.attach(0, Resume { session: Some(Session(0)), received, time });
@@ -297,10 +249,13 @@ mod tests {
 
     #[test]
     fn the_largest_backlogs_go_first_and_a_user_has_a_limit() {
-        let (mut sessions, large) = (with_sessions(100), vec![0; MAX_TOTAL_BYTES / 64]);
+        let mut sessions = with_sessions(100);
+        let large = vec![0; MAX_TOTAL_BYTES / 64];
         let limits = [Caller::user("anna"), Caller::user("ben")].map(|it| sessions.exceeded_limit(Some(&it)));
         assert_eq!(limits, [Some(MAX_USER_SESSIONS), None]);
-        (0..100).for_each(|id| sessions.push(Session(id), (100, 0), if id < 64 { &large } else { b"1" }));
+        (0..100).for_each(|id| {
+            sessions.push(Session(id), Stamp::new(100, 0), if id < 64 { &large } else { b"1" })
+        });
         let closed = close_due(&mut sessions, 0);
         assert!(closed.iter().all(|(id, reason)| *id < 64 && *reason == CloseReason::Overflow));
         assert_eq!((closed.len(), sessions.dropped(), sessions.len()), (7, 7, 93));

@@ -8,9 +8,10 @@ use std::task::Waker;
 use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::Sequence;
 
-use super::presence::{Leader, Presence};
+use super::leader::{Leader, Presence};
 use crate::base::identity::Caller;
 use crate::base::session::{CloseReason, Session};
+use crate::base::stamp::Stamp;
 
 /// What a message counts in addition to its JSON.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
@@ -18,6 +19,9 @@ const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// A client that returns within this time after the close, by the log's time, learns what it has missed.
 const CLOSED_KEPT_NANOS: u64 = 600 * 1_000_000_000;
 const MAX_CLOSED_SESSIONS: usize = 100_000;
+
+/// Above this size of unacknowledged messages, a session closes.
+const MAX_SESSION_BYTES: usize = 32 << 20;
 
 /// Stands for the reason of a session that is open.
 const OPEN: u32 = u32::MAX;
@@ -54,37 +58,45 @@ pub(super) struct Record {
     pub(super) client: u128,
     pub(super) caller: Option<Caller>,
     /// The number of acknowledged messages, and the time of the last one.
-    pub(super) acknowledged: (u64, u64),
+    pub(super) acknowledged: u64,
+    pub(super) acknowledged_time: u64,
     /// The number of messages that the stages have sent.
     pub(super) sent: u64,
     /// The messages after the acknowledged ones, while the session is open.
     pub(super) messages: VecDeque<Message>,
     pub(super) bytes: usize,
-    pub(super) closed: Option<(CloseReason, u64)>,
+    pub(super) closed: Option<Closed>,
     pub(super) presence: Presence,
     /// The task of the connection, while it waits for messages.
     pub(super) waker: Option<Waker>,
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Closed {
+    pub(super) reason: CloseReason,
+    /// The time of the closing entry.
+    time: u64,
+}
+
 impl Record {
     fn new(client: u128, caller: Option<Caller>) -> Self {
-        let (acknowledged, sent, messages, bytes, closed, waker) = Default::default();
         Self {
             client,
             caller,
-            acknowledged,
-            sent,
-            messages,
-            bytes,
-            closed,
+            acknowledged: 0,
+            acknowledged_time: 0,
+            sent: 0,
+            messages: VecDeque::new(),
+            bytes: 0,
+            closed: None,
             presence: Presence::Unknown,
-            waker,
+            waker: None,
         }
     }
 
     /// Returns the message with this number, unless it is acknowledged.
     pub(super) fn message(&self, number: u64) -> Option<&Message> {
-        self.messages.get(usize::try_from(number.checked_sub(self.acknowledged.0)?).ok()?)
+        self.messages.get(usize::try_from(number.checked_sub(self.acknowledged)?).ok()?)
     }
 }
 
@@ -130,7 +142,7 @@ impl Sessions {
     }
 
     /// Applies the oldest queued change, which is that of this entry.
-    pub(crate) fn apply(&mut self, (sequence, time): (Sequence, u64)) {
+    pub(crate) fn apply(&mut self, Stamp { sequence, time }: Stamp) {
         match self.changes.pop_front().expect("the sequencer has queued the entry's change") {
             Change::Open(client, caller) => {
                 let session = Session(sequence.cast_unsigned());
@@ -149,10 +161,11 @@ impl Sessions {
     }
 
     fn insert(&mut self, session: Session, record: Record) {
-        if let Some(caller) = record.caller.as_ref().filter(|_| record.closed.is_none()) {
+        if record.closed.is_some() {
+            self.closed.push_back(session);
+        } else if let Some(caller) = &record.caller {
             *self.by_caller.entry(caller.clone()).or_default() += 1;
         }
-        self.closed.extend(record.closed.map(|_| session));
         self.bytes += record.bytes;
         self.by_client.insert(record.client, session);
         self.records.insert(session, record);
@@ -161,14 +174,18 @@ impl Sessions {
     fn close(&mut self, session: Session, reason: CloseReason, time: u64) {
         self.set_presence(session, Presence::Unknown);
         let record = self.records.get_mut(&session).expect("the sequencer closes only open sessions");
-        assert!(record.closed.replace((reason, time)).is_none(), "a session closes once");
+        assert!(record.closed.is_none(), "a session closes once");
+        record.closed = Some(Closed { reason, time });
         self.dropped += std::mem::take(&mut record.messages).len() as u64;
         self.bytes -= std::mem::take(&mut record.bytes);
         record.waker = None;
         if let Some(caller) = record.caller.take()
-            && self.by_caller.get_mut(&caller).is_some_and(|count| std::mem::replace(count, *count - 1) == 1)
+            && let Some(count) = self.by_caller.get_mut(&caller)
         {
-            self.by_caller.remove(&caller);
+            *count -= 1;
+            if *count == 0 {
+                self.by_caller.remove(&caller);
+            }
         }
         self.closed.push_back(session);
     }
@@ -176,7 +193,7 @@ impl Sessions {
     fn forget(&mut self, now: u64) {
         while let Some(&session) = self.closed.front() {
             let Record { client, closed, .. } = self.records[&session];
-            let is_recent = closed.is_some_and(|(_, time)| now.saturating_sub(time) < CLOSED_KEPT_NANOS);
+            let is_recent = closed.is_some_and(|it| now.saturating_sub(it.time) < CLOSED_KEPT_NANOS);
             if is_recent && self.closed.len() <= MAX_CLOSED_SESSIONS {
                 break;
             }
@@ -191,24 +208,29 @@ impl Sessions {
     /// Drops the messages below this number. Returns true if there were any.
     pub(super) fn trim(&mut self, session: Session, below: u64) -> bool {
         let Some(record) = self.records.get_mut(&session) else { return false };
-        let before = record.acknowledged.0;
-        while record.acknowledged.0 < below
+        let before = record.acknowledged;
+        while record.acknowledged < below
             && let Some(message) = record.messages.pop_front()
         {
-            record.acknowledged = (record.acknowledged.0 + 1, message.time);
+            record.acknowledged += 1;
+            record.acknowledged_time = message.time;
             record.bytes -= message.bytes();
             self.bytes -= message.bytes();
         }
         record.messages.shrink_to(4 + 4 * record.messages.len());
-        record.acknowledged.0 > before
+        record.acknowledged > before
     }
 
     /// Adds a message of the entry with this sequence and time.
-    pub(crate) fn push(&mut self, session: Session, (sequence, time): (Sequence, u64), json: &[u8]) {
-        let Some(record) = self.records.get_mut(&session) else { return self.dropped += 1 };
+    pub(crate) fn push(&mut self, session: Session, Stamp { sequence, time }: Stamp, json: &[u8]) {
+        let Some(record) = self.records.get_mut(&session) else {
+            self.dropped += 1;
+            return;
+        };
         record.sent += 1;
         if record.closed.is_some() {
-            return self.dropped += 1;
+            self.dropped += 1;
+            return;
         }
         let message = Message { sequence, time, json: json.into() };
         record.bytes += message.bytes();
@@ -218,6 +240,37 @@ impl Sessions {
             self.touched.push(session);
         }
         self.check_backlog(session);
+    }
+
+    pub(super) fn set_presence(&mut self, session: Session, presence: Presence) {
+        let Some(leader) = &mut self.leader else { return };
+        let Some(record) = self.records.get_mut(&session) else { return };
+        if let Some(deadline) = std::mem::replace(&mut record.presence, presence).deadline() {
+            leader.deadlines.remove(&(deadline, session));
+        }
+        if let Some(deadline) = presence.deadline() {
+            leader.deadlines.insert((deadline, session));
+        }
+    }
+
+    pub(super) fn start_grace(&mut self, session: Session, now: u64) {
+        let grace_nanos = self.leader.as_ref().map_or(0, |leader| leader.grace_nanos);
+        self.set_presence(session, Presence::Absent(now.saturating_add(grace_nanos)));
+    }
+
+    /// Decides to close an open session. The first reason stays.
+    pub(super) fn condemn(&mut self, session: Session, reason: CloseReason) {
+        if let Some(Record { presence: Presence::Connected(_) | Presence::Absent(_), .. }) =
+            self.records.get(&session)
+        {
+            self.set_presence(session, Presence::Closing(reason));
+        }
+    }
+
+    fn check_backlog(&mut self, session: Session) {
+        if self.records[&session].bytes > MAX_SESSION_BYTES {
+            self.condemn(session, CloseReason::Overflow);
+        }
     }
 
     /// Lets connections send the messages of the entries below `next`. Returns the tasks to wake.
@@ -236,10 +289,11 @@ impl Sessions {
         for (session, record) in &self.records {
             into.extend(record.client.to_le_bytes());
             put_bytes(&mut into, record.caller.as_ref().map_or("", Caller::as_str).as_bytes());
-            let (reason, closed_at) = record.closed.map_or((OPEN, 0), |(reason, time)| (reason as u32, time));
-            into.extend(reason.to_le_bytes());
-            let Record { acknowledged: (acknowledged, last_time), sent, .. } = *record;
-            let head = [session.0, closed_at, acknowledged, last_time, sent, record.messages.len() as u64];
+            into.extend(record.closed.map_or(OPEN, |closed| closed.reason as u32).to_le_bytes());
+            let closed_at = record.closed.map_or(0, |closed| closed.time);
+            let Record { acknowledged, acknowledged_time, sent, .. } = *record;
+            let head =
+                [session.0, closed_at, acknowledged, acknowledged_time, sent, record.messages.len() as u64];
             into.extend(head.into_iter().flat_map(u64::to_le_bytes));
             for Message { sequence, time, json } in &record.messages {
                 into.extend(sequence.to_le_bytes());
@@ -257,11 +311,15 @@ impl Sessions {
         while !fields.0.is_empty() {
             let mut record =
                 Record::new(fields.u128()?, Caller::parse(str::from_utf8(fields.bytes()?).ok()?));
-            let (reason, session, closed_at) = (fields.u32()?, Session(fields.u64()?), fields.u64()?);
+            let reason = fields.u32()?;
+            let session = Session(fields.u64()?);
+            let closed_at = fields.u64()?;
             if reason != OPEN {
-                record.closed = Some((CloseReason::from_code(reason)?, closed_at));
+                record.closed = Some(Closed { reason: CloseReason::from_code(reason)?, time: closed_at });
             }
-            (record.acknowledged, record.sent) = ((fields.u64()?, fields.u64()?), fields.u64()?);
+            record.acknowledged = fields.u64()?;
+            record.acknowledged_time = fields.u64()?;
+            record.sent = fields.u64()?;
             for _ in 0..fields.u64()? {
                 let message =
                     Message { sequence: fields.i64()?, time: fields.u64()?, json: fields.bytes()?.into() };
@@ -271,7 +329,7 @@ impl Sessions {
             sessions.insert(session, record);
         }
         let Self { closed, records, .. } = &mut sessions;
-        closed.make_contiguous().sort_by_key(|session| records[session].closed.map(|(_, time)| time));
+        closed.make_contiguous().sort_by_key(|session| records[session].closed.map(|closed| closed.time));
         Some(sessions)
     }
 }

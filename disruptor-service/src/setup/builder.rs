@@ -13,7 +13,7 @@ use disruptor_journal::Sequence;
 use crate::base::declaration::{Declaration, Keeps};
 use crate::base::error::Error;
 use crate::base::session::SessionEvent;
-use crate::config::{Config, DEFAULT_GRACE, SessionHandler};
+use crate::config::{Config, DEFAULT_GRACE, RenamedShardKey, RenamedStage, SessionHandler};
 use crate::handler::context::Context;
 use crate::handler::state::State;
 use crate::replay::Replay;
@@ -113,9 +113,8 @@ impl<D: Declaration> Builder<D> {
             handler(state.downcast_mut().expect("the declaration names this type"), event, context);
         };
         self.config.grace.get_or_insert(DEFAULT_GRACE);
-        self.config
-            .session_handlers
-            .push((STAGE, SessionHandler(Arc::new(AssertUnwindSafe(Box::new(erased))))));
+        let handler = SessionHandler(Arc::new(AssertUnwindSafe(Box::new(erased))));
+        self.config.session_handlers.push((STAGE, handler));
         self
     }
 
@@ -178,7 +177,7 @@ impl<D: Declaration> Builder<D> {
     /// and its random numbers, or its position. Later builds don't need this setting, and neither does a
     /// build that has the old name.
     pub fn renamed_stage(mut self, old: impl Into<String>, new: impl Into<String>) -> Self {
-        self.config.renamed_stages.push((old.into(), new.into()));
+        self.config.renamed_stages.push(RenamedStage { old: old.into(), new: new.into() });
         self
     }
 
@@ -186,7 +185,7 @@ impl<D: Declaration> Builder<D> {
     /// `old`. The refusal of such a build quotes that text. If the keys do change, call
     /// [`reshard`](Self::reshard).
     pub fn renamed_shard_key(mut self, stage: impl Into<String>, old: impl Into<String>) -> Self {
-        self.config.renamed_shard_keys.push((stage.into(), old.into()));
+        self.config.renamed_shard_keys.push(RenamedShardKey { stage: stage.into(), old: old.into() });
         self
     }
 

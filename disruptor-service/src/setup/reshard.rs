@@ -17,18 +17,24 @@ use crate::stored::timers::Timers;
 
 /// The new workers of a shard, while [`Builder::reshard`] moves the state of one old worker to them.
 pub struct Workers<S> {
-    new: Vec<(S, Timers)>,
+    new: Vec<NewWorker<S>>,
     /// The old worker's timers that haven't been moved.
     timers: Timers,
     /// A timer that was moved to a worker which already had a timer with its id.
     collision: Option<u64>,
 }
 
+#[derive(Clone)]
+struct NewWorker<S> {
+    state: S,
+    timers: Timers,
+}
+
 impl<S> Workers<S> {
     /// Returns the state of the worker that gets the calls with this key. It begins as the initial state.
     pub fn of(&mut self, key: &impl ShardKey) -> &mut S {
         let worker = worker_of(key, self.new.len());
-        &mut self.new[worker].0
+        &mut self.new[worker].state
     }
 
     /// Returns the ids of the old worker's timers that you haven't moved yet. Every timer must be moved.
@@ -40,8 +46,8 @@ impl<S> Workers<S> {
     /// Moves the old worker's timer with this id, if it has one, to the worker of this key.
     pub fn move_timer(&mut self, id: u64, key: &impl ShardKey) {
         let worker = worker_of(key, self.new.len());
-        let new = &mut self.new[worker].1;
-        if self.timers.due(id).and(new.due(id)).is_some() {
+        let new = &mut self.new[worker].timers;
+        if self.timers.due(id).is_some() && new.due(id).is_some() {
             self.collision = Some(id);
         }
         self.timers.copy_to(id, new);
@@ -51,7 +57,9 @@ impl<S> Workers<S> {
     /// Gives every new worker the old worker's timer with this id. Use this for a timer that each worker has,
     /// such as a periodic sweep. The earliest due time among the old workers applies.
     pub fn share_timer(&mut self, id: u64) {
-        self.new.iter_mut().for_each(|(_, new)| self.timers.copy_to(id, new));
+        for new in &mut self.new {
+            self.timers.copy_to(id, &mut new.timers);
+        }
         self.timers.cancel(id);
     }
 }
@@ -79,9 +87,8 @@ impl<D: Declaration> Builder<D> {
             let initial = initial.downcast_ref().expect("the declaration names this type");
             convert(initial, saved, D::STAGES[STAGE].workers, &divide)
         };
-        self.config
-            .reshards
-            .push((D::STAGES[STAGE].name, Reshard(Arc::new(AssertUnwindSafe(Box::new(convert))))));
+        let reshard = Reshard(Arc::new(AssertUnwindSafe(Box::new(convert))));
+        self.config.reshards.push((D::STAGES[STAGE].name, reshard));
         self
     }
 }
@@ -92,13 +99,15 @@ fn convert<S: State>(
     count: usize,
     divide: &dyn Fn(S, &mut Workers<S>),
 ) -> Result<Vec<Vec<u8>>, String> {
-    let new = vec![(initial.clone(), Timers::default()); count];
-    let (mut workers, mut highest_id) = (Workers { new, timers: Timers::default(), collision: None }, 0);
+    let new = vec![NewWorker { state: initial.clone(), timers: Timers::default() }; count];
+    let mut workers = Workers { new, timers: Timers::default(), collision: None };
+    let mut highest_id = 0;
     for bytes in saved {
         let WorkerState { ids, timers, state } = WorkerState::decode(bytes)?;
         let mut old = initial.clone();
         load_state(&mut old, state)?;
-        (workers.timers, highest_id) = (timers, highest_id.max(ids * saved.len() as u64));
+        workers.timers = timers;
+        highest_id = highest_id.max(ids * saved.len() as u64);
         catch(|| divide(old, &mut workers)).map_err(|panic| format!("`reshard` {panic}"))?;
         if let Some(id) = workers.collision {
             return Err(format!(
@@ -112,6 +121,7 @@ fn convert<S: State>(
         }
     }
     let ids = highest_id.div_ceil(count as u64);
-    let encode = |(state, timers)| Ok(WorkerState { ids, timers, state: &save_state(&state)? }.encode());
+    let encode =
+        |NewWorker { state, timers }| Ok(WorkerState { ids, timers, state: &save_state(&state)? }.encode());
     workers.new.into_iter().map(encode).collect()
 }

@@ -1,8 +1,9 @@
 //! What a program says about its contract, and the test against a file.
 
+use std::env;
+use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
-use std::{env, fs};
 
 use schemars::{JsonSchema, SchemaGenerator};
 
@@ -49,7 +50,7 @@ impl<D: Declaration> Builder<D> {
     pub fn output_schema<T: StoredSchema>(mut self) -> Self {
         self.config.contract.output = Some(SchemaGenerator::subschema_for::<T>);
         let is_json = matches!(T::stored_type(Direction::Written), StoredType::Json(_));
-        self.config.contract.output_as_json = (!is_json).then_some(T::write_json);
+        self.config.contract.output_as_json = if is_json { None } else { Some(T::write_json) };
         self.config.contract.add("output", T::stored_type);
         self
     }

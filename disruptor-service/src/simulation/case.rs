@@ -88,17 +88,20 @@ impl Case {
 
     pub(super) fn generate<D: Declaration>(
         random: &mut Random,
-        (steps, callers): (usize, &[Caller]),
+        steps: usize,
+        callers: &[Caller],
         generate: &mut Generator<D>,
     ) -> Result<Self, Counterexample> {
-        let (mut case, mut buffer) = (Vec::new(), EncodeBuffer::new());
+        let mut case = Vec::new();
+        let mut buffer = EncodeBuffer::new();
         // Each case has its own time scale, from milliseconds to weeks, so that timers of any length both
         // fire and get cancelled.
         let max_millis = 10_u64.pow(random.number(1..10) as u32);
         for step in 0..steps {
             if !callers.is_empty() {
                 let client = random.number(0..callers.len() as u64);
-                match if step == 0 { 0 } else { random.number(0..100) } {
+                let choice = if step == 0 { 0 } else { random.number(0..100) };
+                match choice {
                     0..50 => case.push(Step::Client(client, callers[client as usize].clone())),
                     50..70 => case.push(Step::Read(client)),
                     70..80 => case.push(Step::Disconnect(client)),
@@ -107,19 +110,10 @@ impl Case {
                 }
             }
             case.push(match random.number(0..100) {
-                0..70 => Step::Call(
-                    codec::encode_input::<D>(&mut buffer, &generate(random)).map(<[u8]>::to_vec).map_err(
-                        |error| {
-                            let description = format!("The service would refuse a generated input: {error}");
-                            Counterexample {
-                                fault: Fault::Encoding,
-                                description,
-                                seed: None,
-                                case: Self::default(),
-                            }
-                        },
-                    )?,
-                ),
+                0..70 => {
+                    let input = codec::encode_input::<D>(&mut buffer, &generate(random)).map_err(refused)?;
+                    Step::Call(input.to_vec())
+                }
                 70..74 => Step::Retry(random.number(0..20)),
                 74..82 => Step::Wait(random.number(1..max_millis)),
                 82..84 => Step::Outage(random.number(1..max_millis)),
@@ -132,6 +126,11 @@ impl Case {
         }
         Ok(Self(case))
     }
+}
+
+fn refused(error: String) -> Counterexample {
+    let description = format!("The service would refuse a generated input: {error}");
+    Counterexample { fault: Fault::Encoding, description, seed: None, case: Case::default() }
 }
 
 impl fmt::Display for Case {

@@ -47,8 +47,11 @@ impl Clients {
             None => false,
         };
         for (output, _) in results.outputs() {
-            let messages = output.session().and_then(|session| self.open.get_mut(&session));
-            messages.into_iter().for_each(|messages| messages.push(output.payload.to_vec()));
+            if let Some(session) = output.session()
+                && let Some(messages) = self.open.get_mut(&session)
+            {
+                messages.push(output.payload.to_vec());
+            }
         }
         if is_repeated { fault(format!("The stages got {event:?} twice.")) } else { Ok(()) }
     }
@@ -87,14 +90,17 @@ impl Clients {
     }
 
     pub(super) fn disconnect(&mut self, number: u64, now: u64) {
-        self.clients
-            .get_mut(&number)
-            .and_then(|client| client.attachment.take())
-            .inspect(|it| it.detach(now));
+        if let Some(client) = self.clients.get_mut(&number)
+            && let Some(attachment) = client.attachment.take()
+        {
+            attachment.detach(now);
+        }
     }
 
     pub(super) fn leave(&self, number: u64) {
-        self.clients.get(&number).and_then(|client| client.attachment.as_ref()).inspect(|it| it.leave());
+        if let Some(Client { attachment: Some(attachment), .. }) = self.clients.get(&number) {
+            attachment.leave();
+        }
     }
 
     /// Reads all messages of a connected client, and returns their number. The last one isn't acknowledged, as
@@ -104,10 +110,12 @@ impl Clients {
             return Ok(0);
         };
         let Some(sent) = self.open.get(&attachment.session) else { return Ok(0) };
-        let (expected, mut found) = (&sent[resume.received as usize..], Vec::new());
+        let expected = &sent[resume.received as usize..];
+        let mut found = Vec::new();
         loop {
             attachment.read(Sequence::MAX, |number, message| {
-                (resume.received, resume.time) = (number + 1, message.time);
+                resume.received = number + 1;
+                resume.time = message.time;
                 found.push(message.json.to_vec());
                 true
             });
@@ -127,9 +135,9 @@ impl Clients {
     }
 
     pub(super) fn check_all_closed(&self) -> Result<(), Found> {
-        self.open
-            .keys()
-            .next()
-            .map_or(Ok(()), |session| fault(format!("Session {session} was never closed.")))
+        match self.open.keys().next() {
+            Some(session) => fault(format!("Session {session} was never closed.")),
+            None => Ok(()),
+        }
     }
 }

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant, SystemTime};
 use super::Fault;
 use super::replica::{Checks, Disk, Found};
 use crate::base::declaration::Declaration;
+use crate::base::stamp::Stamp;
 use crate::base::sync::nanos;
-use crate::stages::machine::{Results, show};
+use crate::stages::machine::Results;
 
 /// The extremes are this far from the real clock: 7,000 days, which keeps the time of day and the weekday.
 const EXTREME_NANOS: i64 = 7_000 * DAY_NANOS;
@@ -24,6 +25,9 @@ const PRECISION_NANOS: i64 = 10_000_000;
 /// How long a result may take to flip after its date. A clock that is read in whole seconds needs two.
 const MAX_FLIP_DELAY: Duration = Duration::from_millis(2_200);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How many ever larger margins before a flip are tried.
+const MAX_MARGINS: u32 = 12;
 
 /// How many results that depend on the side are examined. Each can take `MAX_FLIP_DELAY`.
 const MAX_SUSPECTS: usize = 2;
@@ -46,9 +50,19 @@ fn replay<D: Declaration>(checks: &Checks<D>, disk: &Disk, entries: usize, start
     let shift = start.saturating_sub_unsigned(disk.log[0].time);
     let Ok(mut replica) = checks.start_shifted(disk, None, shift) else { return Vec::new() };
     let results = (0..).zip(&disk.log[..entries]).map(|(sequence, logged)| {
-        replica.machine.apply((sequence, logged.time.saturating_add_signed(shift)), logged.written.entry())
+        let time = logged.time.saturating_add_signed(shift);
+        replica.machine.apply(Stamp::new(sequence, time), logged.written.entry())
     });
     results.map_while(Result::ok).collect()
+}
+
+/// An entry whose result depends on the side of the real clock on which the log lies.
+struct Suspect {
+    entry: usize,
+    measure: Measure,
+    /// The measure on a side on which it doesn't depend on the date.
+    stable: u64,
+    is_stable_in_past: bool,
 }
 
 pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(), Found> {
@@ -57,50 +71,88 @@ pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(
     }
     let run = |offset: i64| replay(checks, disk, disk.log.len(), now() + offset);
     // Two dates on each side show which results don't simply contain the date.
-    let (past, future) = (-EXTREME_NANOS, EXTREME_NANOS);
-    let sides = [[past, past - 7 * DAY_NANOS].map(run), [future, future + 7 * DAY_NANOS].map(run)];
-    let entries = sides.iter().flatten().map(Vec::len).min().unwrap_or(0);
-    let suspect = |entry: usize| {
-        MEASURES.into_iter().find_map(|measure| {
-            let [past, future] = sides.each_ref().map(|runs| runs.each_ref().map(|run| measure(&run[entry])));
-            let stable = [past, future].into_iter().position(|side| side[0] == side[1])?;
-            (past[0] != future[0]).then_some((entry, measure, [past, future][stable][0], stable == 0))
-        })
-    };
-    for (entry, measure, stable, is_past) in (0..entries).filter_map(suspect).take(MAX_SUSPECTS) {
-        let result =
-            |start| replay(checks, disk, entry + 1, start).into_iter().nth(entry).unwrap_or_default();
-        let is_like_past = |results: &Results| (measure(results) == stable) == is_past;
-        let (mut early, mut late) = (past, future);
-        while late - early > PRECISION_NANOS {
-            let middle = early.midpoint(late);
-            *if is_like_past(&result(now() + middle)) { &mut early } else { &mut late } = middle;
-        }
-        // Begin just before the flip. A slow machine may miss it, so the margin grows until it doesn't.
-        let mut margins = std::iter::successors(Some(PRECISION_NANOS), |margin| Some(margin * 2)).take(12);
-        let before = margins.find_map(|margin| {
-            let start = now() + late + margin;
-            Some((start, margin, result(start))).filter(|(.., results)| !is_like_past(results))
-        });
-        let Some((start, margin, before)) = before else { continue };
-        let deadline = Instant::now() + MAX_FLIP_DELAY + Duration::from_nanos(margin.unsigned_abs());
-        loop {
-            let (is_last, after) = (Instant::now() >= deadline, result(start));
-            if after != before {
-                return Err(found(entry, &before, &after));
-            }
-            if is_last {
-                break;
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
+    let past = [-EXTREME_NANOS, -EXTREME_NANOS - 7 * DAY_NANOS].map(run);
+    let future = [EXTREME_NANOS, EXTREME_NANOS + 7 * DAY_NANOS].map(run);
+    let entries = past.iter().chain(&future).map(Vec::len).min().unwrap_or(0);
+    for suspect in (0..entries).filter_map(|entry| Suspect::find(entry, &past, &future)).take(MAX_SUSPECTS) {
+        let entry = suspect.entry;
+        suspect.examine(|start| {
+            replay(checks, disk, entry + 1, start).into_iter().nth(entry).unwrap_or_default()
+        })?;
     }
     Ok(())
 }
 
+impl Suspect {
+    fn find(entry: usize, past: &[Vec<Results>; 2], future: &[Vec<Results>; 2]) -> Option<Self> {
+        for measure in MEASURES {
+            let past = past.each_ref().map(|run| measure(&run[entry]));
+            let future = future.each_ref().map(|run| measure(&run[entry]));
+            if past[0] == future[0] {
+                continue;
+            }
+            if past[0] == past[1] {
+                return Some(Self { entry, measure, stable: past[0], is_stable_in_past: true });
+            }
+            if future[0] == future[1] {
+                return Some(Self { entry, measure, stable: future[0], is_stable_in_past: false });
+            }
+        }
+        None
+    }
+
+    fn is_like_past(&self, results: &Results) -> bool {
+        ((self.measure)(results) == self.stable) == self.is_stable_in_past
+    }
+
+    /// Fails if the entry's result flips as real time passes. `result` takes the date at which the log begins.
+    fn examine(&self, result: impl Fn(i64) -> Results) -> Result<(), Found> {
+        let mut early = -EXTREME_NANOS;
+        let mut late = EXTREME_NANOS;
+        while late - early > PRECISION_NANOS {
+            let middle = early.midpoint(late);
+            if self.is_like_past(&result(now() + middle)) {
+                early = middle;
+            } else {
+                late = middle;
+            }
+        }
+        // Begin just before the flip. A slow machine may miss it, so the margin grows until it doesn't.
+        for doublings in 0..MAX_MARGINS {
+            let margin = PRECISION_NANOS << doublings;
+            let start = now() + late + margin;
+            let before = result(start);
+            if !self.is_like_past(&before) {
+                let deadline = Instant::now() + MAX_FLIP_DELAY + Duration::from_nanos(margin.unsigned_abs());
+                return self.wait_for_flip(&before, deadline, || result(start));
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_for_flip(
+        &self,
+        before: &Results,
+        deadline: Instant,
+        result: impl Fn() -> Results,
+    ) -> Result<(), Found> {
+        loop {
+            let is_last = Instant::now() >= deadline;
+            let after = result();
+            if after != *before {
+                return Err(found(self.entry, before, &after));
+            }
+            if is_last {
+                return Ok(());
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
 fn found(sequence: usize, before: &Results, after: &Results) -> Found {
-    let [before, after] = [before, after]
-        .map(|it| format!("{} {}", show(it.reply.as_deref().unwrap_or_default()), it.show_outputs()));
+    let before = before.show();
+    let after = after.show();
     let text = format!(
         "The reply or the outputs at sequence {sequence} change as real time passes.\n  \
          at first: {before}\n  a moment later: {after}\n\

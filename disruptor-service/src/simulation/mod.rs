@@ -1,4 +1,14 @@
 //! Tests a service's determinism and invariants on one thread, with virtual time and without I/O.
+//!
+//! `docs/library/testing-services.md` is the guide.
+
+// | module | contents |
+// |---|---|
+// | `case`, `random`, `shrink` | the steps of a history, how they are chosen, and how they are cut down |
+// | `network` | runs a case on several services, and carries their messages |
+// | `world` | runs the steps of one service |
+// | `replica`, `view`, `clients` | its replicas, what an invariant sees of them, and its clients |
+// | `clock`, `process` | the slow checks, for the real clock and for state in a `static` |
 
 mod case;
 mod clients;
@@ -15,14 +25,10 @@ use std::cell::Cell;
 use std::fmt;
 use std::ops::Range;
 
-pub use case::Case;
 use case::Step;
-pub use network::Services;
 use network::{Member, Network, Settled};
 use process::SecondProcess;
-pub use random::Random;
 use replica::{Checks, Found};
-pub use view::View;
 use world::{Simulated, World};
 
 use crate::base::declaration::{Declaration, InputType, Keeps, Target};
@@ -30,6 +36,11 @@ use crate::base::identity::Caller;
 use crate::handler::state::State;
 use crate::setup::builder::Builder;
 use crate::stored::codec::checking_all_types;
+
+pub use case::Case;
+pub use network::Services;
+pub use random::Random;
+pub use view::View;
 
 /// How many times [`Simulation::replay`] runs a case. A fault that depends on a `HashMap`'s iteration order
 /// doesn't appear in every run.
@@ -55,6 +66,8 @@ pub struct Simulation<D: Declaration> {
     checks_clock: bool,
     /// `None` means that a second process runs if this is a test.
     has_second_process: Option<bool>,
+    /// How the current run starts that process.
+    second_process: Cell<Option<SecondProcess>>,
     name: String,
     others: Vec<Box<dyn Member>>,
     settled: Vec<Settled>,
@@ -127,12 +140,7 @@ impl<D: Declaration> Simulation<D> {
         service: impl Fn() -> Builder<D> + 'static,
         generate: impl FnMut(&mut Random) -> D::Input + 'static,
     ) -> Self {
-        let checks = Checks {
-            service: Box::new(service),
-            invariants: Vec::new(),
-            probes: Vec::new(),
-            process: Cell::new(None),
-        };
+        let checks = Checks { service: Box::new(service), invariants: Vec::new(), probes: Vec::new() };
         Self {
             checks,
             generate: Box::new(generate),
@@ -141,6 +149,7 @@ impl<D: Declaration> Simulation<D> {
             callers: Vec::new(),
             checks_clock: true,
             has_second_process: None,
+            second_process: Cell::new(None),
             name: D::NAME.to_lowercase(),
             others: Vec::new(),
             settled: Vec::new(),
@@ -254,7 +263,8 @@ impl<D: Declaration> Simulation<D> {
     /// # Errors
     /// Returns the first fault, with a shrunk case.
     pub fn run(mut self) -> Result<Report, Counterexample> {
-        let (mut report, mut last) = (Report::default(), None);
+        let mut report = Report::default();
+        let mut last = None;
         self.prepare_second_process();
         for seed in self.seeds.clone() {
             let case =
@@ -264,9 +274,14 @@ impl<D: Declaration> Simulation<D> {
         }
         // Only the last case gets the slow checks. Other faults are found before, and are faster to shrink.
         let Some((seed, Case(mut steps))) = last else { return Ok(report) };
-        steps.extend([Step::Clock, Step::Pause].into_iter().filter(|_| self.checks_clock));
-        steps.extend(self.checks.process.get().map(|_| Step::Process));
-        let (case, mut again) = (Case(steps), Report::default());
+        if self.checks_clock {
+            steps.extend([Step::Clock, Step::Pause]);
+        }
+        if self.second_process.get().is_some() {
+            steps.push(Step::Process);
+        }
+        let case = Case(steps);
+        let mut again = Report::default();
         if case.pauses() {
             self.run_and_shrink(seed, &case, &mut again)?;
         }
@@ -275,7 +290,8 @@ impl<D: Declaration> Simulation<D> {
     }
 
     fn generate_case(&mut self, seed: u64) -> Result<Case, Counterexample> {
-        let (mut random, steps) = (Random::new(seed), self.steps);
+        let mut random = Random::new(seed);
+        let steps = self.steps;
         let own = Member::generate(self, &mut random, seed, steps)?;
         if self.others.is_empty() {
             return Ok(own);
@@ -318,11 +334,14 @@ impl<D: Declaration> Simulation<D> {
         };
         self.prepare_second_process();
         let runs = if case.pauses() { 1 } else { REPLAY_RUNS };
-        (0..runs).try_for_each(|_| self.run_case(&case, &mut Report::default()))
+        for _ in 0..runs {
+            self.run_case(&case, &mut Report::default())?;
+        }
+        Ok(())
     }
 
     fn prepare_second_process(&self) {
-        self.checks.process.set(SecondProcess::for_next_simulation(&self.checks, self.has_second_process));
+        self.second_process.set(SecondProcess::for_next_simulation(&self.checks, self.has_second_process));
     }
 }
 
@@ -344,21 +363,23 @@ impl<D: Declaration> Member for Simulation<D> {
         if self.callers.is_empty() && config.grace.is_some() {
             self.callers.extend(["anna", "ben", "cleo"].map(Caller::user));
         }
-        let Case(steps) = Case::generate::<D>(random, (steps, &self.callers), &mut self.generate)?;
+        let Case(steps) = Case::generate::<D>(random, steps, &self.callers, &mut self.generate)?;
         // A new log begins at the build's version. Every other case begins at 1 instead, as an old log does.
         let upgrades = if seed.is_multiple_of(2) { config.version as usize - 1 } else { 0 };
         Ok(Case([vec![Step::Upgrade; upgrades.min(MAX_UPGRADES)], steps].concat()))
     }
 
     fn start(&self) -> Result<Box<dyn Simulated + '_>, Found> {
-        Ok(Box::new(World::new(&self.checks)?))
+        Ok(Box::new(World::new(&self.checks, self.second_process.get())?))
     }
 }
 
 impl fmt::Display for Counterexample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.description)?;
-        self.seed.iter().try_for_each(|seed| write!(f, "Seed {seed} found it. "))?;
+        if let Some(seed) = self.seed {
+            write!(f, "Seed {seed} found it. ")?;
+        }
         write!(f, "Pass these steps to `Simulation::replay`:\n\n{}", self.case)
     }
 }

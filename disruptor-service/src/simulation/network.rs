@@ -62,7 +62,9 @@ impl Services<'_> {
         let found = Arc::clone(&states);
         let read: ReadState =
             Arc::new(move |state: &dyn Any| lock(&found).extend(state.downcast_ref::<S>().cloned()));
-        self.0.iter().for_each(|service| service.read_states(&read));
+        for service in &self.0 {
+            service.read_states(&read);
+        }
         std::mem::take(&mut lock(&states))
     }
 }
@@ -153,7 +155,8 @@ impl<'a> Network<'a> {
         let names: Vec<_> = members.iter().map(|member| member.name()).collect();
         let mut channels = Vec::<Channel>::new();
         // The messages of a service that is simulated alone just wait.
-        for (sender, member) in members.iter().enumerate().filter(|_| members.len() > 1) {
+        let senders = if members.len() > 1 { members } else { &[] };
+        for (sender, member) in senders.iter().enumerate() {
             let name = member.name();
             if names[..sender].contains(&name) {
                 return Err(Found(
@@ -166,8 +169,10 @@ impl<'a> Network<'a> {
                     resolve(name, target, &names, |index| members[index].input()).map_err(|reason| {
                         Found(Fault::Failure, format!("The service {reason}, or call `named`."))
                     })?;
-                let (caller, target, answer) = (Caller::service(name), target.name(), Position::default());
-                if !channels.iter().any(|known| (known.sender, known.target) == (sender, target)) {
+                let caller = Caller::service(name);
+                let target = target.name();
+                let answer = Position::default();
+                if !channels.iter().any(|known| known.sender == sender && known.target == target) {
                     channels.push(Channel { sender, receiver, caller, target, answer });
                 }
             }
@@ -195,7 +200,9 @@ impl<'a> Network<'a> {
                 }
             }
             Step::Wait(_) | Step::Clock | Step::Pause | Step::Process => {
-                (0..self.names.len()).try_for_each(|index| self.on(index, |it| it.step(step, report)))?;
+                for index in 0..self.names.len() {
+                    self.on(index, |it| it.step(step, report))?;
+                }
             }
             Step::Outage(millis) => {
                 // The other services keep running meanwhile.
@@ -245,7 +252,8 @@ impl<'a> Network<'a> {
 
     fn arrive(&mut self, sent: &Sent, report: &mut Report) -> Result<Position, Found> {
         let Channel { receiver, ref caller, .. } = self.channels[sent.channel];
-        let (caller, batch) = (caller.clone(), Batch::new(sent.start, &sent.messages));
+        let caller = caller.clone();
+        let batch = Batch::new(sent.start, &sent.messages);
         self.on(receiver, |service| service.receive(&caller, &batch, report))
     }
 
@@ -274,13 +282,17 @@ impl<'a> Network<'a> {
     }
 
     fn finish(&mut self, report: &mut Report) -> Result<(), Found> {
-        (0..self.names.len()).try_for_each(|index| self.on(index, |service| service.finish(report)))?;
+        for index in 0..self.names.len() {
+            self.on(index, |service| service.finish(report))?;
+        }
         for _ in 0..MAX_FINAL_ROUNDS {
             if self.is_settled() {
                 self.check_deliveries()?;
                 return self.check_if_settled();
             }
-            (0..self.channels.len()).try_for_each(|channel| self.send(channel, Fate::Delivered, report))?;
+            for channel in 0..self.channels.len() {
+                self.send(channel, Fate::Delivered, report)?;
+            }
         }
         let text = format!("The services still send messages to each other after {MAX_FINAL_ROUNDS} rounds.");
         Err(Found(Fault::Delivery, text))
@@ -288,12 +300,14 @@ impl<'a> Network<'a> {
 
     fn check_deliveries(&self) -> Result<(), Found> {
         for Channel { sender, receiver, caller, target, .. } in &self.channels {
-            let (sent, handled) =
-                (self.services.0[*sender].sent(target), self.services.0[*receiver].handled(caller));
+            let sent = self.services.0[*sender].sent(target);
+            let handled = self.services.0[*receiver].handled(caller);
             if sent != handled {
-                let (sent, handled, sender) = (sent.len(), handled.len(), caller.name());
                 let text = format!(
-                    "`{target}` got {handled} messages that aren't the {sent} that `{sender}` has sent."
+                    "`{target}` got {} messages that aren't the {} that `{}` has sent.",
+                    handled.len(),
+                    sent.len(),
+                    caller.name()
                 );
                 return Err(Found(Fault::Delivery, text));
             }

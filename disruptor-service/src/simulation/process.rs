@@ -16,7 +16,8 @@ use super::Fault;
 use super::replica::{Checks, Disk, Found, Logged, Written};
 use crate::base::declaration::Declaration;
 use crate::base::identity::Caller;
-use crate::stages::machine::{Results, show};
+use crate::base::stamp::Stamp;
+use crate::stages::machine::Results;
 use crate::stored::entry::{Entry, Origin};
 use crate::stored::position::Position;
 
@@ -46,7 +47,10 @@ pub(super) enum SecondProcess {
 /// harness names each thread after its test.
 fn test_name() -> Option<String> {
     let is_test = env::current_exe().ok()?.parent()?.ends_with("deps");
-    thread::current().name().filter(|name| is_test && *name != "main").map(str::to_owned)
+    match thread::current().name() {
+        Some(name) if is_test && name != "main" => Some(name.to_owned()),
+        _ => None,
+    }
 }
 
 impl SecondProcess {
@@ -62,15 +66,17 @@ impl SecondProcess {
             Ok(wanted) if wanted == number.to_string() => {
                 std::process::exit(repeat(checks).map_or(1, |()| 0))
             }
-            Ok(_) => runs.then_some(Self::Done),
-            Err(_) => runs.then_some(Self::Of(number)),
+            _ if !runs => None,
+            Ok(_) => Some(Self::Done),
+            Err(_) => Some(Self::Of(number)),
         }
     }
 
     /// Returns false, after a warning, if the second process didn't reach the simulation.
     pub(super) fn check<D: Declaration>(self, checks: &Checks<D>, disk: &Disk) -> Result<bool, Found> {
         let Self::Of(number) = self else { return Ok(true) };
-        let (middle, mut replica) = (disk.log.len() / 2, checks.start(disk, None)?);
+        let middle = disk.log.len() / 2;
+        let mut replica = checks.start(disk, None)?;
         replica.follow(&disk.log, middle as Sequence)?;
         let printed = Self::run(number, &encode(disk, &replica.machine.snapshot()?.encode()));
         let printed = printed.map(|text| text.split(PREFIX).skip(1).map(first_line).collect::<Vec<_>>());
@@ -81,8 +87,8 @@ impl SecondProcess {
             return Ok(false);
         };
         for (index, logged) in disk.log[middle..].iter().enumerate() {
-            let (own, other) =
-                (describe(&logged.results), lines.get(index).map_or("it crashed", |line| line));
+            let own = logged.results.show();
+            let other = lines.get(index).map_or("it crashed", |line| line);
             if own != other {
                 let text = format!(
                     "A restarted process disagrees at sequence {}.\n  a process that never stopped: {own}\n  \
@@ -118,11 +124,6 @@ fn first_line(text: &str) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// Returns one line for an entry's results.
-fn describe(results: &Results) -> String {
-    format!("{} {}", show(results.reply.as_deref().unwrap_or_default()), results.show_outputs())
-}
-
 /// The second process's part. Its first line only says that it has reached the simulation.
 fn repeat<D: Declaration>(checks: &Checks<D>) -> Option<()> {
     let mut input = Vec::new();
@@ -135,8 +136,8 @@ fn repeat<D: Declaration>(checks: &Checks<D>) -> Option<()> {
         Err(Found(_, reason)) => return print(&reason),
     };
     for (sequence, Logged { time, written, .. }) in (0..).zip(&disk.log).skip(machine.next() as usize) {
-        match machine.apply((sequence, *time), written.entry()) {
-            Ok(results) => print(&describe(&results))?,
+        match machine.apply(Stamp::new(sequence, *time), written.entry()) {
+            Ok(results) => print(&results.show())?,
             Err(failure) => return print(&failure.reason),
         }
     }
@@ -160,12 +161,15 @@ fn encode(disk: &Disk, snapshot: &[u8]) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Option<(Disk, &[u8])> {
-    let (mut fields, mut disk) = (Fields(bytes), Disk::default());
+    let mut fields = Fields(bytes);
+    let mut disk = Disk::default();
     let snapshot = fields.bytes()?;
     while !fields.0.is_empty() {
-        let (time, kind) = (fields.u64()?, str::from_utf8(fields.bytes()?).ok()?);
+        let time = fields.u64()?;
+        let kind = str::from_utf8(fields.bytes()?).ok()?;
         let causation = str::from_utf8(fields.bytes()?).ok()?;
-        let (caller, payload) = (Caller::parse(str::from_utf8(fields.bytes()?).ok()?), fields.bytes()?);
+        let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
+        let payload = fields.bytes()?;
         let written = match (kind, Position::from_causation(causation)) {
             (_, Some(end)) => Written::Call(Origin::Message(end), caller, payload.to_vec()),
             ("", None) => {

@@ -1,15 +1,14 @@
 //! Starts simulated replicas, and compares them.
 
-use std::cell::Cell;
 use std::ops::Range;
 
 use disruptor_journal::Sequence;
 
-use super::process::SecondProcess;
 use super::{Fault, View};
 use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
 use crate::base::identity::Caller;
+use crate::base::stamp::Stamp;
 use crate::base::sync::catch;
 use crate::recovery::{judge, survey};
 use crate::setup::builder::Builder;
@@ -33,7 +32,6 @@ pub(super) struct Checks<D: Declaration> {
     pub(super) service: Box<dyn Fn() -> Builder<D>>,
     pub(super) invariants: Vec<Named<Invariant<D>>>,
     pub(super) probes: Vec<Named<Probe<D>>>,
-    pub(super) process: Cell<Option<SecondProcess>>,
 }
 
 pub(super) struct Found(pub(super) Fault, pub(super) String);
@@ -89,16 +87,22 @@ pub(super) struct Disk {
 }
 
 /// The disk, together with the snapshot that a replica starts from.
-impl Source for (&Disk, Option<&[u8]>) {
+struct Stored<'a> {
+    disk: &'a Disk,
+    snapshot: Option<&'a [u8]>,
+}
+
+impl Source for Stored<'_> {
     fn note(&self, name: &str) -> Result<Option<Vec<u8>>, disruptor_engine::Error> {
         Ok(match name {
-            manifest::NOTE => self.0.manifest.clone(),
-            _ => self.1.filter(|_| name == NOTES[0]).map(<[u8]>::to_vec),
+            manifest::NOTE => self.disk.manifest.clone(),
+            _ if name == NOTES[0] => self.snapshot.map(<[u8]>::to_vec),
+            _ => None,
         })
     }
 
     fn sequences(&self) -> Result<Range<Sequence>, Failure> {
-        Ok(0..self.0.log.len() as Sequence)
+        Ok(0..self.disk.log.len() as Sequence)
     }
 
     fn effect_positions(&self) -> Result<Vec<(String, Sequence)>, Failure> {
@@ -110,7 +114,7 @@ impl Source for (&Disk, Option<&[u8]>) {
         from: Sequence,
         mut meets: impl FnMut(Sequence, Entry<'_>) -> bool,
     ) -> Result<Option<Sequence>, Failure> {
-        let mut entries = (0..).zip(&self.0.log).skip(from.max(0) as usize);
+        let mut entries = (0..).zip(&self.disk.log).skip(from.max(0) as usize);
         Ok(entries.find(|(sequence, logged)| meets(*sequence, logged.written.entry())).map(|it| it.0))
     }
 }
@@ -141,12 +145,13 @@ impl<D: Declaration> Checks<D> {
         service.config.ignores_snapshots = false;
         // All replicas have the same types, and describing them would take longer than the rest of a start.
         service.config.contract.parts.clear();
-        let (build, decisions) = ((&service.recipe, &service.config), Decisions::default());
-        let plan =
-            judge(D::STAGES, &service.config, survey(&(disk, snapshot), build, &decisions, None)?, true)?;
-        let restored_at = plan.snapshot.as_ref().map(|(snapshot, _)| snapshot.cursor.next);
+        let decisions = Decisions::default();
+        let survey = survey(&Stored { disk, snapshot }, &service.recipe, &service.config, &decisions, None)?;
+        let plan = judge(D::STAGES, &service.config, survey, true)?;
+        let restored_at = plan.snapshot.as_ref().map(|snapshot| snapshot.cursor.next);
         let limits = Limits::new(service.log.max_event_bytes(), service.outputs.max_event_bytes());
-        Ok(Replica { machine: Machine::new(build, plan, decisions, limits)?, restored_at })
+        let machine = Machine::new(&service.recipe, &service.config, plan, decisions, limits)?;
+        Ok(Replica { machine, restored_at })
     }
 
     pub(super) fn check_invariants(&self, mut view: View<'_, D>, when: &str) -> Result<(), Found> {
@@ -169,7 +174,7 @@ impl<D: Declaration> Checks<D> {
         for saved in machine.snapshot()?.states {
             let WorkerState { timers, state, .. } = WorkerState::decode(&saved.bytes).unwrap_or_default();
             observed.push((format!("the saved state of `{}`", saved.stage), show(state)));
-            observed.push((format!("the timers of `{}`", saved.stage), format!("{:?}", timers.list())));
+            observed.push((format!("the timers of `{}`", saved.stage), timers.show()));
         }
         let mut view = View { machine, call: None, results: &Results::default() };
         for (name, probe) in &self.probes {
@@ -185,7 +190,7 @@ impl<D: Declaration> Replica<D> {
     pub(super) fn follow(&mut self, log: &[Logged], end: Sequence) -> Result<(), Found> {
         for sequence in self.machine.next()..end {
             let Logged { time, written, results: expected } = &log[sequence as usize];
-            let results = self.machine.apply((sequence, *time), written.entry())?;
+            let results = self.machine.apply(Stamp::new(sequence, *time), written.entry())?;
             if results.reply != expected.reply {
                 let [one, other] =
                     [expected, &results].map(|it| show(it.reply.as_deref().unwrap_or_default()));
@@ -193,35 +198,32 @@ impl<D: Declaration> Replica<D> {
             }
             if results != *expected {
                 let [one, other] = [expected, &results].map(Results::show_outputs);
-                return Err(self.differs(
-                    if results.outputs().chain(expected.outputs()).any(|(it, _)| !it.is_event()) {
-                        "the outputs or the messages"
-                    } else {
-                        "the outputs or their keys"
-                    },
-                    sequence,
-                    &one,
-                    &other,
-                ));
+                let has_messages = results.outputs().chain(expected.outputs()).any(|(it, _)| !it.is_event());
+                let what =
+                    if has_messages { "the outputs or the messages" } else { "the outputs or their keys" };
+                return Err(self.differs(what, sequence, &one, &other));
             }
         }
         Ok(())
     }
 
     pub(super) fn differs(&self, what: &str, sequence: Sequence, expected: &str, found: &str) -> Found {
-        let (fault, replica, causes) = match self.restored_at {
-            None => (
-                Fault::Nondeterminism,
-                "another replica that applied the same log".to_owned(),
-                "A stage or `save` probably iterates over a `HashMap` or `HashSet`, reads the clock, draws its \
-                 own random numbers, or uses a static. Use `BTreeMap`, and the stage's `context`.",
-            ),
-            Some(next) => (
-                Fault::LostState,
-                format!("a replica that restarted from a snapshot of the entries before sequence {next}"),
-                "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` keeps state.",
-            ),
-        };
+        let fault;
+        let replica;
+        let causes;
+        if let Some(next) = self.restored_at {
+            fault = Fault::LostState;
+            replica =
+                format!("a replica that restarted from a snapshot of the entries before sequence {next}");
+            causes = "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` keeps \
+                      state.";
+        } else {
+            fault = Fault::Nondeterminism;
+            replica = "another replica that applied the same log".to_owned();
+            causes = "A stage or `save` probably iterates over a `HashMap` or `HashSet`, reads the clock, \
+                      draws its own random numbers, or uses a static. Use `BTreeMap`, and the stage's \
+                      `context`.";
+        }
         // Show long values starting shortly before their first difference.
         let same = expected.chars().zip(found.chars()).take_while(|(one, other)| one == other).count();
         let skipped = same.saturating_sub(MAX_SHOWN_CHARS / 2);

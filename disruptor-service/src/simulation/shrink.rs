@@ -11,7 +11,7 @@ const RUNS: usize = 4;
 const MAX_RUNS: usize = 20_000;
 
 /// A run that pauses in real time counts as this many runs.
-const PAUSE_COST: usize = MAX_RUNS / 12;
+const RUNS_PER_PAUSE: usize = MAX_RUNS / 12;
 
 /// Tries to remove ranges of steps, from large to small. A removal is kept if the same kind of fault still
 /// occurs.
@@ -20,16 +20,17 @@ pub(super) fn shrink(run: &Run<'_>, mut found: Counterexample) -> Counterexample
     let last = found.case.0.pop();
     found.case.0.retain(|step| !step.is_slow());
     found.case.0.extend(last);
-    let (mut length, mut cost) = (found.case.steps().div_ceil(2), 0);
+    let mut length = found.case.steps().div_ceil(2);
+    let mut cost = 0;
     while length > 0 {
-        let (before, mut end) = (found.case.steps(), found.case.steps());
+        let before = found.case.steps();
         // If the case ends with a slow check, never remove that step, because the fault depends on it.
-        end = end.saturating_sub(usize::from(found.case.pauses()));
+        let mut end = before.saturating_sub(usize::from(found.case.pauses()));
         while end > 0 && cost < MAX_RUNS {
             let start = end.saturating_sub(length);
             let shorter = Case([&found.case.0[..start], &found.case.0[end..]].concat());
             let runs = if shorter.pauses() { 1 } else { RUNS };
-            cost += if shorter.pauses() { PAUSE_COST } else { RUNS };
+            cost += if shorter.pauses() { RUNS_PER_PAUSE } else { RUNS };
             let mut faults = (0..runs).filter_map(|_| run(&shorter, &mut Report::default()).err());
             if let Some(smaller) = faults.find(|smaller| smaller.fault == found.fault) {
                 found = smaller;

@@ -7,14 +7,17 @@ use disruptor_journal::{BoxError, EncodeBuffer, Sequence};
 
 use super::case::Step;
 use super::clients::Clients;
+use super::process::SecondProcess;
 use super::replica::{Checks, Disk, Found, Logged, Replica, Written};
 use super::{Fault, Report, View, clock};
 use crate::base::declaration::Declaration;
 use crate::base::identity::Caller;
+use crate::base::stamp::Stamp;
 use crate::base::sync::{catch, lock};
 use crate::channels::{Batch, ChannelPorts};
 use crate::stages::machine::{Machine, ReadState, Results, show};
-use crate::stored::entry::{Entry, MESSAGE_ENVELOPE_BYTES, Origin, SessionEntry};
+use crate::stored::cause::Cause;
+use crate::stored::entry::{Entry, MESSAGE_ENVELOPE_BYTES, Origin, OwnCall, SessionEntry};
 use crate::stored::outputs::Recipient;
 use crate::stored::position::Position;
 use crate::stored::timers::{Firing, NEVER};
@@ -44,6 +47,7 @@ const PAUSE: Duration = Duration::from_millis(1_010);
 
 pub(super) struct World<'a, D: Declaration> {
     checks: &'a Checks<D>,
+    second_process: Option<SecondProcess>,
     disk: Disk,
     /// Applies every entry first, and never stops.
     reference: Machine<D>,
@@ -60,7 +64,7 @@ pub(super) struct World<'a, D: Declaration> {
     max_version: u32,
     max_input_bytes: usize,
     /// The cause of the last follow-up call that each effect has in the log.
-    followed_up: BTreeMap<u64, (Sequence, u32)>,
+    followed_up: BTreeMap<u64, Cause>,
     clients: Clients,
     /// The client that makes the calls.
     current: Option<(u64, Caller)>,
@@ -69,14 +73,16 @@ pub(super) struct World<'a, D: Declaration> {
 }
 
 impl<'a, D: Declaration> World<'a, D> {
-    pub(super) fn new(checks: &'a Checks<D>) -> Result<Self, Found> {
-        let (mut disk, service) = (Disk::default(), (checks.service)());
+    pub(super) fn new(checks: &'a Checks<D>, second_process: Option<SecondProcess>) -> Result<Self, Found> {
+        let mut disk = Disk::default();
+        let service = (checks.service)();
         let leader = checks.start(&disk, None)?;
         leader.machine.lead();
         lock(leader.machine.sessions()).lead(START_NANOS, service.config.grace_nanos());
         disk.manifest = Some(leader.machine.manifest.encode());
         Ok(Self {
             checks,
+            second_process,
             reference: checks.start(&disk, None)?.machine,
             twin: checks.start(&disk, None)?,
             leader,
@@ -102,19 +108,7 @@ impl<'a, D: Declaration> World<'a, D> {
     fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
         let nanos = |millis: &u64| millis.saturating_mul(1_000_000);
         match step {
-            Step::Call(input) => {
-                report.calls += 1;
-                self.clock = self.clock.saturating_add(CALL_NANOS);
-                if input.len() > self.max_input_bytes {
-                    let (bytes, max) = (input.len(), self.max_input_bytes);
-                    let text = format!("An input has {bytes} bytes, and the log's `max_event` allows {max}.");
-                    return Err(Found(Fault::Encoding, text));
-                }
-                let origin = self.connect(report)?;
-                self.fire_due_calls(report)?;
-                let caller = self.current.as_ref().map(|(_, caller)| caller.clone());
-                self.append(Written::Call(origin, caller, input.clone()), self.clock)?;
-            }
+            Step::Call(input) => self.call(input, report)?,
             Step::Client(client, caller) => {
                 self.current = Some((*client, caller.clone()));
                 self.connect(report)?;
@@ -122,55 +116,17 @@ impl<'a, D: Declaration> World<'a, D> {
             Step::Read(client) => report.messages += self.clients.read(*client)?,
             Step::Disconnect(client) => self.clients.disconnect(*client, self.clock),
             Step::Leave(client) => self.clients.leave(*client),
-            Step::Retry(calls) => {
-                let mut replies =
-                    self.disk.log.iter().rev().filter_map(|logged| logged.results.reply.as_deref());
-                if let Some(stored) = replies.nth(*calls as usize) {
-                    report.retries += 1;
-                    check_stored_reply::<D>(stored)?;
-                }
-            }
-            Step::Wait(millis) => {
-                let until = self.clock.saturating_add(nanos(millis));
-                for _ in 0..MAX_TICKS {
-                    let expiry = lock(self.leader.machine.sessions()).next_deadline().unwrap_or(NEVER);
-                    let due = self.leader.machine.due().first();
-                    if due.min(expiry) > until || due.min(expiry) == NEVER {
-                        break;
-                    }
-                    self.clock = self.clock.max(due.min(expiry));
-                    if due <= expiry { self.fire(report)? } else { self.close_sessions(report)? }
-                }
-                self.clock = until;
-            }
+            Step::Retry(calls) => self.retry(*calls, report)?,
+            Step::Wait(millis) => self.wait_until(self.clock.saturating_add(nanos(millis)), report)?,
             Step::Outage(millis) => self.clock = self.clock.saturating_add(nanos(millis)),
-            Step::Snapshot => {
-                report.snapshots += 1;
-                self.append(Written::Other(Entry::Snapshot), self.clock)?;
-                self.compare_states()?;
-                (self.snapshot, self.effects_done) =
-                    (Some(self.leader.machine.snapshot()?.encode()), self.end());
-            }
+            Step::Snapshot => self.snapshot(report)?,
             Step::Crash(entries) => {
                 report.restarts += 1;
                 self.leader = self.restart()?;
                 self.take_over(self.end().saturating_sub_unsigned(*entries))?;
             }
-            Step::Follow => {
-                let received = lock(self.leader.machine.sessions()).take_received(usize::MAX);
-                if !received.is_empty() {
-                    self.append(Written::Received(received), self.clock)?;
-                }
-                self.effects_done = self.end();
-                self.standby.follow(&self.disk.log, self.effects_done)?;
-            }
-            Step::Failover(millis) => {
-                (report.failovers, report.restarts) = (report.failovers + 1, report.restarts + 1);
-                let joined = self.restart()?;
-                self.leader = std::mem::replace(&mut self.standby, joined);
-                self.clock = self.clock.saturating_sub(nanos(millis));
-                self.take_over(self.end() - 1)?;
-            }
+            Step::Follow => self.follow()?,
+            Step::Failover(millis) => self.fail_over(nanos(millis), report)?,
             Step::Upgrade if self.version < self.max_version => {
                 self.version += 1;
                 self.append(Written::Other(Entry::Version(self.version)), self.clock)?;
@@ -184,13 +140,79 @@ impl<'a, D: Declaration> World<'a, D> {
             }
             Step::Clock => clock::check(self.checks, &self.disk)?,
             Step::Process => {
-                if let Some(process) = self.checks.process.get() {
+                if let Some(process) = self.second_process {
                     report.processes += u64::from(process.check(self.checks, &self.disk)?);
                 }
             }
         }
         self.close_sessions(report)?;
         self.log_follow_ups(report)
+    }
+
+    fn call(&mut self, input: &[u8], report: &mut Report) -> Result<(), Found> {
+        report.calls += 1;
+        self.clock = self.clock.saturating_add(CALL_NANOS);
+        let max = self.max_input_bytes;
+        if input.len() > max {
+            let text = format!("An input has {} bytes, and the log's `max_event` allows {max}.", input.len());
+            return Err(Found(Fault::Encoding, text));
+        }
+        let origin = self.connect(report)?;
+        self.fire_due_calls(report)?;
+        let caller = self.current.as_ref().map(|(_, caller)| caller.clone());
+        self.append(Written::Call(origin, caller, input.to_vec()), self.clock)
+    }
+
+    fn retry(&self, calls_ago: u64, report: &mut Report) -> Result<(), Found> {
+        let mut replies = self.disk.log.iter().rev().filter_map(|logged| logged.results.reply.as_deref());
+        let Some(stored) = replies.nth(calls_ago as usize) else { return Ok(()) };
+        report.retries += 1;
+        check_stored_reply::<D>(stored)
+    }
+
+    /// Lets the time pass, in which timers fire and sessions expire.
+    fn wait_until(&mut self, until: u64, report: &mut Report) -> Result<(), Found> {
+        for _ in 0..MAX_TICKS {
+            let expiry = lock(self.leader.machine.sessions()).next_deadline().unwrap_or(NEVER);
+            let due = self.leader.machine.due().first();
+            let first = due.min(expiry);
+            if first > until || first == NEVER {
+                break;
+            }
+            self.clock = self.clock.max(first);
+            if due <= expiry { self.fire(report)? } else { self.close_sessions(report)? }
+        }
+        self.clock = until;
+        Ok(())
+    }
+
+    fn snapshot(&mut self, report: &mut Report) -> Result<(), Found> {
+        report.snapshots += 1;
+        self.append(Written::Other(Entry::Snapshot), self.clock)?;
+        self.compare_states()?;
+        self.snapshot = Some(self.leader.machine.snapshot()?.encode());
+        self.effects_done = self.end();
+        Ok(())
+    }
+
+    /// Lets the standby catch up.
+    fn follow(&mut self) -> Result<(), Found> {
+        let received = lock(self.leader.machine.sessions()).take_received(usize::MAX);
+        if !received.is_empty() {
+            self.append(Written::Received(received), self.clock)?;
+        }
+        self.effects_done = self.end();
+        self.standby.follow(&self.disk.log, self.effects_done)
+    }
+
+    /// Makes the standby the leader. Its clock is this far behind.
+    fn fail_over(&mut self, behind_nanos: u64, report: &mut Report) -> Result<(), Found> {
+        report.failovers += 1;
+        report.restarts += 1;
+        let joined = self.restart()?;
+        self.leader = std::mem::replace(&mut self.standby, joined);
+        self.clock = self.clock.saturating_sub(behind_nanos);
+        self.take_over(self.end() - 1)
     }
 
     /// Writes the scheduled calls that come before a client's entry. That entry itself fires the plain timers.
@@ -205,8 +227,9 @@ impl<'a, D: Declaration> World<'a, D> {
 
     /// Connects the current client if the service has sessions, and returns the origin of its calls.
     fn connect(&mut self, report: &mut Report) -> Result<Origin, Found> {
-        let Some((client, caller)) = self.current.clone().filter(|_| self.grace_nanos.is_some()) else {
-            return Ok(Origin::Client);
+        let (client, caller) = match &self.current {
+            Some(current) if self.grace_nanos.is_some() => current.clone(),
+            _ => return Ok(Origin::Client),
         };
         self.close_sessions(report)?;
         if let Some(id) = self.clients.connect(client, &caller, self.leader.machine.sessions(), self.clock)? {
@@ -223,10 +246,11 @@ impl<'a, D: Declaration> World<'a, D> {
 
     fn close_sessions(&mut self, report: &mut Report) -> Result<(), Found> {
         let due = lock(self.leader.machine.sessions()).due(self.clock, usize::MAX);
-        due.into_iter().try_for_each(|(entry, caller)| {
+        for (entry, caller) in due {
             self.fire_due_calls(report)?;
-            self.append(Written::Session(entry, caller), self.clock)
-        })
+            self.append(Written::Session(entry, caller), self.clock)?;
+        }
+        Ok(())
     }
 
     /// Lets the connected clients read the rest, and then lets all sessions expire.
@@ -249,9 +273,10 @@ impl<'a, D: Declaration> World<'a, D> {
         }
         let calls = self.leader.machine.due_calls(self.clock, MAX_SCHEDULED_CALLS)?;
         report.own_calls += calls.len() as u64;
-        calls
-            .into_iter()
-            .try_for_each(|(origin, time, input)| self.append(Written::Call(origin, None, input), time))
+        for OwnCall { origin, time, input } in calls {
+            self.append(Written::Call(origin, None, input), time)?;
+        }
+        Ok(())
     }
 
     /// Writes the follow-up calls of the leader's effects, apart from those that a repeated effect has made.
@@ -287,16 +312,19 @@ impl<'a, D: Declaration> World<'a, D> {
         self.leader.follow(&self.disk.log, self.effects_done)?;
         self.leader.machine.lead();
         self.leader.follow(&self.disk.log, self.disk.log.len() as Sequence)?;
-        self.clients.all().into_iter().for_each(|client| self.clients.disconnect(client, self.clock));
+        for client in self.clients.all() {
+            self.clients.disconnect(client, self.clock);
+        }
         lock(self.leader.machine.sessions()).lead(self.clock, self.grace_nanos.unwrap_or(0));
         Ok(())
     }
 
     fn append(&mut self, written: Written, time: u64) -> Result<(), Found> {
-        let results = self.reference.apply((self.end(), time), written.entry())?;
+        let results = self.reference.apply(Stamp::new(self.end(), time), written.entry())?;
         let unstorable = |reason| Found(Fault::Encoding, format!("A reply can't be stored: {reason}"));
         self.reference.check_reply().map_err(unstorable)?;
-        let (mut event, reply) = (D::event(), results.reply.as_deref().map(decode_reply::<D>).transpose()?);
+        let mut event = D::event();
+        let reply = results.reply.as_deref().map(decode_reply::<D>).transpose()?;
         let call = match (&written, &reply) {
             (Written::Call(.., input), Some(reply)) => {
                 decode("An input", input, || D::decode_input(&mut event, input))?;
@@ -315,7 +343,8 @@ impl<'a, D: Declaration> World<'a, D> {
 
     /// Compares the states of the twin and the leader with the state of the reference.
     fn compare_states(&mut self) -> Result<(), Found> {
-        let (expected, sequence) = (self.checks.observe(&mut self.reference)?, self.end() - 1);
+        let expected = self.checks.observe(&mut self.reference)?;
+        let sequence = self.end() - 1;
         for replica in [&mut self.twin, &mut self.leader] {
             let observed = self.checks.observe(&mut replica.machine)?;
             if let Some(((what, one), (_, other))) =
@@ -341,7 +370,8 @@ fn decode<T>(what: &str, bytes: &[u8], decode: impl FnOnce() -> Result<T, BoxErr
 
 /// A retry gets the decoded form of the stored reply, which must be the same reply.
 fn check_stored_reply<D: Declaration>(stored: &[u8]) -> Result<(), Found> {
-    let (reply, mut buffer) = (decode_reply::<D>(stored)?, EncodeBuffer::new());
+    let reply = decode_reply::<D>(stored)?;
+    let mut buffer = EncodeBuffer::new();
     let again = buffer.encode(&reply).unwrap_or_default();
     if again == stored {
         return Ok(());

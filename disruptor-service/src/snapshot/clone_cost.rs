@@ -103,8 +103,9 @@ impl CloneCost {
 
     /// Whether a clone would have been slow at the last snapshot.
     fn was_slow(&self) -> bool {
-        let Some(clone) = self.last_clone.filter(|_| self.bytes >= MIN_SLOW_BYTES) else {
-            return self.is_initial_clone_slow || self.bytes > MAX_LOADED_BYTES;
+        let clone = match self.last_clone {
+            Some(clone) if self.bytes >= MIN_SLOW_BYTES => clone,
+            _ => return self.is_initial_clone_slow || self.bytes > MAX_LOADED_BYTES,
         };
         let growth = self.bytes.max(1) as f64 / clone.bytes.max(1) as f64;
         clone.time.as_secs_f64() * growth > MAX_PAUSE.as_secs_f64()

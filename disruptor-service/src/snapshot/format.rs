@@ -7,6 +7,7 @@ use crate::base::failure::{Failure, FailureKind};
 use crate::base::identity::{Caller, Identity};
 use crate::channels::SavedChannels;
 use crate::sessions::Sessions;
+use crate::stored::cause::Cause;
 use crate::stored::cursor::Cursor;
 use crate::stored::hashes;
 use crate::stored::manifest::Manifest;
@@ -52,11 +53,27 @@ pub(crate) struct Sample {
     pub(crate) workers: Vec<(String, u32)>,
 }
 
+/// Orders snapshots from old to new. A rebuild or a reshard can write a second one at the same sequence.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Age {
+    pub(crate) next: Sequence,
+    /// That of the snapshot's manifest.
+    pub(crate) generation: u64,
+}
+
+/// The fields with which a snapshot begins.
+pub(crate) struct Head<'a> {
+    pub(crate) cursor: Cursor,
+    produced: Produced,
+    rest: Fields<'a>,
+}
+
 impl Snapshot {
     /// Creates a snapshot. It leaves out the empty parts, which belong to new stages that haven't started.
     pub(crate) fn new(
         cursor: Cursor,
-        (produced, replies): (Produced, Replies),
+        produced: Produced,
+        replies: Replies,
         mut states: Vec<Saved>,
         manifest: &Manifest,
     ) -> Self {
@@ -75,13 +92,14 @@ impl Snapshot {
         }
     }
 
-    /// Orders snapshots from old to new. A rebuild or a reshard can write a second one at the same sequence.
-    pub(crate) fn age(&self) -> (Sequence, u64) {
-        (self.cursor.next, self.manifest.as_ref().map_or(0, |manifest| manifest.generation))
+    pub(crate) fn age(&self) -> Age {
+        let generation = self.manifest.as_ref().map_or(0, |manifest| manifest.generation);
+        Age { next: self.cursor.next, generation }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let (Cursor { next, time, version }, Produced { count, last }) = (self.cursor, self.produced);
+        let Cursor { next, time, version } = self.cursor;
+        let Produced { count, last } = self.produced;
         let has_channels = !self.channels.is_empty();
         let format = if has_channels { FORMAT_WITH_CHANNELS } else { FORMAT };
         let mut bytes = format.to_le_bytes().to_vec();
@@ -89,8 +107,8 @@ impl Snapshot {
         bytes.extend(time.to_le_bytes());
         bytes.extend(version.to_le_bytes());
         bytes.extend(count.to_le_bytes());
-        bytes.extend(last.0.to_le_bytes());
-        bytes.extend(last.1.to_le_bytes());
+        bytes.extend(last.sequence.to_le_bytes());
+        bytes.extend(last.index.to_le_bytes());
         self.replies.encode(&mut bytes);
         bytes.extend((self.states.len() as u64).to_le_bytes());
         for saved in &self.states {
@@ -123,23 +141,27 @@ impl Snapshot {
         bytes
     }
 
-    /// Decodes only the position of a snapshot, and returns the fields that follow.
-    pub(crate) fn head(bytes: &[u8]) -> Result<(Cursor, Produced, Fields<'_>), Failure> {
-        let mut fields = Fields(bytes);
-        let mut read = || {
-            fields.u32().filter(|format| [FORMAT, FORMAT_WITH_CHANNELS].contains(format))?;
+    /// Decodes only the position of a snapshot.
+    pub(crate) fn head(bytes: &[u8]) -> Result<Head<'_>, Failure> {
+        let read = || {
+            let mut fields = Fields(bytes);
+            if ![FORMAT, FORMAT_WITH_CHANNELS].contains(&fields.u32()?) {
+                return None;
+            }
             let cursor = Cursor { next: fields.i64()?, time: fields.u64()?, version: fields.u32()? };
-            Some((cursor, Produced { count: fields.u64()?, last: (fields.i64()?, fields.u32()?) }))
+            let count = fields.u64()?;
+            let last = Cause { sequence: fields.i64()?, index: fields.u32()? };
+            Some(Head { cursor, produced: Produced { count, last }, rest: fields })
         };
-        let (cursor, produced) = read().ok_or_else(unknown_format)?;
-        Ok((cursor, produced, fields))
+        read().ok_or_else(unknown_format)
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let (cursor, produced, mut fields) = Self::head(bytes)?;
+        let Head { cursor, produced, rest: mut fields } = Self::head(bytes)?;
         let text = |fields: &mut Fields<'_>| Some(str::from_utf8(fields.bytes()?).ok()?.to_owned());
         let mut read = || {
-            let (replies, mut states) = (Replies::decode(&mut fields)?, Vec::new());
+            let replies = Replies::decode(&mut fields)?;
+            let mut states = Vec::new();
             for _ in 0..fields.u64()? {
                 states.push(Saved { stage: text(&mut fields)?, bytes: fields.bytes()?.to_vec() });
             }
@@ -169,8 +191,10 @@ impl Snapshot {
             }
             if !fields.0.is_empty() {
                 snapshot.continued.caller = Caller::parse(&text(&mut fields)?);
-                snapshot.continued.session =
-                    Some(fields.u64()?).filter(|id| *id != NO_SESSION).map(Into::into);
+                snapshot.continued.session = match fields.u64()? {
+                    NO_SESSION => None,
+                    id => Some(id.into()),
+                };
                 snapshot.sessions = fields.bytes()?.to_vec();
             }
             if !fields.0.is_empty() {

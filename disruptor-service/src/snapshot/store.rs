@@ -4,7 +4,7 @@
 use disruptor_engine::{Error, HOLD_PREFIX, Position, Stream};
 use disruptor_journal::Sequence;
 
-use super::Snapshot;
+use super::{Age, Snapshot};
 use crate::base::failure::Failure;
 use crate::stored::manifest::Manifest;
 use crate::stored::outputs::Produced;
@@ -27,7 +27,7 @@ pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
     }
     let oldest = candidates(log)?
         .into_iter()
-        .reduce(|newer, older| if older.age.0 < moved_at { newer } else { older });
+        .reduce(|newer, older| if older.age.next < moved_at { newer } else { older });
     Ok(oldest.map_or(0, |candidate| candidate.produced.count as Sequence))
 }
 
@@ -48,9 +48,7 @@ pub(crate) fn newest_snapshot(log: &Stream) -> Result<Sequence, Failure> {
         // A note's own sequence is the end of the log when the note was written, not the end of the snapshot.
         // So read the snapshot's sequence from its contents.
         match log.note(name) {
-            Ok(Some(bytes)) => {
-                newest = newest.max(Snapshot::head(&bytes).map_or(0, |(cursor, ..)| cursor.next))
-            }
+            Ok(Some(bytes)) => newest = newest.max(Snapshot::head(&bytes).map_or(0, |head| head.cursor.next)),
             Ok(None) | Err(Error::Damaged { .. }) => {}
             Err(error) => return Err(Failure::storage(error)),
         }
@@ -61,8 +59,7 @@ pub(crate) fn newest_snapshot(log: &Stream) -> Result<Sequence, Failure> {
 /// A stored snapshot from which the log can be replayed.
 struct Candidate {
     note: usize,
-    /// See [`Snapshot::age`].
-    age: (Sequence, u64),
+    age: Age,
     produced: Produced,
     moved_at: Sequence,
 }
@@ -90,9 +87,16 @@ pub(crate) struct Store {
     log: Stream,
     /// Retention keeps the log from this position on.
     hold: Position,
-    /// The note and the position of the newest snapshot. `None` means that the notes must be read again,
-    /// because another leader may have replaced them.
-    newest: Option<(usize, Sequence)>,
+    /// `None` means that the notes must be read again, because another leader may have replaced them.
+    newest: Option<Stored>,
+}
+
+#[derive(Clone, Copy)]
+struct Stored {
+    /// The index in [`NOTES`].
+    note: usize,
+    /// The first sequence that the snapshot doesn't include.
+    next: Sequence,
 }
 
 impl Store {
@@ -109,17 +113,22 @@ impl Store {
             Some(newest) => Some(newest),
             // Ignore snapshots in an unknown format. The service can only be running with such a snapshot if
             // the operator has set `ignore_snapshots`, so it may be overwritten.
-            None => candidates(&self.log).unwrap_or_default().first().map(|it| (it.note, it.age.0)),
+            None => {
+                let candidates = candidates(&self.log).unwrap_or_default();
+                candidates.first().map(|newest| Stored { note: newest.note, next: newest.age.next })
+            }
         };
-        let note = previous.map_or(0, |(note, _)| 1 - note);
+        let note = previous.map_or(0, |previous| 1 - previous.note);
         self.log.save_note(NOTES[note], bytes).map_err(Failure::storage)?;
-        self.newest = Some((note, next));
-        if let Some((_, previous)) = previous {
+        self.newest = Some(Stored { note, next });
+        if let Some(previous) = previous {
             // Keep the calls in the id window too, because after a restart the log rebuilds its ids by
             // reading those calls. But a retention by age says how long a call may be stored.
             let ids_from =
                 if self.log.retention_age().is_some() { next } else { next - self.log.id_window() };
-            self.hold.advance(previous.min(ids_from));
+            let kept_from = previous.next.min(ids_from);
+            assert!(kept_from <= next, "retention keeps the entries that follow the new snapshot");
+            self.hold.advance(kept_from);
             self.hold.store().map_err(Failure::storage)?;
         }
         Ok(())

@@ -83,7 +83,9 @@ pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<
     // Only the counts of the bytes are compared, because a loaded `HashMap` has another order.
     let counts = |bytes: &[u8]| {
         let mut counts = [0_usize; 256];
-        bytes.iter().for_each(|byte| counts[usize::from(*byte)] += 1);
+        for byte in bytes {
+            counts[usize::from(*byte)] += 1;
+        }
         counts
     };
     if again != saved && counts(&again) != counts(saved) {

@@ -1,9 +1,12 @@
 //! The last stage of a service. It runs after every stage that isn't an effect, so it only sees entries that
 //! all those stages have handled. It answers callers, writes outputs, and compares hashes.
+//!
+//! It sees only committed entries, so whatever it passes on survives a failover. The end of a batch has a fixed
+//! order: the outputs are published, the gate learns of the progress, the callers get their replies, and only
+//! then may the private messages follow. So whoever has a reply finds its outputs, and a query sees its call.
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::SystemTime;
 
 use disruptor_journal::{EncodeBuffer, Sequence};
@@ -14,16 +17,17 @@ use crate::base::declaration::Declaration;
 use crate::base::error::CallError;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::slot::Header;
+use crate::base::stamp::Stamp;
 use crate::base::status::Warning;
 use crate::base::sync::{catch, lock};
 use crate::calls::callers::{Callers, Connect, Waiting};
 use crate::calls::clients::Clients;
 use crate::calls::gate::Gate;
 use crate::calls::pending::{Answer, Outcome};
-use crate::ring::ports::{Part, Ports};
+use crate::ring::parts::Part;
+use crate::ring::ports::Ports;
 use crate::stored::codec::encode_reply;
-use crate::stored::entry::Entry;
-use crate::stored::entry::Record;
+use crate::stored::entry::{Entry, Record};
 use crate::stored::hashes::{self, Hashes, MAX_RECORD_ENTRIES};
 use crate::stored::outputs::{Output, OutputWriter, Recipient};
 use crate::stored::replies::Replies;
@@ -47,6 +51,28 @@ pub(crate) struct Setup<R> {
     pub(crate) max_backlog: usize,
 }
 
+/// The encoded outputs of a worker.
+#[derive(Clone, Default)]
+struct Inbox {
+    bytes: Vec<u8>,
+    /// The offset of the first output that hasn't been collected.
+    offset: usize,
+}
+
+/// Describes an encoded reply. It is all zero if there is none.
+#[derive(Clone, Copy, Default)]
+struct Encoded {
+    hash: u64,
+    bytes: usize,
+}
+
+impl Encoded {
+    #[inline(always)]
+    fn of(reply: &[u8]) -> Self {
+        Self { hash: hashes::add(0, reply), bytes: reply.len() }
+    }
+}
+
 /// Answers callers, writes outputs, and compares hashes.
 pub struct Collector<D: Declaration> {
     setup: Setup<D::Reply>,
@@ -58,8 +84,8 @@ pub struct Collector<D: Declaration> {
     /// No caller waits for a call below this sequence.
     first_wanted: Sequence,
     hashes: Hashes,
-    /// For each worker, its encoded outputs, and the offset of the first output that hasn't been collected.
-    inboxes: Vec<(Vec<u8>, usize)>,
+    /// For each worker.
+    inboxes: Vec<Inbox>,
     /// The lowest sequence among the outputs in `inboxes`.
     next_output: Sequence,
     is_in_batch: bool,
@@ -81,7 +107,7 @@ impl<D: Declaration> Collector<D> {
             answered: Vec::new(),
             first_wanted: Sequence::MAX,
             hashes: Hashes::new(setup.first, setup.replays_from),
-            inboxes: vec![(Vec::new(), 0); ports.workers.len()],
+            inboxes: vec![Inbox::default(); ports.workers.len()],
             next_output: Sequence::MAX,
             is_in_batch: false,
             is_aside: false,
@@ -126,7 +152,7 @@ impl<D: Declaration> Collector<D> {
         self.callers.fail_lost();
         self.first_wanted = self.callers.next();
         self.next_output = Sequence::MAX;
-        for ((bytes, offset), port) in self.inboxes.iter_mut().zip(&self.ports.workers) {
+        for (Inbox { bytes, offset }, port) in self.inboxes.iter_mut().zip(&self.ports.workers) {
             bytes.drain(..std::mem::take(offset));
             let mut new = lock(&port.outputs);
             if bytes.is_empty() {
@@ -142,13 +168,18 @@ impl<D: Declaration> Collector<D> {
 
     #[inline(always)]
     fn call(&mut self, header: &Header, reply: Option<&D::Reply>) {
-        let (hash, bytes) = reply.map_or((0, 0), |reply| self.store_reply(header, reply));
-        self.finish_entry(header, hash);
+        let encoded = match reply {
+            Some(reply) => self.store_reply(header, reply),
+            None => Encoded::default(),
+        };
+        self.finish_entry(header, encoded.hash);
         self.work += 1;
         if header.has(Header::FROM_CONNECTION) {
-            self.store_for_client(header, reply.map(|reply| (reply, bytes)));
+            self.store_for_client(header, reply, encoded.bytes);
         }
-        if let Some(reply) = reply.filter(|_| header.sequence >= self.first_wanted) {
+        if let Some(reply) = reply
+            && header.sequence >= self.first_wanted
+        {
             match self.answered.last_mut() {
                 Some(last) if last.end == header.sequence => last.end += 1,
                 _ => self.answered.push(header.sequence..header.sequence + 1),
@@ -158,10 +189,10 @@ impl<D: Declaration> Collector<D> {
     }
 
     #[inline(always)]
-    fn store_for_client(&mut self, header: &Header, reply: Option<(&D::Reply, usize)>) {
-        let call = header.has(Header::NAMES_CLIENT).then(|| lock(&self.ports.client_calls).pop_front());
-        let reply = reply.map(|(reply, bytes)| (reply.clone(), bytes));
-        self.setup.clients.push(call.flatten(), (header.sequence, header.time), reply);
+    fn store_for_client(&mut self, header: &Header, reply: Option<&D::Reply>, reply_bytes: usize) {
+        let call =
+            if header.has(Header::NAMES_CLIENT) { lock(&self.ports.client_calls).pop_front() } else { None };
+        self.setup.clients.push(call, header.stamp(), reply.cloned(), reply_bytes);
     }
 
     /// Passes the collected replies to their callers.
@@ -175,23 +206,22 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    /// Stores the reply if a retry may need it, and returns its hash and its size. The call has changed the states
-    /// already, so a reply that can't be stored only makes its retries fail.
+    /// Stores the reply if a retry may need it. The call has changed the states already, so a reply that can't be
+    /// stored only makes its retries fail.
     #[inline(always)]
-    fn store_reply(&mut self, header: &Header, reply: &D::Reply) -> (u64, usize) {
+    fn store_reply(&mut self, header: &Header, reply: &D::Reply) -> Encoded {
         let has_id = header.has(Header::HAS_ID);
         match encode_reply(&mut self.buffer, reply, has_id) {
             Ok(bytes) => {
                 if has_id {
                     self.setup.replies.push(header.sequence, bytes);
                 }
-                (hashes::add(0, bytes), bytes.len())
+                Encoded::of(bytes)
             }
             Err(error) => {
                 let reason = format!("the reply at sequence {} can't be stored: {error}", header.sequence);
                 self.ports.warn(Warning { stage: None, reason, count: 1 });
-                encode_reply(&mut self.buffer, reply, false)
-                    .map_or((0, 0), |bytes| (hashes::add(0, bytes), bytes.len()))
+                encode_reply(&mut self.buffer, reply, false).map(Encoded::of).unwrap_or_default()
             }
         }
     }
@@ -208,7 +238,7 @@ impl<D: Declaration> Collector<D> {
     #[inline(never)]
     fn collect_outputs(&mut self, sequence: Sequence, time: u64, mut hash: u64) -> u64 {
         self.next_output = Sequence::MAX;
-        for (bytes, offset) in &mut self.inboxes {
+        for Inbox { bytes, offset } in &mut self.inboxes {
             while let Some((output, length)) = Output::decode(&bytes[*offset..]) {
                 if output.sequence > sequence {
                     self.next_output = self.next_output.min(output.sequence);
@@ -220,7 +250,7 @@ impl<D: Declaration> Collector<D> {
                 match output.recipient {
                     Recipient::Stream(key) => self.setup.writer.add(output, key, time),
                     Recipient::Session(session) => {
-                        lock(&self.ports.sessions).push(session, (sequence, time), output.payload);
+                        lock(&self.ports.sessions).push(session, Stamp::new(sequence, time), output.payload);
                         self.has_touched_sessions = true;
                     }
                     Recipient::Service(target) => {
@@ -240,7 +270,7 @@ impl<D: Declaration> Collector<D> {
     #[inline(never)]
     fn other(&mut self, header: &Header) -> Result<(), Failure> {
         if header.has(Header::CHANGES_SESSIONS) {
-            lock(&self.ports.sessions).apply((header.sequence, header.time));
+            lock(&self.ports.sessions).apply(header.stamp());
             self.has_touched_sessions = true;
         }
         if header.has(Header::ENTRY) {
@@ -253,50 +283,61 @@ impl<D: Declaration> Collector<D> {
             self.ports.signals.supervisor.wake();
         }
         if header.has(Header::FROM_CONNECTION) {
-            self.store_for_client(header, None);
+            self.store_for_client(header, None, 0);
         }
         if header.has(Header::HASHES) {
-            let (bytes, scheduled) = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
-            let verified = self.hashes.verify(header.sequence, Record { bytes: &bytes, scheduled });
-            // These entries have now been checked against the leader's hashes. Those hashes are
-            // authoritative, so ignore any mismatch with this replica's own stored outputs.
-            let mismatches = self.setup.writer.forget_mismatches_before(self.hashes.first());
-            let Setup { first, skipped, accepted_below, .. } = &self.setup;
-            if header.sequence >= *accepted_below {
-                verified?;
-            }
-            // A replica that has handled a skipped call heard of the skip before any hash could stop it.
-            let skip = skipped.iter().find(|skip| *skip >= first.max(accepted_below));
-            if let Some(sequence) = skip.and_then(|skip| mismatches.range(skip..).next()) {
-                let reason =
-                    "this replica has stored outputs that result from a call that the leader has skipped";
-                return Err(Failure::new(FailureKind::Diverged, reason).at(*sequence));
-            }
+            self.verify_hashes(header.sequence)?;
         }
         if header.has(Header::SNAPSHOT) {
-            self.flush_outputs()?;
-            if header.has(Header::ENTRY) && self.ports.is_live.get() {
-                // A replica that starts from the snapshot can fully check only the records that begin after it.
-                self.ports.wants_hashes.set(true);
-                self.record_hashes();
-            }
-            let outboxes = lock(&self.ports.channels.outboxes).clone();
-            let Setup { replies, clients, writer, .. } = &mut self.setup;
-            clients.forget(header.time);
-            let clients = clients.clone();
-            let clients = Box::new(move || Ok(clients.encode()));
-            let (replies, produced, receipt) = (replies.clone(), writer.produced, writer.receipt.clone());
-            let sessions = Box::new(lock(&self.ports.sessions).clone());
-            self.ports.contribute(Part::Collector {
-                replies,
-                clients,
-                sessions,
-                outboxes,
-                produced,
-                receipt,
-                digest: self.hashes.digest,
-            });
+            self.contribute_to_snapshot(header)?;
         }
+        Ok(())
+    }
+
+    /// Compares this replica's results with the leader's record at this sequence.
+    fn verify_hashes(&mut self, sequence: Sequence) -> Result<(), Failure> {
+        let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
+        let verified =
+            self.hashes.verify(sequence, Record { bytes: &record.bytes, scheduled: record.scheduled });
+        // These entries have now been checked against the leader's hashes. Those hashes are authoritative, so
+        // ignore any mismatch with this replica's own stored outputs.
+        let mismatches = self.setup.writer.forget_mismatches_before(self.hashes.first());
+        let Setup { first, skipped, accepted_below, .. } = &self.setup;
+        if sequence >= *accepted_below {
+            verified?;
+        }
+        // A replica that has handled a skipped call heard of the skip before any hash could stop it.
+        if let Some(skip) = skipped.iter().find(|skip| *skip >= first.max(accepted_below))
+            && let Some(mismatch) = mismatches.range(skip..).next()
+        {
+            let reason =
+                "this replica has stored outputs that result from a call that the leader has skipped";
+            return Err(Failure::new(FailureKind::Diverged, reason).at(*mismatch));
+        }
+        Ok(())
+    }
+
+    fn contribute_to_snapshot(&mut self, header: &Header) -> Result<(), Failure> {
+        self.flush_outputs()?;
+        if header.has(Header::ENTRY) && self.ports.is_live.get() {
+            // A replica that starts from the snapshot can fully check only the records that begin after it.
+            self.ports.wants_hashes.set(true);
+            self.record_hashes();
+        }
+        let outboxes = lock(&self.ports.channels.outboxes).clone();
+        self.setup.clients.forget(header.time);
+        let clients = self.setup.clients.clone();
+        let replies = self.setup.replies.clone();
+        let sessions = Box::new(lock(&self.ports.sessions).clone());
+        self.ports.contribute(Part::Collector {
+            replies,
+            clients: Box::new(move || Ok(clients.encode())),
+            sessions,
+            outboxes,
+            produced: self.setup.writer.produced,
+            receipt: self.setup.writer.receipt.clone(),
+            digest: self.hashes.digest,
+        });
         Ok(())
     }
 
@@ -305,23 +346,44 @@ impl<D: Declaration> Collector<D> {
         let next = last.sequence + 1;
         self.is_in_batch = false;
         self.flush_outputs()?;
+        self.answer_waiting(next);
+        self.setup.replies.forget_before(next - self.setup.reply_window);
+        if self.ports.is_live.get() {
+            self.record_hashes();
+        }
+        self.publish_progress(next, last.version);
+        // This comes last, so that a caller finds the status and the outputs of its call.
+        self.answer();
+        if std::mem::take(&mut self.has_touched_sessions) {
+            self.release_messages(next);
+        }
+        if std::mem::take(&mut self.has_sent) {
+            self.ports.channels.changed.notify(usize::MAX);
+        }
+        Ok(())
+    }
+
+    /// Answers the retries and the new connections that have waited for entries below `next`.
+    #[inline]
+    fn answer_waiting(&mut self, next: Sequence) {
         for Waiting { end, request, .. } in self.callers.retries.extract_if(.., |it| it.end <= next) {
             request.complete(stored_reply::<D>(&self.setup, end - 1));
         }
         for Waiting { request, .. } in self.callers.connects.extract_if(.., |it| it.end <= next) {
             let Connect { client, since, promise } = request;
-            promise
-                .complete(self.setup.clients.resume(client, since, next).map(|it| Answer::new(next - 1, it)));
+            let resumed = self.setup.clients.resume(client, since, next);
+            promise.complete(resumed.map(|resumed| Answer::new(next - 1, resumed)));
         }
-        self.setup.replies.forget_before(next - self.setup.reply_window);
-        if self.ports.is_live.get() {
-            self.record_hashes();
-        }
+    }
+
+    /// Tells the other threads that every entry below `next` is processed.
+    #[inline]
+    fn publish_progress(&mut self, next: Sequence, version: u32) {
         let ports = &self.ports;
         ports.mismatch.set(self.setup.writer.first_mismatch(next).unwrap_or(Sequence::MAX));
         ports.work.set(self.work);
         ports.outputs.set(self.setup.writer.produced.count as i64);
-        ports.version.set(last.version.into());
+        ports.version.set(version.into());
         if !self.is_aside {
             self.setup.gate.set_processed(next);
         }
@@ -334,24 +396,18 @@ impl<D: Declaration> Collector<D> {
         if next >= ports.wake_at_sequence.get() || self.work >= ports.wake_at_work.get() {
             ports.signals.supervisor.wake();
         }
-        // This comes last, so that a caller finds the status and the outputs of its call.
-        self.answer();
-        if std::mem::take(&mut self.has_touched_sessions) {
-            self.release_messages(next);
-        }
-        if std::mem::take(&mut self.has_sent) {
-            self.ports.channels.changed.notify(usize::MAX);
-        }
-        Ok(())
     }
 
     /// Lets the messages follow the replies that were just passed on.
     #[inline(never)]
     fn release_messages(&self, next: Sequence) {
         let mut sessions = lock(&self.ports.sessions);
-        let (woken, must_close) = (sessions.release(next), sessions.next_deadline() == Some(0));
+        let woken = sessions.release(next);
+        let must_close = sessions.next_deadline() == Some(0);
         drop(sessions);
-        woken.into_iter().for_each(Waker::wake);
+        for waker in woken {
+            waker.wake();
+        }
         if must_close {
             self.ports.signals.supervisor.wake();
         }
@@ -367,11 +423,13 @@ impl<D: Declaration> Collector<D> {
     /// Writes every full record of hashes to the log. Also writes a partial record if the supervisor has
     /// requested one. If the log has no room, this is retried after the next batch.
     fn record_hashes(&mut self) {
-        let (gate, is_wanted) = (&self.setup.gate, self.ports.wants_hashes.get());
+        let gate = &self.setup.gate;
+        let is_wanted = self.ports.wants_hashes.get();
         // A record needs two bytes per entry. Fill only half of the maximum entry size, to leave room for the
         // envelope.
         let entries = (self.setup.max_entry_bytes / 4).clamp(1, MAX_RECORD_ENTRIES);
-        while self.hashes.unrecorded() >= if is_wanted { 1 } else { entries } {
+        let min_entries = if is_wanted { 1 } else { entries };
+        while self.hashes.unrecorded() >= min_entries {
             if !self.hashes.record(entries, |it| gate.append(Entry::Hashes(it), SystemTime::now()).is_ok()) {
                 return;
             }
@@ -400,7 +458,7 @@ impl<D: Declaration> Drop for Collector<D> {
     fn drop(&mut self) {
         // Record the hashes of the calls that were answered before a failure, so that a fixed build can be
         // checked against them.
-        if self.ports.is_live.get() && self.work > 0 && self.ports.failure().is_some() {
+        if self.ports.is_live.get() && self.work > 0 && self.ports.error().is_some() {
             self.ports.wants_hashes.set(true);
             self.record_hashes();
         }

@@ -16,20 +16,31 @@ use crate::base::sync::lock;
 use crate::handler::follow_up::{FollowUp, FollowUpCall};
 use crate::handler::isolation::Guard;
 use crate::handler::stopwatch::Stopwatch;
-use crate::ring::ports::{Part, Ports, Signals};
+use crate::ring::parts::Part;
+use crate::ring::ports::Ports;
+use crate::ring::signals::Signals;
+use crate::stored::cause::Cause;
 
 /// How often an effect on a standby checks the leader's position.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 thread_local! {
-    /// While an effect's handler runs: the address of its service's signals, and [`Effect::released`].
-    static ACTING: Cell<(usize, Sequence)> = const { Cell::new((0, 0)) };
+    static ACTING: Cell<Acting> = const { Cell::new(Acting { service: 0, released: 0 }) };
+}
+
+/// The effect whose handler is running on this thread.
+#[derive(Clone, Copy)]
+struct Acting {
+    /// The address of its service's signals, or 0 if there is no such effect.
+    service: usize,
+    /// See [`Effect::released`].
+    released: Sequence,
 }
 
 /// If this thread is running an effect of this service, returns the first entry whose slot the effect holds.
 pub(crate) fn acting_effect(signals: &Arc<Signals>) -> Option<Sequence> {
-    let (service, released) = ACTING.get();
-    (service == Arc::as_ptr(signals).addr()).then_some(released)
+    let acting = ACTING.get();
+    if acting.service == Arc::as_ptr(signals).addr() { Some(acting.released) } else { None }
 }
 
 /// Runs a stage with an effect.
@@ -93,7 +104,8 @@ impl<D: Declaration> Effect<D> {
             return self.advance(header.sequence + 1, true);
         }
         self.is_in_batch = self.works_in_batches && !header.ends_batch();
-        let outer = ACTING.replace((Arc::as_ptr(&self.ports.signals).addr(), self.released));
+        let service = Arc::as_ptr(&self.ports.signals).addr();
+        let outer = ACTING.replace(Acting { service, released: self.released });
         let call = || self.stopwatch.time(header, || call(&mut self.follow_up)).into_result();
         let outcome = self.guard.run(header.sequence, FailureKind::Effect, call);
         ACTING.set(outer);
@@ -118,7 +130,7 @@ impl<D: Declaration> Effect<D> {
     #[inline(never)]
     fn send_follow_ups(&mut self, sequence: Sequence) {
         let inputs = (0..).zip(self.follow_up.inputs.drain(..));
-        let calls = inputs.map(|(index, input)| FollowUpCall { cause: (sequence, index), input });
+        let calls = inputs.map(|(index, input)| FollowUpCall { cause: Cause { sequence, index }, input });
         self.ports.effects[self.port].update_outbox(sequence, |outbox| outbox.calls.extend(calls));
         self.has_followed_up = true;
         self.ports.signals.supervisor.wake();

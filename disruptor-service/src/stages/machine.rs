@@ -8,16 +8,19 @@ use std::sync::{Arc, Mutex};
 use disruptor_journal::{EncodeBuffer, Sequence};
 
 use super::wiring::{Inline, Recipe, Wiring};
-use crate::base::declaration::{Declaration, StageKind};
+use crate::base::declaration::{Declaration, effect_stages};
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::identity::Identity;
 use crate::base::slot::{Header, Slot};
+use crate::base::stamp::Stamp;
 use crate::base::sync::{catch, lock};
 use crate::channels::ChannelPorts;
 use crate::config::Config;
 use crate::handler::state::State;
+use crate::ring::effect_port::EffectPort;
+use crate::ring::parts::{FrozenState, Part};
 use crate::ring::plan::{Basis, Plan};
-use crate::ring::ports::{EffectPort, FrozenState, Part, Ports};
+use crate::ring::ports::Ports;
 use crate::ring::sequencer::Sequencer;
 use crate::sessions::Sessions;
 use crate::snapshot::{Saved, Snapshot};
@@ -25,7 +28,7 @@ use crate::stored::codec::encode_reply;
 use crate::stored::cursor::Cursor;
 use crate::stored::decisions::Decisions;
 use crate::stored::effect_names::origin_of;
-use crate::stored::entry::{Entry, Origin};
+use crate::stored::entry::{Entry, Origin, OwnCall};
 use crate::stored::hashes;
 use crate::stored::limits::Limits;
 use crate::stored::manifest::Manifest;
@@ -71,6 +74,11 @@ impl Results {
         )
     }
 
+    /// Shows the reply, the outputs and the messages in one line.
+    pub(crate) fn show(&self) -> String {
+        format!("{} {}", show(self.reply.as_deref().unwrap_or_default()), self.show_outputs())
+    }
+
     /// Returns the hash that the collector computes for the entry.
     pub(crate) fn hash(&self) -> u64 {
         let reply = self.reply.as_ref().map_or(0, |reply| hashes::add(0, reply));
@@ -93,15 +101,17 @@ pub(crate) struct Machine<D: Declaration> {
 impl<D: Declaration> Machine<D> {
     /// Creates fresh stages, and loads the snapshot. Effects don't run until [`lead`](Self::lead) is called.
     pub(crate) fn new(
-        (recipe, config): (&Recipe<D>, &Config),
+        recipe: &Recipe<D>,
+        config: &Config,
         Plan { manifest, snapshot, resharded, .. }: Plan,
         decisions: Decisions,
         limits: Limits,
     ) -> Result<Self, Failure> {
-        let snapshot = snapshot.map(|(snapshot, _)| Arc::unwrap_or_clone(snapshot));
+        let snapshot = snapshot.map(Arc::unwrap_or_clone);
         let first = snapshot.as_ref().map_or(0, |it| it.cursor.next);
         Self::wire(
-            (recipe, config),
+            recipe,
+            config,
             snapshot,
             Basis { first, manifest, resharded, decisions, limits },
             Vec::new(),
@@ -111,13 +121,14 @@ impl<D: Declaration> Machine<D> {
     /// Returns a machine that repeats a live run from the entry after `snapshot`. It has no effects, and makes
     /// none of the checks that the run has made below the sequence `end`. [`freeze`](Self::freeze) ends it.
     pub(crate) fn repeating(
-        (recipe, config): (&Recipe<D>, &Config),
+        recipe: &Recipe<D>,
+        config: &Config,
         snapshot: Option<Snapshot>,
         basis: Basis,
         end: Sequence,
     ) -> Result<Self, Failure> {
-        let effects = (0..D::STAGES.len()).filter(|stage| D::STAGES[*stage].kind == StageKind::Effect);
-        let mut machine = Self::wire((recipe, config), snapshot, basis, effects.collect())?;
+        let effects = effect_stages::<D>();
+        let mut machine = Self::wire(recipe, config, snapshot, basis, effects.collect())?;
         machine.sequencer.handled_below = end;
         machine.sequencer.has_later_input = false;
         machine.ports.gives_up_states.set(true);
@@ -127,36 +138,40 @@ impl<D: Declaration> Machine<D> {
     /// Returns a machine that only [routes](Self::route) calls, with these stages. Returns `None` if there
     /// are none, or if another process has one of them.
     pub(crate) fn router(recipe: &Recipe<D>, stages: &[usize]) -> Option<Self> {
-        stages.first()?;
-        let (manifest, decisions) = (Manifest::unstarted(D::STAGES), Decisions::default());
+        if stages.is_empty() {
+            return None;
+        }
+        let manifest = Manifest::unstarted(D::STAGES);
+        let decisions = Decisions::default();
         let basis = Basis { first: 0, manifest, resharded: Vec::new(), decisions, limits: Limits::NONE };
         let others = (0..D::STAGES.len()).filter(|stage| !stages.contains(stage)).collect();
-        catch(|| Self::wire((recipe, &Config::default()), None, basis, others)).ok()?.ok()
+        catch(|| Self::wire(recipe, &Config::default(), None, basis, others)).ok()?.ok()
     }
 
     fn wire(
-        (recipe, config): (&Recipe<D>, &Config),
+        recipe: &Recipe<D>,
+        config: &Config,
         mut snapshot: Option<Snapshot>,
         basis: Basis,
         left_out: Vec<usize>,
     ) -> Result<Self, Failure> {
-        let effects = D::STAGES.iter().enumerate().filter(|(_, info)| info.kind == StageKind::Effect);
-        let effects = effects.map(|(stage, _)| EffectPort::new(stage, None)).collect();
+        let effects = EffectPort::unstored::<D>();
         let (sender, parts) = channel();
         let sessions = snapshot.as_ref().map(Snapshot::sessions).transpose()?.unwrap_or_default();
         let channels = snapshot.as_mut().map(|it| std::mem::take(&mut it.channels)).unwrap_or_default();
-        let (start, states) = snapshot.map_or(((Cursor::START, Identity::default()), Vec::new()), |it| {
-            ((it.cursor, it.continued), it.states)
-        });
+        let cursor = snapshot.as_ref().map_or(Cursor::START, |it| it.cursor);
+        let (continued, states) = snapshot.map(|it| (it.continued, it.states)).unwrap_or_default();
         let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::default(), sender));
         ports.channels.restore(channels, D::TARGETS);
-        let (skipped, manifest) = (basis.decisions.skipped_inputs(), basis.manifest.clone());
-        let mut sequencer = Sequencer::new(start, config.version, skipped, &ports);
+        let skipped = basis.decisions.skipped_inputs();
+        let manifest = basis.manifest.clone();
+        let mut sequencer = Sequencer::new(cursor, continued, config.version, skipped, &ports);
         sequencer.has_later_input = manifest.schemas.has_later_input(&config.contract);
         sequencer.strict_from = manifest.strict_from;
         let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
         wiring.elsewhere = left_out;
-        let (inline, slot) = (recipe.inline(&mut wiring)?, Slot::new(D::event()));
+        let inline = recipe.inline(&mut wiring)?;
+        let slot = Slot::new(D::event());
         let buffer = EncodeBuffer::new();
         Ok(Self { ports, parts, inline, slot, sequencer, buffer, manifest, schedule_changes: Vec::new() })
     }
@@ -164,9 +179,16 @@ impl<D: Declaration> Machine<D> {
     /// Returns the name and the worker of each shard that this input reaches, unless a stage fails.
     pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
         let call = Entry::Call { input, has_id: false, origin: Origin::Client, caller: None };
-        let is_routed = self.sequencer.fill(&mut self.slot, (0, 0), call).is_ok() && self.run_slot().is_ok();
-        let reached = self.ports.workers.iter().filter(|port| port.has_ignored_call.set(false) && is_routed);
-        reached.map(|port| (D::STAGES[port.stage].name, port.worker as u32)).collect()
+        let is_routed =
+            self.sequencer.fill(&mut self.slot, Stamp::new(0, 0), call).is_ok() && self.run_slot().is_ok();
+        let mut reached = Vec::new();
+        for port in &self.ports.workers {
+            let has_call = port.has_ignored_call.set(false);
+            if has_call && is_routed {
+                reached.push((D::STAGES[port.stage].name, port.worker as u32));
+            }
+        }
+        reached
     }
 
     /// Returns the sequence of the next entry.
@@ -194,8 +216,11 @@ impl<D: Declaration> Machine<D> {
 
     /// Returns whom the last entry concerns.
     pub(crate) fn identity(&self) -> Identity {
-        let header = Some(&self.slot.header).filter(|header| header.has(Header::IDENTIFIED));
-        header.map(|header| self.ports.identities.read(header.timer, Identity::clone)).unwrap_or_default()
+        let header = &self.slot.header;
+        if !header.has(Header::IDENTIFIED) {
+            return Identity::default();
+        }
+        self.ports.identities.read(header.timer, Identity::clone)
     }
 
     /// Returns when the first timers are due.
@@ -203,14 +228,11 @@ impl<D: Declaration> Machine<D> {
         self.ports.due()
     }
 
-    /// Returns the origin, the time and the input of the entries for the scheduled calls that are due.
-    pub(crate) fn due_calls(
-        &mut self,
-        now: u64,
-        max_calls: usize,
-    ) -> Result<Vec<(Origin, u64, Vec<u8>)>, Failure> {
+    /// Returns the entries for the scheduled calls that are due.
+    pub(crate) fn due_calls(&mut self, now: u64, max_calls: usize) -> Result<Vec<OwnCall>, Failure> {
         self.slot.header = Header { timer: now, flags: Header::ASKS_FOR_CALLS, ..self.sequencer.marker() };
-        self.run_slot().map(|()| self.ports.take_due_calls((now, self.next()), max_calls).unwrap_or_default())
+        self.run_slot()?;
+        Ok(self.ports.take_due_calls(now, self.next(), max_calls).unwrap_or_default())
     }
 
     /// Takes the effects' follow-up calls.
@@ -227,25 +249,39 @@ impl<D: Declaration> Machine<D> {
 
     /// Returns why the reply of the last call wouldn't read back, if it wouldn't.
     pub(crate) fn check_reply(&mut self) -> Result<(), String> {
-        let reply = D::written_reply(&mut self.slot.event).filter(|_| self.slot.header.is_call());
-        reply.map_or(Ok(()), |reply| encode_reply(&mut self.buffer, reply, true).map(drop))
+        if let Some(reply) = D::written_reply(&mut self.slot.event)
+            && self.slot.header.is_call()
+        {
+            encode_reply(&mut self.buffer, reply, true)?;
+        }
+        Ok(())
     }
 
-    /// Runs an entry, with its sequence and time, through all stages. After an error, the machine is
-    /// unusable.
-    pub(crate) fn apply(&mut self, at: (Sequence, u64), entry: Entry<'_>) -> Result<Results, Failure> {
-        self.sequencer.fill(&mut self.slot, at, self.ports.confirm(entry))?;
+    /// Runs an entry through all stages. After an error, the machine is unusable.
+    pub(crate) fn apply(&mut self, stamp: Stamp, entry: Entry<'_>) -> Result<Results, Failure> {
+        self.sequencer.fill(&mut self.slot, stamp, self.ports.confirm(entry))?;
         self.slot.header.flags |= Header::ENDS_BATCH;
         self.run_slot()?;
         let mut results = Results::default();
-        if let Some(reply) = D::written_reply(&mut self.slot.event).filter(|_| self.slot.header.is_call()) {
+        if let Some(reply) = D::written_reply(&mut self.slot.event)
+            && self.slot.header.is_call()
+        {
             results.reply = encode_reply(&mut self.buffer, reply, false).ok().map(<[u8]>::to_vec);
         }
+        self.collect_outputs(&mut results);
+        Ok(results)
+    }
+
+    /// Does the collector's work for the slot.
+    fn collect_outputs(&mut self, results: &mut Results) {
         let mut all = Results::default();
-        self.ports.workers.iter().for_each(|port| all.outputs.append(&mut lock(&port.outputs)));
-        let (header, mut sessions) = (&self.slot.header, lock(&self.ports.sessions));
+        for port in &self.ports.workers {
+            all.outputs.append(&mut lock(&port.outputs));
+        }
+        let header = &self.slot.header;
+        let mut sessions = lock(&self.ports.sessions);
         if header.has(Header::CHANGES_SESSIONS) {
-            sessions.apply((header.sequence, header.time));
+            sessions.apply(header.stamp());
         }
         if header.has(Header::DELIVERY) {
             self.ports.channels.apply_delivery();
@@ -254,9 +290,7 @@ impl<D: Declaration> Machine<D> {
         for (Output { recipient, payload, .. }, encoded) in all.outputs() {
             match recipient {
                 Recipient::Stream(_) => {}
-                Recipient::Session(session) => {
-                    sessions.push(session, (header.sequence, header.time), payload)
-                }
+                Recipient::Session(session) => sessions.push(session, header.stamp(), payload),
                 Recipient::Service(target) => {
                     _ = self.ports.channels.send(target, header.time, payload, usize::MAX)
                 }
@@ -268,7 +302,6 @@ impl<D: Declaration> Machine<D> {
             results.outputs.extend_from_slice(encoded);
         }
         sessions.release(header.sequence + 1);
-        Ok(results)
     }
 
     fn run_slot(&mut self) -> Result<(), Failure> {
@@ -302,12 +335,8 @@ impl<D: Declaration> Machine<D> {
             })
         });
         let states = states.collect::<Result<_, Failure>>()?;
-        let snapshot = Snapshot::new(
-            self.sequencer.cursor,
-            (Produced::NONE, Replies::default()),
-            states,
-            &self.manifest,
-        );
+        let snapshot =
+            Snapshot::new(self.sequencer.cursor, Produced::NONE, Replies::default(), states, &self.manifest);
         Ok(Snapshot {
             continued: self.sequencer.continued(),
             sessions: lock(self.sessions()).encode(),

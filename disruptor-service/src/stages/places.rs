@@ -5,16 +5,23 @@ use crate::config::Config;
 
 /// Which stages this process could run.
 pub struct Places {
-    /// For each stage: whether this process has the stage's handler, and the first stage on the same thread.
-    stages: Vec<(bool, usize)>,
+    stages: Vec<Place>,
     /// Whether processes can share the events, or `None` in a build without the feature `processes`.
     is_shareable: Option<bool>,
 }
 
+struct Place {
+    has_handler: bool,
+    /// The first stage on the same thread.
+    thread: usize,
+}
+
 impl Places {
-    /// Creates the value from its two fields.
+    /// `stages` says for each stage whether this process has its handler, and which stage is the first on its
+    /// thread. `is_shareable` is `None` in a build without the feature `processes`.
     #[must_use]
     pub fn new(stages: Vec<(bool, usize)>, is_shareable: Option<bool>) -> Self {
+        let stages = stages.into_iter().map(|(has_handler, thread)| Place { has_handler, thread }).collect();
         Self { stages, is_shareable }
     }
 
@@ -24,9 +31,9 @@ impl Places {
         let is_selected =
             |stage: usize| only.is_none_or(|only| only.iter().any(|name| name == stages[stage].name));
         let obstacle = |stage: usize| {
-            let mut thread =
-                (0..stages.len()).filter(move |other| self.stages[*other].1 == self.stages[stage].1);
-            thread.find(|other| !self.stages[*other].0 || !is_selected(*other))
+            let mut thread = (0..stages.len())
+                .filter(move |other| self.stages[*other].thread == self.stages[stage].thread);
+            thread.find(|other| !self.stages[*other].has_handler || !is_selected(*other))
         };
         for name in only.into_iter().flatten() {
             let Some(stage) = stages.iter().position(|stage| stage.name == name) else {
@@ -66,9 +73,11 @@ impl Places {
         let Some(stage) = self.elsewhere(stages, config)?.first().map(|stage| stages[*stage].name) else {
             return Ok(());
         };
-        let no_directory = "other processes can't find this service: set its `socket_directory`";
-        self.require_shareable()
-            .and(config.directory.as_ref().map(drop).ok_or_else(|| no_directory.to_owned()))
-            .map_err(|reason| format!("the stage `{stage}` is `Elsewhere`, but {reason}"))
+        let obstacle = |reason: &str| format!("the stage `{stage}` is `Elsewhere`, but {reason}");
+        self.require_shareable().map_err(|reason| obstacle(&reason))?;
+        if config.directory.is_none() {
+            return Err(obstacle("other processes can't find this service: set its `socket_directory`"));
+        }
+        Ok(())
     }
 }

@@ -17,9 +17,10 @@ use crate::handler::context::{Context, Fault, Firing};
 use crate::handler::isolation::Guard;
 use crate::handler::state::State;
 use crate::handler::stopwatch::Stopwatch;
-use crate::ring::ports::{Frozen, FrozenState, Part, Ports};
+use crate::ring::parts::{Frozen, FrozenState, Part};
+use crate::ring::ports::Ports;
 use crate::snapshot::{WorkerState, check_state, check_unshared, load_state, save_state};
-use crate::stored::timers::{DueCall, NEVER, Offer};
+use crate::stored::timers::{DueCall, NEVER, Offer, Timer};
 
 /// The maximum number of scheduled calls that a worker offers at once, and their total size.
 pub(crate) const MAX_DUE_CALLS: usize = 1_024;
@@ -141,21 +142,28 @@ impl<S: State> Stateful<S> {
     /// fired. In a replay, a changed build may have set it for later, but the call must not arrive twice.
     fn arrive(&mut self) -> Option<u64> {
         let Context { header, timers, seed, .. } = &mut self.context;
-        let id = Some(header.timer ^ *seed).filter(|_| header.has(Header::SCHEDULED));
-        id.and_then(|id| timers.arrive(id)).map(|due| due.min(header.time))
+        if !header.has(Header::SCHEDULED) {
+            return None;
+        }
+        let due = timers.arrive(header.timer ^ *seed)?;
+        Some(due.min(header.time))
     }
 
     #[inline(never)]
     fn fire_timers(&mut self, state: &mut S) -> HandlerResult {
-        let (arrived, Header { sequence, time, .. }) = (self.arrive(), self.context.header);
+        let arrived = self.arrive();
+        let Header { sequence, time, .. } = self.context.header;
         // Entries can be in the log before the leader knows of a scheduled call. This worker's time stops
         // short of that call until it arrives, so the call still comes before everything that is later.
         let horizon = |context: &Context| time.min(context.timers.first().call - 1);
         let seen = horizon(&self.context).max(self.context.timers.clock).max(arrived.unwrap_or(0));
-        (self.context.header.time, self.context.timers.clock) = (seen, seen);
-        while let Some((due, id)) = self.context.timers.pop(arrived.unwrap_or_else(|| horizon(&self.context)))
+        self.context.header.time = seen;
+        self.context.timers.clock = seen;
+        while let Some(Timer { due, id }) =
+            self.context.timers.pop(arrived.unwrap_or_else(|| horizon(&self.context)))
         {
-            let (kind, depth) = (FailureKind::Timer(id), self.context.depths.remove(&id).unwrap_or(0));
+            let kind = FailureKind::Timer(id);
+            let depth = self.context.depths.remove(&id).unwrap_or(0);
             self.context.firing = Some(Firing { id, due, depth });
             if !self.skips.contains(&(sequence, kind)) {
                 let fired = self.guard.run(sequence, kind, || state.on_timer(id, &mut self.context));
@@ -185,7 +193,7 @@ impl<S: State> Stateful<S> {
 
     fn publish_timers(&self) {
         let Context { timers, seed, .. } = &self.context;
-        if let Some((_, id, _)) = timers.calls().next() {
+        if let Some((Timer { id, .. }, _)) = timers.calls().next() {
             self.ports.workers[self.port].first_timer.set((id ^ seed).cast_signed());
         }
         self.ports.set_timers(self.port, timers.first(), timers.len());
@@ -194,9 +202,9 @@ impl<S: State> Stateful<S> {
     /// Offers the supervisor the scheduled calls that are due by this time.
     fn offer_calls(&self, until: u64) {
         let Context { timers, seed, header, .. } = &self.context;
-        let (mut offer, mut bytes) =
-            (Offer { until, next: header.sequence + 1, calls: Vec::new(), later: NEVER }, 0);
-        for (due, id, input) in timers.calls() {
+        let mut offer = Offer { until, next: header.sequence + 1, calls: Vec::new(), later: NEVER };
+        let mut bytes = 0;
+        for (Timer { due, id }, input) in timers.calls() {
             if due > until || offer.calls.len() == MAX_DUE_CALLS || bytes >= MAX_DUE_BYTES {
                 offer.later = due;
                 break;
@@ -210,7 +218,8 @@ impl<S: State> Stateful<S> {
 
     #[cold]
     fn report(&self, kind: FailureKind, fault: Fault) -> Result<(), BoxError> {
-        let (header, name) = (&self.context.header, self.name);
+        let header = &self.context.header;
+        let name = self.name;
         let failure = match fault {
             Fault::Unstorable(reason) => {
                 let is_refusal = kind == FailureKind::Input
@@ -251,15 +260,16 @@ impl<S: State> Stateful<S> {
         if flags & Header::SESSION_EVENT != 0 && sequence >= self.first && !self.session_handlers.is_empty() {
             let handle = || {
                 let event = self.context.identity(|identity| identity.event).expect("the entry has an event");
-                self.session_handlers
-                    .iter()
-                    .for_each(|handler| (handler.0.0)(state, event, &mut self.context));
+                for SessionHandler(handler) in &self.session_handlers {
+                    (handler.0)(state, event, &mut self.context);
+                }
             };
             let handled = self.guard.run(sequence, FailureKind::Input, handle);
             handled.map_err(|reason| stop(&self.ports, self.failure(FailureKind::Input, reason)))?;
             self.pass_on_changes(FailureKind::Input)?;
         }
-        let (header, port) = (&self.context.header, &self.ports.workers[self.port]);
+        let header = &self.context.header;
+        let port = &self.ports.workers[self.port];
         if header.is_call() {
             port.has_ignored_call.set(true);
         }
@@ -281,8 +291,10 @@ impl<S: State> Stateful<S> {
 
     /// Returns a check that further clones of the initial state can't change the live one.
     fn check_for_replay(&self) -> Frozen {
-        let (name, guard) = (self.name, self.guard.clone());
-        let (initial, pristine) = (Arc::clone(&self.initial), self.pristine);
+        let name = self.name;
+        let guard = self.guard.clone();
+        let initial = Arc::clone(&self.initial);
+        let pristine = self.pristine;
         Box::new(move || {
             let checked = guard.save(|| check_unshared(&*lock(&initial), pristine)).flatten();
             checked.map_err(|reason| format!("stage `{name}` {reason}"))?;
@@ -292,7 +304,9 @@ impl<S: State> Stateful<S> {
 
     /// Copies the state, for the thread that writes snapshots.
     fn freeze(&self, state: &mut S) -> Frozen {
-        let (name, ids, timers) = (self.name, self.context.ids, self.context.timers.clone());
+        let name = self.name;
+        let ids = self.context.ids;
+        let timers = self.context.timers.clone();
         let copy = || {
             if self.ports.gives_up_states.get() {
                 std::mem::replace(state, lock(&self.initial).clone())
@@ -300,8 +314,10 @@ impl<S: State> Stateful<S> {
                 state.clone()
             }
         };
-        let (state, guard) = (self.guard.save(copy), self.guard.clone());
-        let (initial, pristine) = (Arc::clone(&self.initial), self.pristine);
+        let state = self.guard.save(copy);
+        let guard = self.guard.clone();
+        let initial = Arc::clone(&self.initial);
+        let pristine = self.pristine;
         let has_started = self.context.header.sequence + 1 >= self.first;
         Box::new(move || {
             if !has_started {
@@ -318,7 +334,8 @@ impl<S: State> Stateful<S> {
     /// Restores what [`freeze`](Self::freeze) has saved.
     pub(crate) fn restore(&mut self, bytes: &[u8]) -> Result<(), String> {
         let WorkerState { ids, timers, state } = WorkerState::decode(bytes)?;
-        (self.context.ids, self.context.timers) = (ids, timers);
+        self.context.ids = ids;
+        self.context.timers = timers;
         self.publish_timers();
         load_state(&mut **self.state.as_mut().expect("a new worker has its state"), state)
     }

@@ -9,7 +9,7 @@ use disruptor_pipeline::producers::Producer;
 use disruptor_pipeline::wait::{Blocking, Idle, PhasedBackoff};
 
 use super::wiring::{Launched, Wiring};
-use crate::base::declaration::Declaration;
+use crate::base::declaration::{Declaration, workers_of};
 use crate::base::failure::Failure;
 use crate::base::slot::Slot;
 use crate::ring::placement::Placement;
@@ -76,32 +76,40 @@ where
     W: Wait,
     Producer<(MemoryOf<D::Event, N, COUNT>, S::Gates, W, S::First)>: Send + 'static,
 {
-    // The collector and `clear` follow the user's stages.
-    let workers = |stage: &usize| D::STAGES.get(*stage).map_or(1, |info| info.workers);
-    let unpinned = layout.unpinned.iter().map(workers).sum();
-    let (host, sender, cores) = place(&wiring.placement, layout, unpinned, D::NAME);
-    let host_sender = host.is_some().then_some(sender);
+    let unpinned = layout.unpinned.iter().copied().map(workers_of::<D>).sum();
+    let Placed { host, host_sender, cores } = place(&wiring.placement, layout, unpinned, D::NAME);
     let pipeline = if cores.is_empty() { pipeline } else { pipeline.cores(cores) };
     let launched = Launched::new(pipeline.spawn_hosted(host))?;
     Ok(Launched { host: host_sender, replicate: layout.replicate, ..launched })
 }
 
-/// Returns the feeder's thread if it runs any stage, the way to give it its work, and the cores of the other
-/// threads.
-fn place(
-    placement: &Placement,
-    layout: Layout,
-    unpinned: usize,
-    name: &str,
-) -> (Option<Host>, Sender<HostWork>, Vec<usize>) {
+struct Placed {
+    /// The feeder's thread if it runs any stage, and the way to give it its work.
+    host: Option<Host>,
+    host_sender: Option<Sender<HostWork>>,
+    /// The cores of the other threads.
+    cores: Vec<usize>,
+}
+
+fn place(placement: &Placement, layout: Layout, unpinned: usize, name: &str) -> Placed {
     let machine_cores = thread::available_parallelism().map_or(1, usize::from);
     let fused = if placement.has_cores_for(unpinned, machine_cores) { &[] } else { layout.fusable };
     let others = placement.cores.get(1..).unwrap_or_default();
-    let cores = others.get(..unpinned - fused.len()).filter(|_| !layout.has_cores).unwrap_or_default();
+    let cores = match others.get(..unpinned - fused.len()) {
+        Some(cores) if !layout.has_cores => cores.to_vec(),
+        _ => Vec::new(),
+    };
     let words: Vec<_> = layout.replicate.iter().chain(fused).copied().collect();
+    if words.is_empty() {
+        return Placed { host: None, host_sender: None, cores };
+    }
     let (sender, receiver) = channel::<HostWork>();
-    // If the run fails to start, no work arrives.
-    let work = Box::new(move |guests: &mut Guests<'_>| receiver.recv().map_or((), |work| work(guests)));
-    let (name, core) = (format!("{name}/feeder"), placement.cores.first().copied());
-    ((!words.is_empty()).then_some(Host { name, core, words, work }), sender, cores.to_vec())
+    let work = Box::new(move |guests: &mut Guests<'_>| {
+        // If the run fails to start, no work arrives.
+        if let Ok(work) = receiver.recv() {
+            work(guests);
+        }
+    });
+    let host = Host { name: format!("{name}/feeder"), core: placement.cores.first().copied(), words, work };
+    Placed { host: Some(host), host_sender: Some(sender), cores }
 }

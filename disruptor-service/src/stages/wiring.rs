@@ -17,7 +17,7 @@ use crate::base::failure::{Failure, FailureKind};
 use crate::base::slot::Slot;
 use crate::base::sync::lock;
 use crate::config::{Config, Reshard};
-use crate::handler::context::{Context, input_type};
+use crate::handler::context::{Context, InputEncoder};
 use crate::handler::follow_up::FollowUp;
 use crate::handler::state::State;
 use crate::handler::stopwatch::Stopwatch;
@@ -26,6 +26,7 @@ use crate::ring::plan::Basis;
 use crate::ring::ports::Ports;
 use crate::snapshot::{Saved, fingerprint, save_unchecked};
 use crate::stored::codec;
+use crate::stored::timers::Timers;
 
 /// A live worker watches its initial state for changes only up to this size, because it pauses to save that state.
 const MAX_WATCHED_BYTES: usize = 64 << 10;
@@ -108,8 +109,10 @@ impl<D: Declaration> Wiring<D> {
 
     /// Creates a worker of a stage with state, and loads the worker's part of the snapshot.
     pub fn state<S: State>(&mut self, stage: usize, worker: usize, state: S) -> Result<Stateful<S>, Failure> {
-        let (name, workers) = (D::STAGES[stage].name, D::STAGES[stage].workers);
-        let (recorded, first) = (self.basis.manifest.stage(name).clone(), self.basis.first);
+        let name = D::STAGES[stage].name;
+        let workers = D::STAGES[stage].workers;
+        let recorded = self.basis.manifest.stage(name).clone();
+        let first = self.basis.first;
         let unloadable = |reason| {
             let reason = format!("the snapshot can't be loaded: {reason}");
             Failure::new(FailureKind::Snapshot, reason).at(first).in_stage(name)
@@ -136,34 +139,26 @@ impl<D: Declaration> Wiring<D> {
             first: recorded.first,
             initial,
             pristine,
-            watched_batches: is_watched.then_some(0),
+            watched_batches: if is_watched { Some(0) } else { None },
             state: Some(Box::new(state)),
             context: Context::new(
                 &recorded,
-                (worker, workers),
+                worker,
+                workers,
                 self.basis.limits,
-                input_type::<D>(),
+                InputEncoder::of::<D>(),
                 Arc::clone(&self.ports.identities),
             ),
             ports: Arc::clone(&self.ports),
             port: self.ports.worker(stage, worker),
             skips: self.basis.decisions.of_stage(&recorded.id),
-            session_handlers: (self.config.session_handlers.iter())
-                .filter(|(of, _)| *of == stage)
-                .map(|(_, handler)| handler.clone())
-                .collect(),
+            session_handlers: self.config.session_handlers_of(stage),
         };
         stateful.context.random_shift_nanos = self.config.random_shift_nanos;
         if let Some(saved) = self.states.iter_mut().filter(|saved| saved.stage == recorded.id).nth(worker) {
             stateful.restore(&std::mem::take(&mut saved.bytes)).map_err(unloadable)?;
         }
-        // Otherwise, such a call would stop the service only when it is due.
-        let mut checker = codec::InputChecker::<D>::new();
-        for (_, id, input) in stateful.context.timers.calls() {
-            checker
-                .check(input)
-                .map_err(|reason| unloadable(format!("in its scheduled call {id}, {reason}")))?;
-        }
+        check_scheduled_calls::<D>(&stateful.context.timers).map_err(unloadable)?;
         stateful.park(first - 1);
         Ok(stateful)
     }
@@ -181,7 +176,8 @@ impl<D: Declaration> Wiring<D> {
 
     /// Creates the wrapper of a stage with an effect.
     pub fn effect(&mut self, stage: usize, takes_end_of_batch: bool) -> Effect<D> {
-        let (name, Basis { first, manifest, decisions, limits, .. }) = (D::STAGES[stage].name, &self.basis);
+        let name = D::STAGES[stage].name;
+        let Basis { first, manifest, decisions, limits, .. } = &self.basis;
         let port = self.ports.effects.iter().position(|port| port.stage == stage);
         Effect {
             name,
@@ -207,6 +203,16 @@ impl<D: Declaration> Wiring<D> {
     pub fn collector(&mut self) -> Collector<D> {
         Collector::new(self.collector.take().expect("a ring has one collector"), Arc::clone(&self.ports))
     }
+}
+
+/// Fails if this build can't decode a scheduled call. Otherwise, that call would stop the service only when it
+/// is due.
+fn check_scheduled_calls<D: Declaration>(timers: &Timers) -> Result<(), String> {
+    let mut checker = codec::InputChecker::<D>::new();
+    for (timer, input) in timers.calls() {
+        checker.check(input).map_err(|reason| format!("in its scheduled call {}, {reason}", timer.id))?;
+    }
+    Ok(())
 }
 
 /// The producer of a service's ring. The feeder makes one dynamic call for each batch.

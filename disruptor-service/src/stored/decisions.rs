@@ -53,11 +53,11 @@ impl Decisions {
         let stages = || manifest.into_iter().flat_map(|it| &it.stages);
         // A skip names its stage by the id, which a rename doesn't change.
         let id = |name: &String| stages().find(|it| it.name == *name).map_or(name, |it| &it.id).clone();
-        match sequence.filter(|_| kind != FailureKind::Diverged) {
-            Some(sequence) => {
+        match sequence {
+            Some(sequence) if kind != FailureKind::Diverged => {
                 self.skips.push(Skip { sequence, kind, stage: failure.stage.as_ref().map(id), reason })
             }
-            None => self.accepted_below = end,
+            _ => self.accepted_below = end,
         }
     }
 

@@ -6,6 +6,7 @@ use disruptor_engine::Event;
 use disruptor_engine::fields::Fields;
 use disruptor_journal::Sequence;
 
+use super::cause::Cause;
 use super::position::Position;
 use crate::base::identity::Caller;
 use crate::base::session::{CloseReason, Session};
@@ -110,10 +111,18 @@ pub(crate) enum Origin {
         /// timer. It then counts only if its timer is still the first when they have run.
         is_tentative: bool,
     },
-    /// A follow-up: the hash of the effect's id, the call for which it ran, and the follow-up's index.
-    Effect(u64, (Sequence, u32)),
+    /// A follow-up: the hash of the effect's id, and the call for which it ran.
+    Effect(u64, Cause),
     /// A message from the service that is the call's caller, and the position after it.
     Message(Position),
+}
+
+/// A scheduled call or a follow-up call, as the leader writes it to the log.
+pub(crate) struct OwnCall {
+    pub(crate) origin: Origin,
+    /// Nanoseconds since 1970.
+    pub(crate) time: u64,
+    pub(crate) input: Vec<u8>,
 }
 
 /// The first of the calls that a client has sent together over a connection.
@@ -133,8 +142,8 @@ impl ClientCall {
 
     fn decode(causation: &str) -> Option<Self> {
         let (client, numbers) = causation.strip_prefix("client:")?.split_once('/')?;
-        let (client, (number, acknowledged)) =
-            (u128::from_str_radix(client, 16).ok()?, numbers.split_once('/')?);
+        let client = u128::from_str_radix(client, 16).ok()?;
+        let (number, acknowledged) = numbers.split_once('/')?;
         Some(Self { client, number: number.parse().ok()?, acknowledged: acknowledged.parse().ok()? })
     }
 }
@@ -143,15 +152,15 @@ impl Origin {
     pub(crate) fn decode(causation: &str) -> Option<Self> {
         let number = |digits| u64::from_str_radix(digits, 16).ok();
         if let Some(timer) = causation.strip_prefix("timer:") {
-            let (timer, is_tentative) = timer.strip_suffix('?').map_or((timer, false), |timer| (timer, true));
-            return number(timer).map(|timer| Self::Timer { timer, is_tentative });
+            let is_tentative = timer.ends_with('?');
+            let timer = number(timer.strip_suffix('?').unwrap_or(timer))?;
+            return Some(Self::Timer { timer, is_tentative });
         }
         if let Some(call) = ClientCall::decode(causation) {
             return Some(Self::Connection(Some(call)));
         }
         let (effect, cause) = causation.strip_prefix("effect:")?.split_once('/')?;
-        let (sequence, index) = cause.split_once('/')?;
-        Some(Self::Effect(number(effect)?, (sequence.parse().ok()?, index.parse().ok()?)))
+        Some(Self::Effect(number(effect)?, Cause::parse(cause)?))
     }
 
     pub(crate) fn encode(self) -> String {
@@ -165,7 +174,9 @@ impl Origin {
             Self::Timer { timer, is_tentative } => {
                 format!("timer:{timer:x}{}", if is_tentative { "?" } else { "" })
             }
-            Self::Effect(effect, (sequence, index)) => format!("effect:{effect:x}/{sequence}/{index}"),
+            Self::Effect(effect, Cause { sequence, index }) => {
+                format!("effect:{effect:x}/{sequence}/{index}")
+            }
             Self::Message(end) => end.to_causation(),
         }
     }
@@ -202,7 +213,8 @@ impl<'a> Entry<'a> {
 
     #[inline(never)]
     fn decode_fields(event: &Event<'a>) -> Option<Self> {
-        let (input, key) = (event.payload(), event.key());
+        let input = event.payload();
+        let key = event.key();
         let caller = key.filter(|key| Caller::is_of_client(key));
         Some(match event.kind().filter(|kind| kind.starts_with(PREFIX)) {
             None if event.id().is_some() => {
@@ -255,7 +267,8 @@ impl<'a> Entry<'a> {
             VERSION => Self::Version(fields.u32()?),
             OPEN => Self::Session(SessionEntry::Open { client: fields.u128()? }, caller),
             CLOSE => {
-                let (client, session) = (fields.u128()?, fields.u64()?.into());
+                let client = fields.u128()?;
+                let session = fields.u64()?.into();
                 Self::Session(
                     SessionEntry::Close { client, session, reason: CloseReason::from_code(fields.u32()?)? },
                     caller,
@@ -263,7 +276,8 @@ impl<'a> Entry<'a> {
             }
             RECEIVED => Self::Received(payload),
             DELIVERED => {
-                let (count, handled) = (fields.u64()?, fields.i64()?);
+                let count = fields.u64()?;
+                let handled = fields.i64()?;
                 Self::Channel(ChannelEntry::Delivered {
                     target: str::from_utf8(fields.0).ok()?,
                     count,
@@ -271,7 +285,8 @@ impl<'a> Entry<'a> {
                 })
             }
             RESUME => {
-                let (from, to) = (Position::decode(&mut fields)?, Position::decode(&mut fields)?);
+                let from = Position::decode(&mut fields)?;
+                let to = Position::decode(&mut fields)?;
                 Self::Channel(ChannelEntry::Resume { sender: str::from_utf8(fields.0).ok()?, from, to })
             }
             _ => return None,

@@ -108,7 +108,8 @@ impl Hashes {
     pub(crate) fn record(&mut self, entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
         let from = self.recorded.max(self.first);
         let values = self.values.range((from - self.first) as usize..).take(entries).copied();
-        let (count, mut record) = (values.len(), from.to_le_bytes().to_vec());
+        let count = values.len();
+        let mut record = from.to_le_bytes().to_vec();
         record.extend(combine(values.clone()).to_le_bytes());
         record.extend(values.flat_map(|value| (value as u16).to_le_bytes()));
         let scheduled = Some(self.schedule_hash(from..from + count as Sequence));
@@ -127,10 +128,11 @@ impl Hashes {
         let to = from.saturating_add(expected.len() as Sequence);
         // Compare only the entries for which this replica has hashes. If it started from a snapshot, it has
         // none for the entries before the snapshot.
-        let (start, end) = (from.max(self.first), to.min(self.end()));
+        let start = from.max(self.first);
+        let end = to.min(self.end());
         let own = |sequence: Sequence| self.values[(sequence - self.first) as usize];
         let differs = |at: &Sequence| (own(*at) as u16).to_le_bytes() != expected[(at - from) as usize];
-        let is_whole = (start, end) == (from, to);
+        let is_whole = start == from && end == to;
         let has_other_schedule = is_whole
             && from >= self.compares_schedule_from
             && record.scheduled.is_some_and(|hash| hash != self.schedule_hash(from..to));
@@ -161,7 +163,8 @@ impl Hashes {
 /// Returns the sequence after the last entry that a record covers.
 pub(crate) fn end_of(record: &[u8]) -> Sequence {
     let mut fields = Fields(record);
-    let (from, _) = (fields.i64().unwrap_or(0), fields.u64());
+    let from = fields.i64().unwrap_or(0);
+    let _combined = fields.u64();
     from.saturating_add(fields.0.len() as Sequence / 2)
 }
 
@@ -180,13 +183,13 @@ fn diverged(sequence: Sequence, what: &str) -> Failure {
 pub(crate) struct SnapshotHashes(VecDeque<SnapshotHash>);
 
 impl SnapshotHashes {
-    const KEPT: usize = 8;
+    const KEPT_HASHES: usize = 8;
 
     pub(crate) fn verify(&mut self, new: SnapshotHash) -> Result<(), Failure> {
-        if self.0.iter().any(|old| (old.next, old.build) == (new.next, new.build) && old.hash != new.hash) {
+        if self.0.iter().any(|old| old.next == new.next && old.build == new.build && old.hash != new.hash) {
             return Err(diverged(new.next - 1, "the saved state differs"));
         }
-        if self.0.len() == Self::KEPT {
+        if self.0.len() == Self::KEPT_HASHES {
             self.0.pop_front();
         }
         self.0.push_back(new);

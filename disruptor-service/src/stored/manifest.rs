@@ -89,11 +89,10 @@ pub(crate) struct Stage {
 
 impl Stage {
     pub(crate) fn new(name: &str, is_effect: bool, first: Sequence) -> Self {
-        let (id, name, former_names) = (name.to_owned(), name.to_owned(), Vec::new());
         Self {
-            id,
-            name,
-            former_names,
+            id: name.to_owned(),
+            name: name.to_owned(),
+            former_names: Vec::new(),
             is_effect,
             workers: None,
             shard_key: None,
@@ -203,11 +202,15 @@ impl Manifest {
 
     /// Returns true if stages that were started under this manifest would run the same under the other.
     pub(crate) fn runs_like(&self, other: &Self) -> bool {
-        let same = |(one, other): (&Stage, &Stage)| match one.is_effect {
-            true => other.is_effect && (&one.id, &one.name) == (&other.id, &other.name),
-            false => one == other,
+        let same = |(one, other): (&Stage, &Stage)| {
+            if one.is_effect {
+                other.is_effect && one.id == other.id && one.name == other.name
+            } else {
+                one == other
+            }
         };
-        (self.rebuilt_at, self.rebuilt_in) == (other.rebuilt_at, other.rebuilt_in)
+        self.rebuilt_at == other.rebuilt_at
+            && self.rebuilt_in == other.rebuilt_in
             && self.messages_from == other.messages_from
             && self.schemas == other.schemas
             && self.stages.len() == other.stages.len()

@@ -5,12 +5,13 @@
 //! | `codec` | inputs, replies, outputs and states, and the check that a value reads back the same |
 //! | `contract` | the schemas of the types, and whether a build can read the stored ones |
 //! | `entry`, `cursor`, `source` | the entries of the log, a place in it, and how to read it |
-//! | `position` | a place in a channel |
+//! | `cause`, `position` | what names an output or a follow-up call, and a place in a channel |
 //! | `outputs`, `limits` | the output stream, and the sizes that both streams allow |
 //! | `hashes` | how a replay notices a divergence |
 //! | `manifest`, `decisions`, `effect_names` | the log's notes: the stages, the skips and the effects |
 //! | `replies`, `timers` | the replies that are kept for retries, and the pending timers |
 
+pub(crate) mod cause;
 pub(crate) mod codec;
 pub(crate) mod contract;
 pub(crate) mod cursor;

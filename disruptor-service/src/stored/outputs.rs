@@ -13,6 +13,7 @@ use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_engine::{Event, Message, Publisher, Receipt, Start, Stream};
 use disruptor_journal::Sequence;
 
+use super::cause::Cause;
 use super::hashes;
 use crate::base::failure::Failure;
 use crate::base::session::Session;
@@ -82,7 +83,9 @@ impl<'a> Output<'a> {
     #[inline]
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let mut fields = Fields(bytes);
-        let (sequence, key, payload) = (fields.i64()?, fields.u32()?, fields.u32()?);
+        let sequence = fields.i64()?;
+        let key = fields.u32()?;
+        let payload = fields.u32()?;
         let recipient = match key {
             NO_KEY => Recipient::Stream(None),
             PRIVATE => Recipient::Session(Session(fields.u64()?)),
@@ -109,19 +112,18 @@ impl<'a> Output<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Produced {
     pub(crate) count: u64,
-    /// The sequence and the index of the last output.
-    pub(crate) last: (Sequence, u32),
+    pub(crate) last: Cause,
 }
 
 impl Produced {
-    pub(crate) const NONE: Self = Self { count: 0, last: (-1, 0) };
+    pub(crate) const NONE: Self = Self { count: 0, last: Cause { sequence: -1, index: 0 } };
 }
 
 /// Which outputs a stream already has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Written {
-    /// The stream has all outputs up to this sequence and index.
-    UpTo(Sequence, u32),
+    /// The stream has all outputs up to and including this one.
+    UpTo(Cause),
     /// The stream is empty, and this many outputs precede its first sequence.
     Count(u64),
 }
@@ -139,52 +141,66 @@ impl Written {
             return Err(unavailable(reason));
         }
         let first = stream.first_sequence().map_err(unavailable)?;
-        let (mut end, mut step) = (stream.committed(), 16);
+        let mut end = stream.committed();
+        let mut step = 16;
         while end > first {
             let start = first.max(end - step);
-            let (mut events, mut last) = (stream.consumer(Start::At(start)), None);
+            let mut events = stream.consumer(Start::At(start));
+            let mut last = None;
             while let Some(event) = events.try_next().map_err(unavailable)?.filter(|it| it.sequence < end) {
                 last = parse_causation(&event).or(last);
             }
-            if let Some((sequence, index)) = last {
-                return Ok(Self::UpTo(sequence, index));
+            if let Some(last) = last {
+                return Ok(Self::UpTo(last));
             }
-            (end, step) = (start, step * 4);
+            end = start;
+            step *= 4;
         }
         Ok(Self::Count(first.unsigned_abs()))
     }
 
     pub(crate) fn includes(self, produced: Produced) -> bool {
         match self {
-            Self::UpTo(sequence, index) => produced.last <= (sequence, index),
+            Self::UpTo(last) => produced.last <= last,
             Self::Count(count) => produced.count <= count,
         }
     }
 }
 
-/// Returns the sequence and the index of an output, or `None` for any other event.
-pub(crate) fn parse_causation(event: &Event<'_>) -> Option<(Sequence, u32)> {
-    // Ignore events that have an id. They are resent dead letters, which carry the `causation` of an old
-    // output.
-    let causation = event.causation().filter(|_| event.id().is_none())?;
-    let (sequence, index) = causation.strip_prefix(CAUSATION_PREFIX)?.split_once('/')?;
-    Some((sequence.parse().ok()?, index.parse().ok()?))
+/// Returns the cause of an output, or `None` for any other event.
+pub(crate) fn parse_causation(event: &Event<'_>) -> Option<Cause> {
+    let causation = event.causation()?;
+    // An event that has an id is a resent dead letter, which carries the `causation` of an old output.
+    if event.id().is_some() {
+        return None;
+    }
+    Cause::parse(causation.strip_prefix(CAUSATION_PREFIX)?)
 }
 
 pub(crate) fn unavailable(error: impl std::fmt::Display) -> Failure {
     Failure::storage(format!("the output stream is unavailable: {error}"))
 }
 
-/// The last stored outputs, each with its sequence, its index and a hash of its payload.
-pub(crate) type Tail = VecDeque<((Sequence, u32), u64)>;
+/// The last stored outputs.
+pub(crate) type Tail = VecDeque<StoredOutput>;
+
+#[derive(Debug)]
+pub(crate) struct StoredOutput {
+    cause: Cause,
+    payload_hash: u64,
+}
 
 /// Reads the last stored outputs of the entries from the sequence `from` on.
 pub(crate) fn read_tail(stream: &Stream, from: Sequence) -> Result<Tail, Failure> {
     let first = stream.first_sequence().map_err(unavailable)?.max(stream.committed() - COMPARED_OUTPUTS);
-    let (mut events, mut tail) = (stream.consumer(Start::At(first)), Tail::new());
+    let mut events = stream.consumer(Start::At(first));
+    let mut tail = Tail::new();
     while let Some(event) = events.try_next().map_err(unavailable)? {
-        let place = parse_causation(&event).filter(|(sequence, _)| *sequence >= from);
-        tail.extend(place.map(|place| (place, hashes::add(0, event.payload()))));
+        if let Some(cause) = parse_causation(&event)
+            && cause.sequence >= from
+        {
+            tail.push_back(StoredOutput { cause, payload_hash: hashes::add(0, event.payload()) });
+        }
     }
     Ok(tail)
 }
@@ -220,18 +236,17 @@ struct Staged {
 
 impl OutputWriter {
     pub(crate) fn new(publisher: Publisher, written: Written, tail: Tail, produced: Produced) -> Self {
-        let (texts, payloads, staged, mismatches, compares) = Default::default();
         Self {
             publisher,
             written,
             tail,
-            compares,
-            mismatches,
+            compares: false,
+            mismatches: BTreeSet::new(),
             produced,
             receipt: None,
-            texts,
-            payloads,
-            staged,
+            texts: String::new(),
+            payloads: Vec::new(),
+            staged: Vec::new(),
         }
     }
 
@@ -239,13 +254,14 @@ impl OutputWriter {
     /// entry, so that the output is the same on every replica.
     #[inline]
     pub(crate) fn add(&mut self, output: Output<'_>, key: Option<&str>, time: u64) {
-        let Produced { count, last: (sequence, index) } = self.produced;
-        let index = if sequence == output.sequence { index + 1 } else { 0 };
-        self.produced = Produced { count: count + 1, last: (output.sequence, index) };
+        let Produced { count, last } = self.produced;
+        let index = if last.sequence == output.sequence { last.index + 1 } else { 0 };
+        self.produced = Produced { count: count + 1, last: Cause { sequence: output.sequence, index } };
         if self.written.includes(self.produced) {
             return self.compare(output.payload);
         }
-        let (texts, mut digits) = (&mut self.texts, itoa::Buffer::new());
+        let texts = &mut self.texts;
+        let mut digits = itoa::Buffer::new();
         let key = key.map(|key| {
             texts.push_str(key);
             texts.len() - key.len()..texts.len()
@@ -263,39 +279,41 @@ impl OutputWriter {
     /// Compares the output that was just counted with the stored output.
     #[inline]
     fn compare(&mut self, payload: &[u8]) {
-        let place = self.produced.last;
-        self.note_missing_before(place);
-        let is_stored = self.tail.front().is_some_and(|(stored, _)| *stored == place);
+        let cause = self.produced.last;
+        self.note_missing_before(cause);
+        let is_stored = self.tail.front().is_some_and(|stored| stored.cause == cause);
         self.compares |= is_stored;
         let stored = if is_stored { self.tail.pop_front() } else { None };
-        if self.compares && stored != Some((place, hashes::add(0, payload))) {
-            self.mismatches.insert(place.0);
+        if self.compares && stored.is_none_or(|stored| stored.payload_hash != hashes::add(0, payload)) {
+            self.mismatches.insert(cause.sequence);
         }
     }
 
-    fn note_missing_before(&mut self, place: (Sequence, u32)) {
-        while let Some(&(stored, _)) = self.tail.front().filter(|(stored, _)| *stored < place) {
+    fn note_missing_before(&mut self, cause: Cause) {
+        while let Some(stored) = self.tail.front()
+            && stored.cause < cause
+        {
+            self.mismatches.insert(stored.cause.sequence);
             self.tail.pop_front();
-            self.mismatches.insert(stored.0);
         }
     }
 
     /// Returns the first entry below `next` whose outputs differ from the stored outputs.
     pub(crate) fn first_mismatch(&mut self, next: Sequence) -> Option<Sequence> {
-        self.note_missing_before((next, 0));
+        self.note_missing_before(Cause::first_of(next));
         self.mismatches.first().copied()
     }
 
     /// Returns the entries that it has forgotten.
     pub(crate) fn forget_mismatches_before(&mut self, sequence: Sequence) -> BTreeSet<Sequence> {
-        self.note_missing_before((sequence, 0));
+        self.note_missing_before(Cause::first_of(sequence));
         let later = self.mismatches.split_off(&sequence);
         std::mem::replace(&mut self.mismatches, later)
     }
 
     /// Ignores all further outputs, because another run writes them.
     pub(crate) fn retire(&mut self) {
-        self.written = Written::UpTo(Sequence::MAX, u32::MAX);
+        self.written = Written::UpTo(Cause { sequence: Sequence::MAX, index: u32::MAX });
         self.tail.clear();
         self.mismatches.clear();
         self.compares = false;
@@ -310,7 +328,10 @@ impl OutputWriter {
             let message = Message::new(&self.payloads[payload.clone()])
                 .causation(&self.texts[causation.clone()])
                 .time_nanos(*time);
-            key.clone().map_or(message, |key| message.key(&self.texts[key]))
+            match key {
+                Some(key) => message.key(&self.texts[key.clone()]),
+                None => message,
+            }
         });
         // Publish only if the previous batch wasn't lost. After a gap, a replay would assume that every
         // output before the last stored one had been written.

@@ -7,31 +7,40 @@ use disruptor_journal::Sequence;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Replies {
-    /// The sequence, offset and length of each reply, by ascending sequence. Offsets include `removed`.
-    index: VecDeque<(Sequence, usize, usize)>,
+    /// By ascending sequence.
+    index: VecDeque<Span>,
     bytes: VecDeque<u8>,
     /// The number of bytes that were removed from the front of `bytes`.
     removed: usize,
 }
 
+/// Where the bytes of one reply are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Span {
+    sequence: Sequence,
+    /// It includes the bytes that were removed.
+    offset: usize,
+    length: usize,
+}
+
 impl Replies {
     pub(crate) fn push(&mut self, sequence: Sequence, reply: &[u8]) {
-        self.index.push_back((sequence, self.removed + self.bytes.len(), reply.len()));
+        self.index.push_back(Span { sequence, offset: self.removed + self.bytes.len(), length: reply.len() });
         self.bytes.extend(reply);
     }
 
     pub(crate) fn get(&self, sequence: Sequence) -> Option<Vec<u8>> {
-        let (_, offset, length) = self.index[self.index.binary_search_by_key(&sequence, |it| it.0).ok()?];
-        Some(self.range(offset, length).collect())
+        let index = self.index.binary_search_by_key(&sequence, |span| span.sequence).ok()?;
+        Some(self.bytes_of(self.index[index]).collect())
     }
 
-    fn range(&self, offset: usize, length: usize) -> impl Iterator<Item = u8> {
-        self.bytes.range(offset - self.removed..).take(length).copied()
+    fn bytes_of(&self, span: Span) -> impl Iterator<Item = u8> {
+        self.bytes.range(span.offset - self.removed..).take(span.length).copied()
     }
 
     pub(crate) fn forget_before(&mut self, sequence: Sequence) {
-        let old = self.index.partition_point(|it| it.0 < sequence);
-        let bytes: usize = self.index.drain(..old).map(|(.., length)| length).sum();
+        let old = self.index.partition_point(|span| span.sequence < sequence);
+        let bytes: usize = self.index.drain(..old).map(|span| span.length).sum();
         self.bytes.drain(..bytes);
         self.removed += bytes;
     }
@@ -39,10 +48,10 @@ impl Replies {
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
         into.extend((self.index.len() as u64).to_le_bytes());
         let mut reply = Vec::new();
-        for &(sequence, offset, length) in &self.index {
+        for &span in &self.index {
             reply.clear();
-            reply.extend(self.range(offset, length));
-            into.extend(sequence.to_le_bytes());
+            reply.extend(self.bytes_of(span));
+            into.extend(span.sequence.to_le_bytes());
             put_bytes(into, &reply);
         }
     }

@@ -34,10 +34,14 @@ pub(crate) trait Source {
 
     /// Returns the name of each effect's position, and the first call that the effect hasn't handled.
     fn pending_effects(&self) -> Result<Vec<(String, Sequence)>, Failure> {
-        let (end, mut pending) = (self.sequences()?.end, Vec::new());
-        for (name, position) in self.effect_positions()?.into_iter().filter(|(_, position)| *position < end) {
-            let call = self.find(position, |_, entry| matches!(entry, Entry::Call { .. }))?;
-            pending.extend(call.map(|call| (name, call)));
+        let end = self.sequences()?.end;
+        let mut pending = Vec::new();
+        for (name, position) in self.effect_positions()? {
+            if position < end
+                && let Some(call) = self.find(position, |_, entry| matches!(entry, Entry::Call { .. }))?
+            {
+                pending.push((name, call));
+            }
         }
         Ok(pending)
     }

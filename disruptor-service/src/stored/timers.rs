@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use disruptor_engine::fields::{Fields, put_bytes};
 use serde::{Deserialize, Serialize};
 
-use super::entry::Origin;
+use super::entry::{Origin, OwnCall};
 
 /// The due time of a stage that has no timer.
 pub(crate) const NEVER: u64 = u64::MAX;
@@ -44,20 +44,42 @@ impl Due {
 
     /// Returns what fires the first timer, if that timer is due.
     pub(crate) fn firing(self, now: u64) -> Option<Firing> {
-        // A tick stops short of the first scheduled call, so that later timers wait for that call.
-        let firing =
-            if self.plain < self.call { Firing::Tick(now.min(self.call - 1)) } else { Firing::Calls };
-        (self.first() <= now && self.first() != NEVER).then_some(firing)
+        if self.first() > now || self.first() == NEVER {
+            None
+        } else if self.plain < self.call {
+            // A tick stops short of the first scheduled call, so that later timers wait for that call.
+            Some(Firing::Tick(now.min(self.call - 1)))
+        } else {
+            Some(Firing::Calls)
+        }
     }
 }
 
 /// Timers fire in the order of their due times, and timers with the same due time in the order of their ids.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Timer {
+    pub(crate) due: u64,
+    pub(crate) id: u64,
+}
+
+impl Timer {
+    fn encode(self, into: &mut Vec<u8>) {
+        into.extend(self.due.to_le_bytes());
+        into.extend(self.id.to_le_bytes());
+    }
+
+    fn decode(fields: &mut Fields<'_>) -> Option<Self> {
+        Some(Self { due: fields.u64()?, id: fields.u64()? })
+    }
+}
+
+/// The pending timers of one worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Timers {
     due_by_id: BTreeMap<u64, u64>,
-    plain: BTreeSet<(u64, u64)>,
-    /// The input of each scheduled call, by due time and id.
-    calls: BTreeMap<(u64, u64), Vec<u8>>,
+    plain: BTreeSet<Timer>,
+    /// The input of each scheduled call.
+    calls: BTreeMap<Timer, Vec<u8>>,
     /// The latest due time among the calls that have arrived, or 0.
     pub(crate) arrived: u64,
     /// The first due times, which are checked for every entry of the log.
@@ -68,8 +90,14 @@ pub(crate) struct Timers {
 
 impl Default for Timers {
     fn default() -> Self {
-        let (due_by_id, plain, calls) = Default::default();
-        Self { due_by_id, plain, calls, arrived: 0, due: Due::NEVER, clock: 0 }
+        Self {
+            due_by_id: BTreeMap::new(),
+            plain: BTreeSet::new(),
+            calls: BTreeMap::new(),
+            arrived: 0,
+            due: Due::NEVER,
+            clock: 0,
+        }
     }
 }
 
@@ -87,10 +115,11 @@ impl Timers {
         self.due_by_id.keys().copied().collect()
     }
 
-    /// Returns the id and the due time of each timer, and the input of each scheduled call.
-    pub(crate) fn list(&self) -> Vec<(u64, u64, Option<&[u8]>)> {
-        let calls = self.calls.iter().map(|(&(due, id), input)| (id, due, Some(&input[..])));
-        self.plain.iter().map(|&(due, id)| (id, due, None)).chain(calls).collect()
+    /// Shows the id and the due time of each timer, and the input of each scheduled call.
+    pub(crate) fn show(&self) -> String {
+        let plain = self.plain.iter().map(|timer| (timer.id, timer.due, None));
+        let calls = self.calls().map(|(timer, input)| (timer.id, timer.due, Some(input)));
+        format!("{:?}", plain.chain(calls).collect::<Vec<_>>())
     }
 
     pub(crate) fn due(&self, id: u64) -> Option<u64> {
@@ -98,7 +127,7 @@ impl Timers {
     }
 
     pub(crate) fn is_call(&self, id: u64) -> bool {
-        !self.calls.is_empty() && self.due(id).is_some_and(|due| self.calls.contains_key(&(due, id)))
+        !self.calls.is_empty() && self.due(id).is_some_and(|due| self.calls.contains_key(&Timer { due, id }))
     }
 
     /// Sets a timer, which replaces any timer with this id.
@@ -107,9 +136,9 @@ impl Timers {
         if let Some(input) = input {
             // The time 0 is left free, so that there is a time before every call.
             due = due.max(1);
-            self.calls.insert((due, id), input);
+            self.calls.insert(Timer { due, id }, input);
         } else {
-            self.plain.insert((due, id));
+            self.plain.insert(Timer { due, id });
         }
         self.due_by_id.insert(id, due);
         self.update();
@@ -117,28 +146,34 @@ impl Timers {
 
     pub(crate) fn cancel(&mut self, id: u64) -> bool {
         let Some(due) = self.due_by_id.remove(&id) else { return false };
-        if !self.plain.remove(&(due, id)) {
-            self.calls.remove(&(due, id));
+        if !self.plain.remove(&Timer { due, id }) {
+            self.calls.remove(&Timer { due, id });
         }
         self.update();
         true
     }
 
-    /// Removes the first plain timer that is due at `now`, and returns its due time and its id.
-    pub(crate) fn pop(&mut self, now: u64) -> Option<(u64, u64)> {
-        let &(due, id) = self.plain.first().filter(|(due, _)| *due <= now && *due != NEVER)?;
-        self.cancel(id);
-        Some((due, id))
+    /// Removes the first plain timer, if it is due at `now`.
+    pub(crate) fn pop(&mut self, now: u64) -> Option<Timer> {
+        let timer = *self.plain.first()?;
+        if timer.due > now || timer.due == NEVER {
+            return None;
+        }
+        self.cancel(timer.id);
+        Some(timer)
     }
 
-    /// Returns the due time, the id and the input of each scheduled call, in order.
-    pub(crate) fn calls(&self) -> impl Iterator<Item = (u64, u64, &[u8])> {
-        self.calls.iter().map(|(&(due, id), input)| (due, id, &input[..]))
+    /// Returns each scheduled call with its input, in order.
+    pub(crate) fn calls(&self) -> impl Iterator<Item = (Timer, &[u8])> {
+        self.calls.iter().map(|(timer, input)| (*timer, &input[..]))
     }
 
     /// Removes the scheduled call with this id, because it has arrived. Returns its due time.
     pub(crate) fn arrive(&mut self, id: u64) -> Option<u64> {
-        let due = self.due(id).filter(|due| self.calls.contains_key(&(*due, id)))?;
+        let due = self.due(id)?;
+        if !self.calls.contains_key(&Timer { due, id }) {
+            return None;
+        }
         self.cancel(id);
         self.arrived = self.arrived.max(due);
         Some(due)
@@ -146,44 +181,49 @@ impl Timers {
 
     /// Gives another worker a copy of the timer with this id, unless it has an earlier one.
     pub(crate) fn copy_to(&self, id: u64, other: &mut Self) {
-        if let Some(due) = self.due(id).filter(|due| other.due(id).is_none_or(|known| *due < known)) {
-            other.set(id, due, self.calls.get(&(due, id)).cloned());
+        if let Some(due) = self.due(id)
+            && other.due(id).is_none_or(|known| due < known)
+        {
+            other.set(id, due, self.calls.get(&Timer { due, id }).cloned());
             other.clock = other.clock.max(self.clock);
         }
     }
 
     fn update(&mut self) {
-        let plain = self.plain.first().map_or(NEVER, |(due, _)| *due);
-        self.due = Due { plain, call: self.calls.first_key_value().map_or(NEVER, |((due, _), _)| *due) };
+        let plain = self.plain.first().map_or(NEVER, |timer| timer.due);
+        let call = self.calls.first_key_value().map_or(NEVER, |(timer, _)| timer.due);
+        self.due = Due { plain, call };
     }
 
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
         let has_calls = if self.calls.is_empty() && self.arrived == 0 { 0 } else { HAS_CALLS };
         into.extend((self.plain.len() as u64 | has_calls).to_le_bytes());
-        for (due, id) in &self.plain {
-            into.extend([due, id].into_iter().flat_map(|it| it.to_le_bytes()));
+        for timer in &self.plain {
+            timer.encode(into);
         }
         if has_calls == 0 {
             return;
         }
         let head = [self.clock, self.arrived, self.calls.len() as u64];
         into.extend(head.into_iter().flat_map(u64::to_le_bytes));
-        for ((due, id), input) in &self.calls {
-            into.extend([due, id].into_iter().flat_map(|it| it.to_le_bytes()));
+        for (timer, input) in &self.calls {
+            timer.encode(into);
             put_bytes(into, input);
         }
     }
 
     pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
-        let (mut timers, count) = (Self::default(), fields.u64()?);
+        let mut timers = Self::default();
+        let count = fields.u64()?;
         for _ in 0..count & !HAS_CALLS {
-            let (due, id) = (fields.u64()?, fields.u64()?);
+            let Timer { due, id } = Timer::decode(fields)?;
             timers.set(id, due, None);
         }
         if count & HAS_CALLS != 0 {
-            (timers.clock, timers.arrived) = (fields.u64()?, fields.u64()?);
+            timers.clock = fields.u64()?;
+            timers.arrived = fields.u64()?;
             for _ in 0..fields.u64()? {
-                let (due, id) = (fields.u64()?, fields.u64()?);
+                let Timer { due, id } = Timer::decode(fields)?;
                 timers.set(id, due, Some(fields.bytes()?.to_vec()));
             }
         }
@@ -212,26 +252,21 @@ pub(crate) struct Offer {
     pub(crate) later: u64,
 }
 
-/// Returns the origin, the time and the input of the entries for the first `max_calls` of these calls.
-/// `others` is the due time of the first timer that isn't among them.
-pub(crate) fn entries(
-    mut calls: Vec<DueCall>,
-    others: u64,
-    (now, max_calls): (u64, usize),
-) -> Vec<(Origin, u64, Vec<u8>)> {
+/// Returns the entries for the first `max_calls` of these calls. `others` is the due time of the first timer
+/// that isn't among them.
+pub(crate) fn entries(mut calls: Vec<DueCall>, others: u64, now: u64, max_calls: usize) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
-    let nexts: Vec<_> = calls.iter().skip(1).map(|call| call.due).chain([NEVER]).collect();
-    let entry = |(index, (DueCall { due, timer, input }, next)): (usize, (DueCall, u64))| {
+    let mut calls = calls.into_iter().peekable();
+    let mut entries = Vec::new();
+    while let Some(DueCall { due, timer, input }) = calls.next() {
+        if due > others || entries.len() == max_calls {
+            break;
+        }
         // An entry's time stops short of the next timer, which must fire after it.
-        let time = now.min(next.min(others).saturating_sub(1)).max(due);
-        (Origin::Timer { timer, is_tentative: index > 0 }, time, input)
-    };
-    calls
-        .into_iter()
-        .take_while(|call| call.due <= others)
-        .zip(nexts)
-        .enumerate()
-        .take(max_calls)
-        .map(entry)
-        .collect()
+        let next_due = calls.peek().map_or(NEVER, |next| next.due).min(others);
+        let time = now.min(next_due.saturating_sub(1)).max(due);
+        let origin = Origin::Timer { timer, is_tentative: !entries.is_empty() };
+        entries.push(OwnCall { origin, time, input });
+    }
+    entries
 }

@@ -24,9 +24,11 @@ impl<R> Mailbox<R> {
     }
 
     /// Adds the replies to calls that begin with this number and this sequence.
-    pub(crate) fn add(&self, (number, sequence): (u64, Sequence), replies: impl Iterator<Item = R>) {
+    pub(crate) fn add(&self, number: u64, sequence: Sequence, replies: impl Iterator<Item = R>) {
         let answers = (sequence..).zip(replies).map(|(sequence, reply)| Answer::new(sequence, reply));
-        self.change(|inner| inner.replies.extend(answers.zip(number..).map(|(it, number)| (number, it))));
+        // The answers come first, so that no number after the last one is computed.
+        let numbered = answers.zip(number..).map(|(answer, number)| (number, answer));
+        self.change(|inner| inner.replies.extend(numbered));
     }
 
     /// Ends the connection. Its client must connect again, and resend its unanswered calls.
@@ -43,7 +45,9 @@ impl<R> Mailbox<R> {
         change(&mut inner);
         let waker = inner.waker.take();
         drop(inner);
-        waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 
     /// Exchanges the replies with an empty list, and wakes the task at the next change. Returns true if the

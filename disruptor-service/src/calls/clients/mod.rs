@@ -3,6 +3,11 @@
 //! A client numbers its calls, and the log stores its id and these numbers. Every replica keeps a client's
 //! replies until the client acknowledges them. So a call that is sent again, on any connection and to any
 //! leader, gets its first reply, however many other calls have arrived since.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `table` | the replies that clients haven't acknowledged |
+//! | `mailbox` | carries replies from the collector to a connection |
 
 mod mailbox;
 mod table;

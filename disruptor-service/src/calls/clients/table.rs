@@ -10,6 +10,7 @@ use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::{BoxError, EncodeBuffer, Sequence};
 
 use crate::base::error::CallError;
+use crate::base::stamp::Stamp;
 use crate::base::sync::catch;
 use crate::calls::pending::{Answer, Outcome};
 use crate::stored::codec::encode_reply;
@@ -48,15 +49,15 @@ struct Client<R> {
     /// The number of the first call since the client became known, and the number after its last call.
     first: u64,
     next: u64,
-    /// The sequence and the time of the last call.
-    last: (Sequence, u64),
+    /// That of the last call.
+    last: Stamp,
     calls: VecDeque<Stored<R>>,
     /// The sum of the calls' sizes.
     bytes: usize,
 }
 
 impl<R> Client<R> {
-    fn new(first: u64, next: u64, last: (Sequence, u64)) -> Self {
+    fn new(first: u64, next: u64, last: Stamp) -> Self {
         Self { first, next, last, calls: VecDeque::new(), bytes: 0 }
     }
 
@@ -76,7 +77,8 @@ impl<R> Client<R> {
                 break;
             }
             self.bytes -= call.bytes - size_of::<Stored<R>>();
-            (call.bytes, call.reply) = (size_of::<Stored<R>>(), Err(NoReply::Unavailable));
+            call.bytes = size_of::<Stored<R>>();
+            call.reply = Err(NoReply::Unavailable);
         }
         before - self.bytes
     }
@@ -187,27 +189,32 @@ impl<R> Clients<R> {
         Self { current: None, others: HashMap::new(), forgotten, stored_bytes: 0, next_expiry: 0 }
     }
 
-    /// Stores the reply to a client's call, with its encoded size, or `None` if the call was skipped. Without
-    /// `call`, it continues the calls of the previous entry's client.
+    /// Stores the reply to a client's call, or `None` if the call was skipped. `reply_bytes` is its encoded size.
+    /// Without `call`, it continues the calls of the previous entry's client.
     #[inline(always)]
     pub(crate) fn push(
         &mut self,
         call: Option<ClientCall>,
-        (sequence, time): (Sequence, u64),
-        reply: Option<(R, usize)>,
+        stamp: Stamp,
+        reply: Option<R>,
+        reply_bytes: usize,
     ) {
         if let Some(call) = call {
-            self.switch(call, (sequence, time));
+            self.switch(call, stamp);
         }
-        let current = self.current.as_mut().filter(|(_, client)| client.last.0 == sequence - 1);
-        let Some((_, client)) = current else {
+        let sequence = stamp.sequence;
+        let client = match &mut self.current {
+            Some((_, client)) if client.last.sequence == sequence - 1 => client,
             // The snapshot in the middle of these calls lacked their client.
-            return self.forgotten = sequence;
+            _ => {
+                self.forgotten = sequence;
+                return;
+            }
         };
-        let bytes = size_of::<Stored<R>>() + reply.as_ref().map_or(0, |(_, bytes)| *bytes);
-        let reply = reply.map(|(reply, _)| reply).ok_or(NoReply::Skipped);
-        client.push(Stored { number: client.next, sequence, bytes, reply });
-        (client.next, client.last) = (client.next.saturating_add(1), (sequence, time));
+        let bytes = size_of::<Stored<R>>() + reply_bytes;
+        client.push(Stored { number: client.next, sequence, bytes, reply: reply.ok_or(NoReply::Skipped) });
+        client.next = client.next.saturating_add(1);
+        client.last = stamp;
         self.stored_bytes += bytes;
         if client.bytes > MAX_CLIENT_BYTES {
             self.stored_bytes -= client.shed(MAX_CLIENT_BYTES / 4 * 3);
@@ -219,19 +226,21 @@ impl<R> Clients<R> {
     fn switch(
         &mut self,
         ClientCall { client: id, number, acknowledged }: ClientCall,
-        (sequence, time): (Sequence, u64),
+        Stamp { sequence, time }: Stamp,
     ) {
         let current = self.current.take_if(|(current, _)| *current == id).map(|(_, client)| client);
         let known = current.or_else(|| self.others.remove(&id));
         self.others.extend(self.current.take());
-        let mut client = known.unwrap_or(Client::new(number, number, (-1, 0)));
+        let mut client = known.unwrap_or(Client::new(number, number, Stamp::new(-1, 0)));
         let count = client.calls.partition_point(|call| call.number < acknowledged);
         let freed_bytes: usize = client.calls.drain(..count).map(|call| call.bytes).sum();
-        (self.stored_bytes, client.bytes) = (self.stored_bytes - freed_bytes, client.bytes - freed_bytes);
+        self.stored_bytes -= freed_bytes;
+        client.bytes -= freed_bytes;
         if client.calls.capacity() > 64 + 8 * (client.calls.len() + count) {
             client.calls.shrink_to_fit();
         }
-        (client.next, client.last.0) = (number, sequence - 1);
+        client.next = number;
+        client.last.sequence = sequence - 1;
         self.current = Some((id, client));
         if time >= self.next_expiry
             || self.others.len() >= MAX_CLIENTS
@@ -247,11 +256,13 @@ impl<R> Clients<R> {
     pub(crate) fn forget(&mut self, now: u64) {
         if self.stored_bytes > MAX_STORED_BYTES {
             // Clients with many large replies must not push out the others.
-            self.stored_bytes -= self.others.values_mut().map(|it| it.shed(SMALL_SHARE_BYTES)).sum::<usize>();
+            for client in self.others.values_mut() {
+                self.stored_bytes -= client.shed(SMALL_SHARE_BYTES);
+            }
         }
         let mut by_age: Vec<_> = self.others.iter().map(|(id, client)| (client.last, *id)).collect();
         by_age.sort_unstable();
-        for ((sequence, time), id) in by_age {
+        for (Stamp { sequence, time }, id) in by_age {
             let is_crowded =
                 self.others.len() > MAX_CLIENTS / 10 * 9 || self.stored_bytes > MAX_STORED_BYTES / 10 * 9;
             if !is_crowded && now.saturating_sub(time) < CLIENT_TIMEOUT_NANOS {
@@ -274,8 +285,12 @@ impl<R> Clients<R> {
     where
         R: Clone,
     {
-        // A sequence beyond the log's end belongs to a history that a restore has replaced.
-        let is_in_doubt = since.is_some_and(|since| self.forgotten > if since < next { since } else { -1 });
+        let is_in_doubt = match since {
+            None => false,
+            Some(since) if since < next => self.forgotten > since,
+            // A sequence beyond the log's end belongs to a history that a restore has replaced.
+            Some(_) => self.forgotten > -1,
+        };
         let current = self.current.as_ref().filter(|(current, _)| *current == id);
         let unknown = Resumed {
             next: 0,
@@ -301,14 +316,15 @@ impl<R> Clients<R> {
     where
         R: disruptor_journal::Encode,
     {
-        let (mut into, mut buffer) = (self.forgotten.to_le_bytes().to_vec(), EncodeBuffer::new());
+        let mut into = self.forgotten.to_le_bytes().to_vec();
+        let mut buffer = EncodeBuffer::new();
         for (id, client) in self.others.iter().chain(self.current.iter().map(|(id, client)| (id, client))) {
             into.extend(id.to_le_bytes());
             let head = [
                 client.first,
                 client.next,
-                client.last.0.cast_unsigned(),
-                client.last.1,
+                client.last.sequence.cast_unsigned(),
+                client.last.time,
                 client.calls.len() as u64,
             ];
             into.extend(head.into_iter().flat_map(u64::to_le_bytes));
@@ -333,11 +349,15 @@ impl<R> Clients<R> {
         let mut fields = Fields(bytes);
         let mut clients = Self::new(fields.i64()?);
         while !fields.0.is_empty() {
-            let (id, first, next) = (fields.u128()?, fields.u64()?, fields.u64()?);
-            let mut client = Client::new(first, next, (fields.i64()?, fields.u64()?));
+            let id = fields.u128()?;
+            let first = fields.u64()?;
+            let next = fields.u64()?;
+            let mut client = Client::new(first, next, Stamp::new(fields.i64()?, fields.u64()?));
             for _ in 0..fields.u64()? {
-                let (number, sequence, kind, reply) =
-                    (fields.u64()?, fields.i64()?, fields.u32()?, fields.bytes()?);
+                let number = fields.u64()?;
+                let sequence = fields.i64()?;
+                let kind = fields.u32()?;
+                let reply = fields.bytes()?;
                 let bytes = size_of::<Stored<R>>() + reply.len();
                 let reply = match kind {
                     REPLIED => catch(|| decode_reply(reply).ok()).ok().flatten().ok_or(NoReply::Unavailable),
@@ -368,13 +388,13 @@ mod tests {
     #[test]
     fn replies_survive_a_snapshot_until_they_are_acknowledged() {
         let mut clients = Clients::new(-1);
-        clients.push(call(1, 0, 0), (0, 0), Some((10u64, 8)));
-        clients.push(None, (1, 0), Some((11, 8)));
-        clients.push(call(2, 0, 0), (2, 0), Some((20, 8)));
-        clients.push(call(1, 3, 1), (3, 0), None);
+        clients.push(call(1, 0, 0), Stamp::new(0, 0), Some(10u64), 8);
+        clients.push(None, Stamp::new(1, 0), Some(11), 8);
+        clients.push(call(2, 0, 0), Stamp::new(2, 0), Some(20), 8);
+        clients.push(call(1, 3, 1), Stamp::new(3, 0), None, 0);
         let bytes = clients.encode();
         let mut clients = Clients::decode(&bytes, decode).expect("it decodes");
-        clients.push(None, (4, 0), Some((14, 8)));
+        clients.push(None, Stamp::new(4, 0), Some(14), 8);
         let resumed = clients.resume(1, Some(-1), 5).expect("it is known");
         let [acknowledged, kept, refused, skipped, continued] = [0, 1, 2, 3, 4].map(|it| resumed.outcome(it));
         assert_eq!((resumed.next, kept, continued), (5, Ok(Answer::new(1, 11)), Ok(Answer::new(4, 14))));
@@ -389,8 +409,8 @@ mod tests {
     #[test]
     fn a_forgotten_client_never_has_a_call_applied_twice() {
         let mut clients = Clients::new(-1);
-        clients.push(call(1, 0, 0), (5, 0), Some((10u64, 8)));
-        clients.push(call(2, 0, 0), (6, CLIENT_TIMEOUT_NANOS), Some((20, 8)));
+        clients.push(call(1, 0, 0), Stamp::new(5, 0), Some(10u64), 8);
+        clients.push(call(2, 0, 0), Stamp::new(6, CLIENT_TIMEOUT_NANOS), Some(20), 8);
         let next = |clients: &Clients<u64>, since| clients.resume(1, since, 7).map(|it| it.next);
         assert_eq!(
             [4, 5, 99].map(|since| next(&clients, Some(since))),
@@ -398,7 +418,7 @@ mod tests {
         );
         assert_eq!(next(&clients, None), Ok(0));
         // Its connection was still open, so it returns with a later call.
-        clients.push(call(1, 1, 0), (7, CLIENT_TIMEOUT_NANOS), Some((11, 8)));
+        clients.push(call(1, 1, 0), Stamp::new(7, CLIENT_TIMEOUT_NANOS), Some(11), 8);
         let resumed = clients.resume(1, Some(4), 8).expect("it is known");
         assert_eq!([0, 1].map(|it| resumed.outcome(it)), [Err(forgotten()), Ok(Answer::new(7, 11))]);
     }
@@ -406,8 +426,8 @@ mod tests {
     #[test]
     fn a_lost_call_is_noticed_and_a_forgotten_one_is_not_taken_for_lost() {
         let mut clients = Clients::new(-1);
-        clients.push(call(1, 0, 0), (5, 0), Some((10u64, 8)));
-        clients.push(call(2, 0, 0), (6, CLIENT_TIMEOUT_NANOS), Some((20, 8)));
+        clients.push(call(1, 0, 0), Stamp::new(5, 0), Some(10u64), 8);
+        clients.push(call(2, 0, 0), Stamp::new(6, CLIENT_TIMEOUT_NANOS), Some(20), 8);
         let lacks = |id, number, sequence| {
             clients.resume(id, None, 10).expect("it has sent nothing").lacks(LastReply { number, sequence })
         };
@@ -422,7 +442,7 @@ mod tests {
     fn the_oldest_clients_are_forgotten_when_their_replies_take_too_much_memory() {
         let mut clients = Clients::new(-1);
         for id in 0..1_000 {
-            clients.push(call(id, 0, 0), (id as Sequence, 0), Some((0u64, 100 << 10)));
+            clients.push(call(id, 0, 0), Stamp::new(id as Sequence, 0), Some(0u64), 100 << 10);
             assert!(clients.stored_bytes < MAX_STORED_BYTES + (1 << 20));
         }
         assert!(clients.resume(0, Some(-1), 1_000).is_err() && clients.resume(600, Some(-1), 1_000).is_ok());
@@ -431,10 +451,16 @@ mod tests {
     #[test]
     fn clients_with_large_replies_lose_only_their_own() {
         let mut clients = Clients::new(-1);
-        clients.push(call(0, 0, 0), (0, 0), Some((7u64, 8)));
+        clients.push(call(0, 0, 0), Stamp::new(0, 0), Some(7u64), 8);
         for sequence in 1..=1_000 {
-            let (id, number) = ((sequence - 1) / 100 + 1, (sequence - 1) % 100);
-            clients.push(call(id.into(), number, 0), (sequence as Sequence, 0), Some((number, 1 << 20)));
+            let id = (sequence - 1) / 100 + 1;
+            let number = (sequence - 1) % 100;
+            clients.push(
+                call(id.into(), number, 0),
+                Stamp::new(sequence as Sequence, 0),
+                Some(number),
+                1 << 20,
+            );
             assert!(clients.stored_bytes <= MAX_STORED_BYTES + MAX_CLIENT_BYTES);
         }
         let outcome = |id, number| clients.resume(id, Some(-1), 1_001).expect("it is known").outcome(number);

@@ -45,7 +45,8 @@ pub(super) fn has_hash(body: &[u8], hash: u32) -> bool {
 /// Hashes numbers and strings by their text. A parser would round large numbers, and merge different ones.
 fn hash_json(text: &[u8]) -> Option<u64> {
     let mut scanner = Scanner { rest: text, members: Vec::new() };
-    scanner.value(0).filter(|_| scanner.rest.trim_ascii().is_empty())
+    let hash = scanner.value(0)?;
+    if scanner.rest.trim_ascii().is_empty() { Some(hash) } else { None }
 }
 
 struct Scanner<'a> {
@@ -60,12 +61,18 @@ impl<'a> Scanner<'a> {
             None
         } else if self.take(b'[') {
             let mut hash = XxHash64::oneshot(TOKEN_SEED, b"[");
-            self.list(b']', |scanner| scanner.value(depth + 1).map(|element| hash = add(hash, element)))?;
+            self.list(b']', |scanner| {
+                hash = add(hash, scanner.value(depth + 1)?);
+                Some(())
+            })?;
             Some(hash)
         } else if self.take(b'{') {
             let first = self.members.len();
             self.list(b'}', |scanner| {
-                let key = scanner.key().filter(|_| scanner.take(b':'))?;
+                let key = scanner.key()?;
+                if !scanner.take(b':') {
+                    return None;
+                }
                 let value = scanner.value(depth + 1)?;
                 scanner.members.push([key, value]);
                 Some(())
@@ -85,7 +92,7 @@ impl<'a> Scanner<'a> {
         loop {
             item(self)?;
             if !self.take(b',') {
-                return self.take(close).then_some(());
+                return if self.take(close) { Some(()) } else { None };
             }
         }
     }
@@ -115,14 +122,16 @@ impl<'a> Scanner<'a> {
         } else {
             text.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte)).count()
         };
-        let token;
-        (token, self.rest) = text.split_at(length);
-        (length > 0).then_some(token)
+        let (token, rest) = text.split_at(length);
+        self.rest = rest;
+        if token.is_empty() { None } else { Some(token) }
     }
 
     fn take(&mut self, byte: u8) -> bool {
         self.rest = self.rest.trim_ascii_start();
-        self.rest.strip_prefix(&[byte]).map(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.strip_prefix(&[byte]) else { return false };
+        self.rest = rest;
+        true
     }
 }
 

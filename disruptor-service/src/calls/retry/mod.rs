@@ -3,6 +3,12 @@
 //! The log compares only bytes. But a `HashMap` is encoded in another order each time, and a new build may
 //! encode or parse the same request differently. So if an id is known with other bytes, the caller waits for
 //! that call's reply like any retry, and gets it only if the call's entry [matches](Claim::matches).
+//!
+//! | module | contents |
+//! |---|---|
+//! | `body` | the stored hash of an HTTP request's body |
+//! | `repeats` | the same comparison for the numbered calls of a connection |
+//! | `reader` | a thread that reads the log for async callers |
 
 mod body;
 mod reader;
@@ -14,14 +20,14 @@ use std::time::{Duration, Instant};
 use disruptor_engine::{ConsumeError, Start, Stream};
 use disruptor_journal::Sequence;
 
+use super::pending::{Answer, Pending, promise};
+use crate::base::error::CallError;
+use crate::base::identity::Caller;
+
 pub use body::Body;
 pub(crate) use reader::Reader;
 pub use repeats::RepeatedInput;
 pub(crate) use repeats::{Comparison, Repeat};
-
-use crate::base::error::CallError;
-use crate::base::identity::Caller;
-use crate::calls::pending::{Answer, Pending, promise};
 
 /// Stands for a deadline that is too far away to compute.
 const NO_TIMEOUT: Duration = Duration::from_secs(1 << 30);
@@ -45,7 +51,10 @@ impl Claim {
     fn matches(&self, payload: &[u8], hash: Option<u32>) -> bool {
         // An earlier release stored no hash. If this build has no input to compare, the payload stands in for
         // the body: a JSON payload is often the same JSON.
-        let hash = hash.or_else(|| self.input.is_err().then(|| Body::new(payload, true).hash()));
+        let hash = match hash {
+            None if self.input.is_err() => Some(Body::new(payload, true).hash()),
+            hash => hash,
+        };
         self.body.as_ref().zip(hash).is_some_and(|(body, hash)| body::has_hash(body, hash))
             || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, payload))
     }
@@ -111,10 +120,8 @@ impl<R> Sent<R> {
         let Some(doubt) = self.doubt else { return outcome };
         // Only these outcomes come from the first call. They also mean that its entry is committed.
         if matches!(outcome, Ok(_) | Err(CallError::Skipped { .. } | CallError::ReplyUnavailable { .. })) {
-            let (doubt, (promise, verified)) = {
-                let deadline = doubt.deadline;
-                (Arc::<Doubt>::from(doubt), promise(deadline))
-            };
+            let (promise, verified) = promise(doubt.deadline);
+            let doubt = Arc::<Doubt>::from(doubt);
             // The queue keeps no input alive for a caller that has given up.
             let weak = Arc::downgrade(&doubt);
             doubt.reader.run(move || {

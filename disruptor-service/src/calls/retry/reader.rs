@@ -22,8 +22,8 @@ impl Reader {
         jobs.get_or_insert_default().push_back(Box::new(job));
         drop(jobs);
         if !has_thread {
-            let (thread, reader) =
-                (thread::Builder::new().name("service/retries".to_owned()), Arc::clone(self));
+            let thread = thread::Builder::new().name("service/retries".to_owned());
+            let reader = Arc::clone(self);
             if background::spawn(thread, move || reader.work()).is_err() {
                 let jobs = lock(&self.0).take();
                 drop(jobs);

@@ -101,7 +101,9 @@ fn compare<D: Declaration>(log: &Stream, repeats: &[Repeat]) -> Result<Vec<Misma
                 Ok(_) | Err(_) => return Err(CallError::Recovering),
             }
         };
-        mismatches.extend(error.map(|error| Mismatch { number, error }));
+        if let Some(error) = error {
+            mismatches.push(Mismatch { number, error });
+        }
     }
     Ok(mismatches)
 }

@@ -14,8 +14,10 @@ use super::message::{self, Down, QueryError, Status, Up};
 use super::socket::is_readable;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::identity::Identity;
+use crate::base::relaxed::Flag;
 use crate::base::sync::lock;
-use crate::ring::ports::{Flag, FrozenState, Part, Peers, Ports};
+use crate::ring::parts::{FrozenState, Part};
+use crate::ring::ports::{Peers, Ports};
 
 /// How often a replica that isn't live sends the effects' positions to the stage process, if the positions
 /// have changed.
@@ -40,12 +42,16 @@ impl Peers for Links {
     }
 
     fn receive(&self, ports: &Ports) {
-        self.0.iter().for_each(|link| link.receive(ports));
+        for link in &self.0 {
+            link.receive(ports);
+        }
     }
 
     fn share(&self, identity: &Identity) {
         // A send error closes the connection, and the link's thread then ends the run.
-        self.0.iter().for_each(|link| drop(link.send(&Down::Identity(identity.clone()), &[])));
+        for link in &self.0 {
+            drop(link.send(&Down::Identity(identity.clone()), &[]));
+        }
     }
 
     fn runs(&self, stage: usize) -> bool {
@@ -69,11 +75,17 @@ pub(crate) struct Link {
     /// Held from the start of a read until the messages have been added to the ports. So if a thread holds
     /// this lock and finds the socket empty, everything that was sent is already in the ports.
     inbox: Mutex<Inbox>,
-    /// The next id and the open queries, or `None` once the link is closed.
-    queries: Mutex<Option<(u64, HashMap<u64, Complete>)>>,
+    /// `None` once the link is closed.
+    queries: Mutex<Option<Queries>>,
     pub(crate) is_ready: Flag,
     /// True once a message couldn't be sent.
     is_broken: Flag,
+}
+
+#[derive(Default)]
+struct Queries {
+    last_id: u64,
+    open: HashMap<u64, Complete>,
 }
 
 #[derive(Default)]
@@ -102,15 +114,13 @@ pub(crate) fn status(ports: &Ports) -> Status {
 
 impl Link {
     pub(crate) fn new(stream: UnixStream, stages: Vec<usize>, names: String) -> Self {
-        let (writing, inbox, queries) =
-            (Mutex::default(), Mutex::default(), Mutex::new(Some(Default::default())));
         Self {
             stages,
             names,
             stream,
-            writing,
-            inbox,
-            queries,
+            writing: Mutex::default(),
+            inbox: Mutex::default(),
+            queries: Mutex::new(Some(Queries::default())),
             is_ready: Flag::default(),
             is_broken: Flag::default(),
         }
@@ -127,15 +137,15 @@ impl Link {
 
     /// Sends a query. If the link closes first, `complete` is dropped.
     pub(crate) fn ask(&self, worker: usize, name: &str, query: &[u8], complete: Complete) {
-        let id = lock(&self.queries).as_mut().map(|(id, open)| {
-            *id += 1;
-            open.insert(*id, complete);
-            *id
-        });
+        let id = {
+            let mut queries = lock(&self.queries);
+            let Some(queries) = queries.as_mut() else { return };
+            queries.last_id += 1;
+            queries.open.insert(queries.last_id, complete);
+            queries.last_id
+        };
         // Ignore a send error. It closes the connection, and the link's thread then ends the run.
-        if let Some(id) = id {
-            drop(self.send(&Down::Ask { id, worker, name: name.to_owned() }, query));
-        }
+        drop(self.send(&Down::Ask { id, worker, name: name.to_owned() }, query));
     }
 
     /// The link's thread. It returns when either process closes the connection.
@@ -151,7 +161,7 @@ impl Link {
                 drop(self.send(&Down::Status(now.clone()), &[]));
                 sent = now;
             }
-            is_readable(&self.stream, (!sent.is_live).then_some(STATUS_INTERVAL));
+            is_readable(&self.stream, if sent.is_live { None } else { Some(STATUS_INTERVAL) });
             let mut inbox = lock(&self.inbox);
             // Poll again under the lock, because another thread may have read the bytes in the meantime. A
             // socket that is still readable but returns no bytes has been closed.
@@ -188,10 +198,12 @@ impl Link {
 
     /// Handles the bytes that are in the socket, and returns their number.
     fn read(&self, Inbox { bytes, states }: &mut Inbox, ports: &Ports) -> io::Result<usize> {
-        let (start, available) = (bytes.len(), rustix::io::ioctl_fionread(&self.stream)? as usize);
+        let start = bytes.len();
+        let available = rustix::io::ioctl_fionread(&self.stream)? as usize;
         bytes.resize(start + available, 0);
         (&self.stream).read_exact(&mut bytes[start..]).inspect_err(|_| bytes.truncate(start))?;
-        let (mut rest, mut handled) = (&bytes[..], Ok(available));
+        let mut rest = &bytes[..];
+        let mut handled = Ok(available);
         while let Some((message, payload)) = message::take(&mut rest) {
             match serde_json::from_slice(message) {
                 Ok(message) => self.handle(message, payload, states, ports),
@@ -221,15 +233,19 @@ impl Link {
             }
             Up::Warning(warning) => ports.warn(warning),
             Up::Position { effect, next, follow_ups } => {
-                let (port, has_follow_ups) = (&ports.effects[effect], !follow_ups.is_empty());
+                let port = &ports.effects[effect];
+                let has_follow_ups = !follow_ups.is_empty();
                 // Only the leader writes the position to disk. A standby receives it through replication.
                 if next > port.next() || has_follow_ups {
                     port.update_outbox(next, |outbox| outbox.calls.extend(follow_ups));
                     if has_follow_ups {
                         ports.signals.supervisor.wake();
                     }
-                    if let Some(position) = port.position.as_ref().filter(|_| ports.signals.leads.get()) {
-                        position.write().unwrap_or_else(|error| ports.fail(Failure::storage(error)));
+                    if let Some(position) = &port.position
+                        && ports.signals.leads.get()
+                        && let Err(error) = position.write()
+                    {
+                        ports.fail(Failure::storage(error));
                     }
                 }
             }
@@ -242,7 +258,7 @@ impl Link {
             }
             Up::Effect { effect, is_in_batch } => ports.contribute(Part::Effect { effect, is_in_batch }),
             Up::Answer { id, outcome } => {
-                let complete = lock(&self.queries).as_mut().and_then(|(_, open)| open.remove(&id));
+                let complete = lock(&self.queries).as_mut().and_then(|queries| queries.open.remove(&id));
                 if let Some(complete) = complete {
                     complete(outcome, payload);
                 }

@@ -196,7 +196,8 @@ pub(crate) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, V
 /// Takes the JSON and the payload of the first frame, if the frame is complete.
 pub(crate) fn take<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     let mut fields = Fields(bytes);
-    let (message, payload) = (usize::try_from(fields.u64()?).ok()?, usize::try_from(fields.u64()?).ok()?);
+    let message = usize::try_from(fields.u64()?).ok()?;
+    let payload = usize::try_from(fields.u64()?).ok()?;
     let frame = (fields.take(message)?, fields.take(payload)?);
     *bytes = fields.0;
     Some(frame)

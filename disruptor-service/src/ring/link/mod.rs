@@ -3,6 +3,12 @@
 //! The *main process* owns the log, and runs the feeder and the collector. A *stage process* runs some of the
 //! stages. All processes share the ring. Everything else that a stage needs is sent over a Unix socket, which
 //! keeps the [`Ports`](crate::ring::ports::Ports) of a stage process in sync with the main process's ports.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `message`, `socket` | what is sent, and how the processes find each other |
+//! | `downlink` | the main process's end |
+//! | `uplink` | a stage process's end |
 
 pub(crate) mod downlink;
 pub(crate) mod message;
@@ -12,8 +18,9 @@ pub(crate) mod uplink;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::failure::{Failure, FailureKind};
 use downlink::Link;
+
+use crate::base::failure::{Failure, FailureKind};
 
 /// While a supervisor waits for other processes, it checks for a stop request at this interval.
 pub(crate) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);

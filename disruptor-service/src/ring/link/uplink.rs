@@ -18,16 +18,23 @@ pub(crate) struct Uplink(Mutex<Writer>);
 struct Writer {
     stream: UnixStream,
     frames: Vec<u8>,
-    /// For each worker: the first due times, the number of timers, and the first scheduled call.
-    timers: Vec<((Due, usize), i64)>,
+    /// For each worker.
+    timers: Vec<SentTimers>,
     /// For each effect: its position.
     positions: Vec<Sequence>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct SentTimers {
+    due: Due,
+    count: usize,
+    first_timer: i64,
+}
+
 impl Uplink {
     pub(crate) fn new(stream: UnixStream, ports: &Ports) -> Self {
-        let (timers, positions) =
-            (vec![((Due::NEVER, 0), 0); ports.workers.len()], vec![0; ports.effects.len()]);
+        let timers = vec![SentTimers { due: Due::NEVER, count: 0, first_timer: 0 }; ports.workers.len()];
+        let positions = vec![0; ports.effects.len()];
         Self(Mutex::new(Writer { stream, frames: Vec::new(), timers, positions }))
     }
 
@@ -63,8 +70,11 @@ impl Writer {
                 put(&mut self.frames, &Up::Outputs { worker }, &outputs);
                 outputs.clear();
             }
-            let now @ ((due, count), first_timer) = (port.timers(), port.first_timer.get());
-            if std::mem::replace(sent, now) != now {
+            let now =
+                SentTimers { due: port.due(), count: port.timers(), first_timer: port.first_timer.get() };
+            if *sent != now {
+                *sent = now;
+                let SentTimers { due, count, first_timer } = now;
                 put(&mut self.frames, &Up::Timers { worker, due, first_timer, count }, &[]);
             }
             if let Some(offer) = lock(&port.offer).take() {
@@ -95,6 +105,8 @@ impl Writer {
     /// Writes the buffered frames. After an error they stay in the buffer, so that every later call fails
     /// too.
     fn flush(&mut self) -> io::Result<()> {
-        self.stream.write_all(&self.frames).map(|()| self.frames.clear())
+        self.stream.write_all(&self.frames)?;
+        self.frames.clear();
+        Ok(())
     }
 }

@@ -31,7 +31,9 @@ pub(crate) fn start<D: Declaration>(shared: &Arc<Shared<D>>, ports: &Arc<Ports>)
     let outboxes = lock(&ports.channels.outboxes);
     for (target, _) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, D::TARGETS)) {
         let thread = thread::Builder::new().name(format!("{}/to-{target}", D::NAME));
-        let (shared, ports, target) = (Arc::clone(shared), Arc::clone(ports), target.clone());
+        let shared = Arc::clone(shared);
+        let ports = Arc::clone(ports);
+        let target = target.clone();
         thread.spawn(move || Courier { shared: &shared, ports: &ports, target: &target }.run())?;
     }
     Ok(())

@@ -41,7 +41,9 @@ fn answer<D: Declaration>(shared: &Shared<D>, Request { sender, action }: &Reque
     let channels = &writer.ports.channels;
     // Otherwise each attempt of a courier would log its batch again while the stages are stuck.
     let earlier = lock(&channels.received).get(*sender).cloned();
-    if let Some(earlier) = earlier.filter(|receipt| !receipt.is_lost()) {
+    if let Some(earlier) = earlier
+        && !earlier.is_lost()
+    {
         writer.wait_for(&earlier).map_err(unavailable)?;
     }
     let mut entries = match *action {
@@ -103,7 +105,7 @@ impl<'a, D: Declaration> Writer<'a, D> {
             if receipt.is_lost() {
                 return Some(Err(CallError::lost()));
             }
-            (self.shared.gate.processed() > receipt.sequence()).then_some(Ok(()))
+            if self.shared.gate.processed() > receipt.sequence() { Some(Ok(())) } else { None }
         })
     }
 
@@ -129,7 +131,7 @@ impl<'a, D: Declaration> Writer<'a, D> {
 pub(crate) fn hold<D: Declaration>(shared: &Shared<D>, log: &Stream) {
     shared.gate.hold_channels(Some(Instant::now() + MAX_HOLD));
     let end = log.next_sequence();
-    shared.wait(Some(Instant::now() + MAX_HOLD / 2), || (shared.gate.processed() >= end).then_some(()));
+    shared.wait_until(Instant::now() + MAX_HOLD / 2, || shared.gate.processed() >= end);
 }
 
 /// Returns true if the log has no entry of a channel in this range.

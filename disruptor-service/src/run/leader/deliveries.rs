@@ -24,7 +24,7 @@ impl DeliveryWriter {
         let refusal = ports.channels.refusal(max_backlog);
         let is_due = refusal.is_some() || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);
         gate.refuse_clients(refusal);
-        self.in_flight.take_if(|receipt| receipt.sequence() < gate.processed() || receipt.is_lost());
+        self.in_flight.take_if(|receipt| !gate.is_in_flight(receipt));
         if is_due && self.in_flight.is_none() {
             self.write_now(gate, ports);
         }

@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_engine::{PublishError, Receipt, Stream};
+use disruptor_engine::Receipt;
 use disruptor_journal::Sequence;
 
+use super::leading::{Leading, retry_after};
 use crate::base::declaration::Declaration;
-use crate::base::error::CallError;
 use crate::base::failure::Failure;
 use crate::base::sync::{duration_nanos, lock, nanos, time};
-use crate::calls::gate::Gate;
-use crate::run::shared::RunHandle;
+use crate::handler::follow_up::FollowUpCall;
+use crate::ring::effect_port::EffectPort;
 use crate::stages::MAX_DUE_CALLS;
 use crate::stored::effect_names::origin_of;
-use crate::stored::entry::{Entry, Origin};
+use crate::stored::entry::{Entry, Origin, OwnCall};
 use crate::stored::timers::Firing;
 
 /// The maximum number of follow-up calls that are written together.
@@ -22,138 +22,172 @@ const MAX_FOLLOW_UPS: usize = 1_024;
 /// The number of scheduled calls with which a batch starts to grow.
 const MIN_BATCH_CALLS: usize = 8;
 
-/// The delay before the next attempt, if the log has no room.
-const RETRY_INTERVAL: Duration = Duration::from_millis(2);
-
 /// What is in flight. The methods return how long the supervisor may sleep.
 #[derive(Default)]
 pub(crate) struct OwnCalls {
-    /// The time and the receipt of the last tick.
-    tick: Option<(u64, Receipt)>,
-    /// The time and the end of the log for which a marker has asked the workers for their calls.
-    asked: Option<(u64, Sequence)>,
-    /// The number of scheduled calls that were last written together, and the number of void calls before
-    /// them.
-    batch: (usize, i64),
-    /// For each effect: since when its follow-ups have waited, and those that aren't synced yet.
-    follow_ups: Vec<(Option<Instant>, Option<InFlight>)>,
+    /// The last tick.
+    tick: Option<Tick>,
+    asked: Option<Asked>,
+    /// The number of scheduled calls that were last written together, and the number of void calls before them.
+    batch_calls: usize,
+    void_calls: i64,
+    /// For each effect.
+    follow_ups: Vec<FollowUps>,
 }
 
-/// The receipt and the number of follow-up calls that were written together.
-type InFlight = (Receipt, usize);
+struct Tick {
+    time: u64,
+    receipt: Receipt,
+}
+
+/// What a marker has asked the workers for: the calls that are due by `until`, after the entries below `end`.
+#[derive(Clone, Copy)]
+struct Asked {
+    until: u64,
+    end: Sequence,
+}
+
+#[derive(Default)]
+struct FollowUps {
+    /// Since when the next ones have waited.
+    since: Option<Instant>,
+    /// Those that were written together, and aren't committed yet.
+    in_flight: Option<InFlight>,
+}
+
+struct InFlight {
+    receipt: Receipt,
+    calls: usize,
+}
 
 impl OwnCalls {
     /// Writes everything that is due.
     pub(crate) fn write<D: Declaration>(
         &mut self,
-        (gate, handle, log): (&Gate<D::Reply>, &RunHandle, &Stream),
+        leading: &Leading<'_, D>,
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
-        handle.ports.wake_at_sequence.set(Sequence::MAX);
-        let sleep = self.fire_timers(gate, handle, log, max_sleep)?;
-        Ok(self.write_follow_ups::<D>((gate, handle, log))?.map_or(sleep, |retry| retry.min(sleep)))
+        leading.handle.ports.wake_at_sequence.set(Sequence::MAX);
+        let sleep = self.fire_timers(leading, max_sleep)?;
+        Ok(self.write_follow_ups(leading)?.map_or(sleep, |retry| retry.min(sleep)))
     }
 
-    fn fire_timers<R>(
+    fn fire_timers<D: Declaration>(
         &mut self,
-        gate: &Gate<R>,
-        handle: &RunHandle,
-        log: &Stream,
+        leading: &Leading<'_, D>,
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
-        let (ports, now) = (&handle.ports, nanos(SystemTime::now()));
-        ports.sleep_until(now.saturating_add(duration_nanos(max_sleep)));
+        let Leading { gate, handle, .. } = leading;
+        let now = nanos(SystemTime::now());
+        handle.ports.sleep_until(now.saturating_add(duration_nanos(max_sleep)));
         // Read this first. Once these entries are processed, the due times below include their changes.
         let end = gate.changes_end();
-        let (is_settled, due) = (gate.processed() >= end, ports.due());
+        let is_settled = gate.processed() >= end;
+        let due = handle.ports.due();
         match due.firing(now) {
             None => return Ok(Duration::from_nanos(due.first() - now).min(max_sleep)),
-            // A tick that is in flight may fire the timer already.
             Some(Firing::Tick(at)) => {
-                let is_lost = self.tick.as_ref().is_some_and(|(_, receipt)| receipt.is_lost());
-                if is_settled || is_lost || self.tick.as_ref().is_none_or(|(ticked, _)| *ticked < due.plain) {
-                    self.tick = gate.append(Entry::Tick, time(at)).ok().map(|receipt| (at, receipt));
+                // A tick that is in flight may fire the timer already.
+                let may_fire = |tick: &Tick| !tick.receipt.is_lost() && tick.time >= due.plain;
+                if is_settled || !self.tick.as_ref().is_some_and(may_fire) {
+                    let appended = gate.append(Entry::Tick, time(at));
+                    self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
                 }
             }
             // An entry in flight may cancel the calls. No later call is admitted, so the wait ends.
             Some(Firing::Calls) if !is_settled => {}
             Some(Firing::Calls) => {
-                let Some(asked) = self.asked.filter(|(_, at)| *at == end) else {
-                    self.asked = Some((now, end));
-                    handle.ask(|requests| requests.due_calls = Some(now));
-                    return Ok(max_sleep);
-                };
-                // Batches grow while their calls count, and start again from one if calls disturb each other.
-                let void_calls = ports.void_calls.get();
-                let max_calls =
-                    if void_calls > self.batch.1 { 1 } else { (2 * self.batch.0).max(MIN_BATCH_CALLS) };
-                let max_calls = max_calls.min(MAX_DUE_CALLS).min(log.ring_size());
-                let Some(calls) = ports.take_due_calls(asked, max_calls) else { return Ok(max_sleep) };
-                (self.asked, self.batch) = (None, (calls.len(), void_calls));
+                let Some(calls) = self.take_due_calls(leading, now, end) else { return Ok(max_sleep) };
                 if let Err(error) = gate.append_scheduled(&calls, end, due.call) {
                     return retry_after(error, max_sleep);
                 }
             }
         }
         let written_end = gate.changes_end();
-        let is_in_flight = !is_settled || written_end > end;
-        Ok(is_in_flight.then(|| wake_after(gate, handle, written_end)).flatten().unwrap_or(max_sleep))
+        if is_settled && written_end <= end {
+            return Ok(max_sleep);
+        }
+        Ok(leading.wake_after(written_end).unwrap_or(max_sleep))
+    }
+
+    /// Asks the workers for the calls that are due after the entries below `end`. Returns `None` until they have
+    /// answered.
+    fn take_due_calls<D: Declaration>(
+        &mut self,
+        leading: &Leading<'_, D>,
+        now: u64,
+        end: Sequence,
+    ) -> Option<Vec<OwnCall>> {
+        let Leading { handle, log, .. } = leading;
+        let Some(asked) = self.asked.filter(|asked| asked.end == end) else {
+            self.asked = Some(Asked { until: now, end });
+            handle.ask(|requests| requests.due_calls = Some(now));
+            return None;
+        };
+        // Batches grow while their calls count, and start again from one if calls disturb each other.
+        let void_calls = handle.ports.void_calls.get();
+        let max_calls =
+            if void_calls > self.void_calls { 1 } else { (2 * self.batch_calls).max(MIN_BATCH_CALLS) };
+        let max_calls = max_calls.min(MAX_DUE_CALLS).min(log.ring_size());
+        let calls = handle.ports.take_due_calls(asked.until, end, max_calls)?;
+        self.asked = None;
+        self.batch_calls = calls.len();
+        self.void_calls = void_calls;
+        Some(calls)
     }
 
     /// Writes one batch for each effect at a time, so that a lost batch leaves no gap.
     pub(crate) fn write_follow_ups<D: Declaration>(
         &mut self,
-        (gate, handle, log): (&Gate<D::Reply>, &RunHandle, &Stream),
+        leading: &Leading<'_, D>,
     ) -> Result<Option<Duration>, Failure> {
-        let mut sleep = None::<Duration>;
-        self.follow_ups.resize(handle.ports.effects.len(), (None, None));
-        for (port, (since, in_flight)) in handle.ports.effects.iter().zip(&mut self.follow_ups) {
-            if in_flight.as_ref().is_some_and(|(receipt, _)| receipt.is_lost()) {
+        let effects = &leading.handle.ports.effects;
+        let mut sleep = None;
+        self.follow_ups.resize_with(effects.len(), FollowUps::default);
+        for (port, FollowUps { since, in_flight }) in effects.iter().zip(&mut self.follow_ups) {
+            if in_flight.as_ref().is_some_and(|it| it.receipt.is_lost()) {
                 // Only a recovery finds out which of them the log has kept.
                 return Err(Failure::storage("the log's disk failed while follow-up calls were written"));
             }
-            let is_committed = |(receipt, _): &mut InFlight| receipt.wait_within(Duration::ZERO).is_ok();
-            let committed = in_flight.take_if(is_committed).map_or(0, |(_, count)| count);
+            let committed = in_flight.take_if(|it| it.receipt.wait_within(Duration::ZERO).is_ok());
             if in_flight.is_none() && !lock(&port.outbox).calls.is_empty() {
-                let calls: Vec<_> = port.update_outbox(0, |outbox| {
-                    let repeated = outbox.calls.partition_point(|call| Some(call.cause) <= outbox.logged);
-                    outbox.calls.drain(..repeated.max(committed));
-                    outbox.calls.iter().take(MAX_FOLLOW_UPS.min(log.ring_size())).cloned().collect()
-                });
-                port.position.iter().try_for_each(|it| it.write()).map_err(Failure::storage)?;
-                let effect = origin_of(&lock(&handle.watch).planned.stage(D::STAGES[port.stage].name).id);
-                let now = nanos(SystemTime::now());
-                let calls: Vec<_> =
-                    calls.into_iter().map(|it| (Origin::Effect(effect, it.cause), now, it.input)).collect();
+                let calls = next_follow_ups(leading, port, committed.map_or(0, |it| it.calls))?;
                 if !calls.is_empty() {
-                    match gate.append_follow_ups(&calls, *since.get_or_insert_with(Instant::now)) {
-                        Ok(receipt) => (*since, *in_flight) = (None, Some((receipt, calls.len()))),
+                    match leading.gate.append_follow_ups(&calls, *since.get_or_insert_with(Instant::now)) {
+                        Ok(receipt) => {
+                            *since = None;
+                            *in_flight = Some(InFlight { receipt, calls: calls.len() });
+                        }
                         Err(error) => sleep = Some(retry_after(error, Duration::MAX)?),
                     }
                 }
             }
-            if let Some((receipt, _)) = in_flight {
-                sleep = wake_after(gate, handle, receipt.sequence() + 1).or(sleep);
+            if let Some(in_flight) = in_flight {
+                sleep = leading.wake_after(in_flight.receipt.sequence() + 1).or(sleep);
             }
         }
         Ok(sleep)
     }
 }
 
-/// Makes the collector wake the supervisor once it reaches `end`. Returns a zero sleep if it has already.
-pub(crate) fn wake_after<R>(gate: &Gate<R>, handle: &RunHandle, end: Sequence) -> Option<Duration> {
-    let wake_at = &handle.ports.wake_at_sequence;
-    wake_at.set(wake_at.get().min(end));
-    (gate.processed() >= end).then_some(Duration::ZERO)
-}
-
-/// Returns when to try a rejected write again. A full disk recovers by itself, but a smaller limit doesn't.
-pub(crate) fn retry_after(error: CallError, max_sleep: Duration) -> Result<Duration, Failure> {
-    match error {
-        CallError::Busy => Ok(RETRY_INTERVAL),
-        CallError::Publish(error @ PublishError::TooLarge { .. }) => {
-            Err(Failure::storage(format!("the service can't log a call of its own: {error}")))
-        }
-        _ => Ok(max_sleep),
+/// Drops the follow-ups that the log has from an effect's outbox, among them the first `committed` ones. Returns
+/// the next batch.
+fn next_follow_ups<D: Declaration>(
+    leading: &Leading<'_, D>,
+    port: &EffectPort,
+    committed: usize,
+) -> Result<Vec<OwnCall>, Failure> {
+    let calls: Vec<_> = port.update_outbox(0, |outbox| {
+        let repeated = outbox.calls.partition_point(|call| Some(call.cause) <= outbox.logged);
+        outbox.calls.drain(..repeated.max(committed));
+        outbox.calls.iter().take(MAX_FOLLOW_UPS.min(leading.log.ring_size())).cloned().collect()
+    });
+    if let Some(position) = &port.position {
+        position.write().map_err(Failure::storage)?;
     }
+    let effect = origin_of(&lock(&leading.handle.watch).planned.stage(D::STAGES[port.stage].name).id);
+    let time = nanos(SystemTime::now());
+    let entry =
+        |call: FollowUpCall| OwnCall { origin: Origin::Effect(effect, call.cause), time, input: call.input };
+    Ok(calls.into_iter().map(entry).collect())
 }

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_engine::{Receipt, Stream};
+use disruptor_engine::Receipt;
 
-use super::own_calls::{retry_after, wake_after};
+use super::leading::{Leading, retry_after};
+use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
 use crate::base::sync::{lock, nanos};
-use crate::calls::gate::Gate;
-use crate::run::shared::RunHandle;
+use crate::ring::ports::Ports;
 use crate::stored::entry::{ENVELOPE_BYTES, Entry};
 
 /// The maximum number of sessions that are closed together.
@@ -35,43 +35,68 @@ pub(crate) struct SessionWriter {
 
 impl SessionWriter {
     /// Writes everything that is due, and returns how long the supervisor may sleep.
-    pub(crate) fn write<R>(
+    pub(crate) fn write<D: Declaration>(
         &mut self,
-        (gate, handle, log): (&Gate<R>, &RunHandle, &Stream),
+        leading: &Leading<'_, D>,
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
-        let (sessions, now) = (&handle.ports.sessions, SystemTime::now());
-        let pause =
-            self.ran_at.replace(nanos(now)).map_or(0, |last| nanos(now).wrapping_sub(last).cast_signed());
-        if !(0..MAX_PAUSE_NANOS).contains(&pause) || handle.ports.signals.is_unreachable.get() {
-            lock(sessions).postpone(pause);
-        }
+        let now = SystemTime::now();
+        self.make_up_for_pause(&leading.handle.ports, nanos(now));
         if self.received_at.is_none_or(|at| at.elapsed() >= RECEIVED_INTERVAL) {
             self.received_at = Some(Instant::now());
-            loop {
-                if self.received.is_empty() {
-                    self.received =
-                        lock(sessions).take_received(log.max_event_bytes().saturating_sub(ENVELOPE_BYTES));
-                }
-                if self.received.is_empty() || gate.append(Entry::Received(&self.received), now).is_err() {
-                    break;
-                }
-                self.received.clear();
-            }
+            self.write_received(leading, now);
         }
-        self.closing.take_if(|receipt| receipt.sequence() < gate.processed() || receipt.is_lost());
+        self.close_due(leading, nanos(now), max_sleep)
+    }
+
+    /// Extends the grace periods by the time since the last round, if no client could connect in it.
+    fn make_up_for_pause(&mut self, ports: &Ports, now: u64) {
+        let pause = self.ran_at.replace(now).map_or(0, |last| now.wrapping_sub(last).cast_signed());
+        if !(0..MAX_PAUSE_NANOS).contains(&pause) || ports.signals.is_unreachable.get() {
+            lock(&ports.sessions).postpone(pause);
+        }
+    }
+
+    /// Logs the acknowledgements, as far as the log has room.
+    fn write_received<D: Declaration>(&mut self, leading: &Leading<'_, D>, now: SystemTime) {
+        let Leading { gate, handle, log } = leading;
+        loop {
+            if self.received.is_empty() {
+                let max_bytes = log.max_event_bytes().saturating_sub(ENVELOPE_BYTES);
+                self.received = lock(&handle.ports.sessions).take_received(max_bytes);
+            }
+            if self.received.is_empty() || gate.append(Entry::Received(&self.received), now).is_err() {
+                return;
+            }
+            self.received.clear();
+        }
+    }
+
+    /// Logs the ends of the sessions that are due, one batch at a time.
+    fn close_due<D: Declaration>(
+        &mut self,
+        leading: &Leading<'_, D>,
+        now: u64,
+        max_sleep: Duration,
+    ) -> Result<Duration, Failure> {
+        let Leading { gate, handle, log } = leading;
+        let sessions = &handle.ports.sessions;
+        self.closing.take_if(|receipt| !gate.is_in_flight(receipt));
         if self.closing.is_none() {
-            let due = lock(sessions).due(nanos(now), MAX_CLOSED_TOGETHER.min(log.ring_size()));
+            let due = lock(sessions).due(now, MAX_CLOSED_TOGETHER.min(log.ring_size()));
             if due.is_empty() {
-                let left = |deadline: u64| Duration::from_nanos(deadline.saturating_sub(nanos(now)));
+                let left = |deadline: u64| Duration::from_nanos(deadline.saturating_sub(now));
                 return Ok(lock(sessions).next_deadline().map_or(max_sleep, left).min(max_sleep));
             }
             match gate.close_sessions(&due, *self.due_since.get_or_insert_with(Instant::now)) {
-                Ok(receipt) => (self.closing, self.due_since) = (Some(receipt), None),
+                Ok(receipt) => {
+                    self.closing = Some(receipt);
+                    self.due_since = None;
+                }
                 Err(error) => return retry_after(error, max_sleep),
             }
         }
-        let end = self.closing.as_ref().map(|receipt| receipt.sequence() + 1);
-        Ok(end.and_then(|end| wake_after(gate, handle, end)).unwrap_or(max_sleep))
+        let Some(closing) = &self.closing else { return Ok(max_sleep) };
+        Ok(leading.wake_after(closing.sequence() + 1).unwrap_or(max_sleep))
     }
 }

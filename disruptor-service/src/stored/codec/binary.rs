@@ -126,7 +126,7 @@ impl Format for Binary {
             Ok(read) => {
                 format!(
                     "{} would read back as a different value: {FIX}",
-                    describe(written.difference(read).0)
+                    describe(written.difference(read).path)
                 )
             }
             Err(error) => format!("it wouldn't read back ({error}): {FIX}"),

@@ -75,7 +75,8 @@ fn named(kind: Kind, name: &str) -> u64 {
         return XxHash64::oneshot(kind as u64, name.as_bytes());
     }
     // The first and the last bytes overlap, and with the length they determine the text.
-    let (bytes, head) = (name.as_bytes(), kind as u64 | (name.len() as u64) << 8);
+    let bytes = name.as_bytes();
+    let head = kind as u64 | (name.len() as u64) << 8;
     if let (Some(start), Some(end)) = (bytes.first_chunk(), bytes.last_chunk()) {
         return mix(mix(head, u64::from_le_bytes(*start)), u64::from_le_bytes(*end));
     }

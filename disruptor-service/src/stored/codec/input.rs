@@ -23,7 +23,8 @@ pub(crate) fn encode_input<'b, D: Declaration>(
 /// Returns true if this build decodes both to the same input, apart from the order in maps and hash sets.
 pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
     let fingerprint = |bytes| {
-        let (mut checker, mut buffer) = (InputChecker::<D>::new(), EncodeBuffer::new());
+        let mut checker = InputChecker::<D>::new();
+        let mut buffer = EncodeBuffer::new();
         let input = checked(|| checker.decode(bytes)).ok()?;
         in_mode(Mode::Fingerprint, || buffer.encode(input).map(<[u8]>::to_vec)).ok()
     };
@@ -32,7 +33,8 @@ pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
 
 /// Returns a field of a JSON input that has a value, and that this build ignores.
 pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
-    let (mut checker, mut buffer) = (InputChecker::<D>::new(), EncodeBuffer::new());
+    let mut checker = InputChecker::<D>::new();
+    let mut buffer = EncodeBuffer::new();
     let kept = buffer.encode(checker.decode(logged).ok()?).ok()?;
     let fields = |json| {
         let mut paths = BTreeSet::new();
@@ -46,9 +48,15 @@ pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
 fn collect_fields(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
-            fields.iter().for_each(|(name, value)| collect_fields(value, &format!("{path}.{name}"), paths));
+            for (name, value) in fields {
+                collect_fields(value, &format!("{path}.{name}"), paths);
+            }
         }
-        Value::Array(items) => items.iter().for_each(|item| collect_fields(item, path, paths)),
+        Value::Array(items) => {
+            for item in items {
+                collect_fields(item, path, paths);
+            }
+        }
         _ if value.is_null() || *value == false || value.as_f64() == Some(0.0) || *value == "" => {}
         _ => _ = paths.insert(path.to_owned()),
     }

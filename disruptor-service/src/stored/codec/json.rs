@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fingerprint::Refusal;
-use super::trace::describe;
+use super::trace::{Difference, describe};
 use super::{Format, Trace};
 
 const OR_BINARY: &str = "or use the binary format";
@@ -40,12 +40,12 @@ impl Format for Json {
         }
         match read {
             Ok(read) => match written.difference(read) {
-                (path, true) => format!(
+                Difference { path, has_lost_some: true } => format!(
                     "{} is a `Some` that JSON stores as `null`, so it would read back as `None`: use an enum \
                      instead of the `Option`, {OR_BINARY}",
                     describe(path)
                 ),
-                (path, false) => format!(
+                Difference { path, has_lost_some: false } => format!(
                     "{} would read back as a different value: give an untagged enum a tag, and check that \
                      serde's other attributes read what they write",
                     describe(path)

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `macros` | what users write |
 //! | `json`, `binary` | the two formats |
+//! | `counted` | limits the elements of a client's binary input |
 //! | `fingerprint`, `trace` | compares two values, and finds the field in which they differ |
 //! | `input` | checks an input before it is logged, and compares two inputs |
 
@@ -19,17 +20,17 @@ use std::any::type_name;
 use std::cell::Cell;
 use std::io::Write;
 
-use disruptor_journal::{BoxError, Encoder};
+use disruptor_journal::{BoxError, Encode, EncodeBuffer, Encoder};
+use fingerprint::Walk;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::base::sync::catch;
+
 pub use binary::Binary;
-use fingerprint::Walk;
 pub(crate) use input::{InputChecker, encode_input, ignored_field, is_same_input};
 pub use json::Json;
 pub use trace::Trace;
-
-use crate::base::sync::catch;
 
 /// A thread keeps a buffer of up to this size for its next check.
 const MAX_KEPT_BUFFER_BYTES: usize = 64 << 10;
@@ -167,13 +168,12 @@ pub fn encode<F: Format, T: Serialize + DeserializeOwned>(
 /// Encodes a reply. If `is_checked`, it fails unless the reply would read back the same.
 #[inline(always)]
 pub(crate) fn encode_reply<'b>(
-    buffer: &'b mut disruptor_journal::EncodeBuffer,
-    reply: &impl disruptor_journal::Encode,
+    buffer: &'b mut EncodeBuffer,
+    reply: &impl Encode,
     is_checked: bool,
 ) -> Result<&'b [u8], String> {
-    let encoded = crate::base::sync::catch(move || {
-        if is_checked { checked(|| buffer.encode(reply)) } else { buffer.encode(reply) }
-    });
+    let encoded =
+        catch(move || if is_checked { checked(|| buffer.encode(reply)) } else { buffer.encode(reply) });
     encoded?.map_err(|error| error.to_string())
 }
 

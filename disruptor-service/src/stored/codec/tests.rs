@@ -12,7 +12,8 @@ use crate::{Context, State};
 
 /// Returns the checked bytes, which must be the unchecked bytes.
 fn store<F: Format, T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, String> {
-    let (mut bytes, mut plain) = (vec![7], vec![7]);
+    let mut bytes = vec![7];
+    let mut plain = vec![7];
     checked(|| save::<F, T>(value, &mut bytes)).map_err(|error| error.to_string())?;
     save::<F, T>(value, &mut plain).expect("it has passed the check");
     assert_eq!(bytes, plain);
@@ -135,7 +136,8 @@ fn the_check_reaches_nested_values_and_ends_with_its_closure() {
         }
     }
 
-    let (mut buffer, mut read) = (EncodeBuffer::new(), Order::default());
+    let mut buffer = EncodeBuffer::new();
+    let mut read = Order::default();
     let order = || Order { limit: Some(2.5), note: None };
     read.decode(checked(|| buffer.encode(&Wrapper(order()))).expect("it reads back")).expect("decoded");
     assert_eq!(read, order());
@@ -189,13 +191,16 @@ fn a_timer_reaches_only_the_states_own_method_with_the_right_signature() {
     )]);
     let mut context = Context::new(
         &manifest.stages[0],
-        (0, 1),
+        0,
+        1,
         crate::stored::limits::Limits::NONE,
-        ("", |_, _| None),
+        crate::handler::context::InputEncoder { name: "", encode: |_, _| None },
         crate::base::identity::Identities::new(1).into(),
     );
     context.header.flags = crate::base::slot::Header::STRICT;
-    let (mut handles, mut unrelated, mut ignores) = (Handles(0), Unrelated(0), Ignores(0));
+    let mut handles = Handles(0);
+    let mut unrelated = Unrelated(0);
+    let mut ignores = Ignores(0);
     State::on_timer(&mut handles, 7, &mut context);
     State::on_timer(&mut unrelated, 7, &mut context);
     State::on_timer(&mut ignores, 7, &mut context);

@@ -21,12 +21,23 @@ pub(super) struct Field {
     pub(super) has_number_keys: bool,
 }
 
+#[derive(Default)]
+pub(super) struct Difference<'a> {
+    pub(super) path: &'a str,
+    pub(super) has_lost_some: bool,
+}
+
 impl Trace {
     /// Appends a field's name or `[]` to the path, and returns the path's former length.
     #[cold]
     pub(super) fn enter(&mut self, step: Option<&str>) -> usize {
         let parent = self.path.len();
-        self.path.extend(step.into_iter().flat_map(|step| [if step == "[]" { "" } else { "." }, step]));
+        if let Some(step) = step {
+            if step != "[]" {
+                self.path.push('.');
+            }
+            self.path.push_str(step);
+        }
         parent
     }
 
@@ -39,13 +50,13 @@ impl Trace {
         self.fields.iter().filter(move |(_, field)| has(field)).map(|(path, _)| path.as_str())
     }
 
-    /// Returns an innermost path whose values differ, and whether it has lost a `Some`.
-    pub(super) fn difference(&self, read: &Self) -> (&str, bool) {
+    /// Returns an innermost path whose values differ.
+    pub(super) fn difference(&self, read: &Self) -> Difference<'_> {
         let differences = self.fields.iter().filter_map(|(path, written)| {
             let read = read.fields.get(path).filter(|read| read.sum != written.sum)?;
-            Some((path.as_str(), read.somes < written.somes))
+            Some(Difference { path, has_lost_some: read.somes < written.somes })
         });
-        differences.max_by_key(|(path, _)| path.len()).unwrap_or_default()
+        differences.max_by_key(|difference| difference.path.len()).unwrap_or_default()
     }
 }
 

@@ -60,15 +60,19 @@ impl History {
     ) -> Result<(), String> {
         let mut refused = BTreeMap::new();
         for (name, describe) in &contract.parts {
-            let (written, read) = (describe(Direction::Written), describe(Direction::Read));
+            let written = describe(Direction::Written);
+            let read = describe(Direction::Read);
             let types = self.0.entry(key_of(name)).or_default();
             let is_known = types.iter().any(|it| it.stored == written);
             // Without a confirmed change, later types only have more values. The sequencer stops at those, instead of
             // misreading them, except in bytes that a stage parses.
-            let own = types.iter().position(|it| it.stored == written && it.accepted.is_empty());
-            let returns_to = own.filter(|_| rollback == Rollback::JudgedByData && name != RAW_INPUT);
-            let (count, confirmed) =
-                (types.len(), types.iter().flat_map(|it| it.accepted.clone()).collect::<BTreeSet<_>>());
+            let returns_to = if rollback == Rollback::JudgedByData && name != RAW_INPUT {
+                types.iter().position(|it| it.stored == written && it.accepted.is_empty())
+            } else {
+                None
+            };
+            let count = types.len();
+            let confirmed = types.iter().flat_map(|it| it.accepted.clone()).collect::<BTreeSet<_>>();
             for (index, Written { stored, accepted }) in types.iter_mut().enumerate() {
                 let data =
                     OldData { is_previous: !is_known && index + 1 == count, is_raw: name == RAW_INPUT };
@@ -77,39 +81,59 @@ impl History {
                     // This build writes such data again.
                     accepted.clear();
                 } else if returns_to.is_none_or(|own| index < own) {
-                    compare((stored, &read), name, data, &mut breaks);
+                    compare(stored, &read, name, data, &mut breaks);
                 }
                 for (path, reason) in breaks {
-                    // Each change at a path needs its own confirmation, so that a forgotten one accepts no other.
-                    let confirmation =
-                        match confirmed.iter().filter(|(at, why)| *at == path && *why != reason).count() {
-                            0 => path.clone(),
-                            earlier => format!("{path}#{}", earlier + 1),
-                        };
+                    let confirmation = confirmation(&path, &reason, &confirmed);
                     if accepted.get(&path) == Some(&reason) || contract.accepted_paths.contains(&confirmation)
                     {
                         accepted.insert(path, reason);
                     } else {
-                        refused.entry(path).or_insert((reason, confirmation));
+                        refused.entry(path).or_insert(Refused { reason, confirmation });
                     }
                 }
             }
-            types.extend((!is_known).then(|| Written { stored: written, accepted: Breaks::new() }));
+            if !is_known {
+                types.push(Written { stored: written, accepted: Breaks::new() });
+            }
         }
-        let Some((_, first)) = refused.values().next() else { return Ok(()) };
-        let listed =
-            refused.iter().take(MAX_LISTED_BREAKS).map(|(path, (reason, _))| format!("`{path}` {reason}"));
-        let more = refused.len().checked_sub(MAX_LISTED_BREAKS + 1).map(|more| format!("{} more", more + 1));
-        Err(format!(
-            "this build's types can't read the stored ones: {}; if the build does read that data, or none is \
-             stored, call `accept_type_change({first:?})`",
-            listed.chain(more).collect::<Vec<_>>().join("; ")
-        ))
+        refuse(&refused)
     }
 }
 
-fn compare(types: (&StoredType, &StoredType), path: &str, data: OldData, breaks: &mut Breaks) {
-    match types {
+/// A change that breaks old data, and that the build hasn't confirmed.
+struct Refused {
+    reason: String,
+    /// What `accept_type_change` must be given.
+    confirmation: String,
+}
+
+/// Each change at a path needs its own confirmation, so that a forgotten one accepts no other. `confirmed` has
+/// the path and the reason of each earlier one.
+fn confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String, String)>) -> String {
+    match confirmed.iter().filter(|(at, why)| at == path && why != reason).count() {
+        0 => path.to_owned(),
+        earlier => format!("{path}#{}", earlier + 1),
+    }
+}
+
+/// Fails with a list of these paths, if there are any.
+fn refuse(refused: &BTreeMap<String, Refused>) -> Result<(), String> {
+    let Some(Refused { confirmation: first, .. }) = refused.values().next() else { return Ok(()) };
+    let mut listed: Vec<_> =
+        refused.iter().take(MAX_LISTED_BREAKS).map(|(path, it)| format!("`{path}` {}", it.reason)).collect();
+    if refused.len() > MAX_LISTED_BREAKS {
+        listed.push(format!("{} more", refused.len() - MAX_LISTED_BREAKS));
+    }
+    Err(format!(
+        "this build's types can't read the stored ones: {}; if the build does read that data, or none is \
+         stored, call `accept_type_change({first:?})`",
+        listed.join("; ")
+    ))
+}
+
+fn compare(old: &StoredType, new: &StoredType, path: &str, data: OldData, breaks: &mut Breaks) {
+    match (old, new) {
         (StoredType::Json(old), StoredType::Json(new)) => breaks.extend(json::compare(old, new, path, data)),
         // The layout shows positions and widths, and the schema shows what a type checks.
         (StoredType::Binary(old, old_schema), StoredType::Binary(new, new_schema)) => {
@@ -117,8 +141,8 @@ fn compare(types: (&StoredType, &StoredType), path: &str, data: OldData, breaks:
             breaks.extend(old.compare(new, path));
         }
         (StoredType::Result(old), StoredType::Result(new)) => {
-            for (side, types) in ["Ok", "Err"].into_iter().zip(old.iter().zip(new.iter())) {
-                compare(types, &format!("{path}.{side}"), data, breaks);
+            for (index, side) in ["Ok", "Err"].into_iter().enumerate() {
+                compare(&old[index], &new[index], &format!("{path}.{side}"), data, breaks);
             }
         }
         (StoredType::Plain(old), StoredType::Plain(new)) if old == new => {}

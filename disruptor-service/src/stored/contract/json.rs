@@ -4,16 +4,17 @@
 //! What it doesn't understand must stay the same.
 
 use std::collections::{BTreeMap, HashSet};
+use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value};
+
+use crate::base::identity::{PATTERN, PATTERN_WITHOUT_SERVICES};
 
 /// The path of each change that breaks old data, and its cause.
 pub(super) type Breaks = BTreeMap<String, String>;
 
 /// Ends a cycle of references that has no object or array in it.
 const MAX_UNION_DEPTH: usize = 32;
-
-use crate::base::identity::{PATTERN, PATTERN_WITHOUT_SERVICES};
 
 /// The keywords that the comparison understands.
 const UNDERSTOOD: [&str; 9] = [
@@ -62,6 +63,14 @@ impl Form {
         self.keywords.get("additionalProperties").unwrap_or(self.get("unevaluatedProperties"))
     }
 
+    /// Returns the schema of a map's values, or `None` for a struct.
+    fn map_values(&self) -> Option<&Value> {
+        match self.others() {
+            Value::Null | Value::Bool(false) => None,
+            values => Some(values),
+        }
+    }
+
     fn merged(mut self, other: &Self) -> Self {
         for (keyword, value) in &other.keywords {
             match (self.keywords.get_mut(keyword), value) {
@@ -75,11 +84,11 @@ impl Form {
             }
         }
         let names: Vec<_> = self.variant.iter().chain(&other.variant).map(String::as_str).collect();
-        Self { variant: (!names.is_empty()).then(|| names.join(".")), ..self }
+        Self { variant: if names.is_empty() { None } else { Some(names.join(".")) }, ..self }
     }
 
     /// Returns the range of the integers that the form holds exactly.
-    fn range(&self) -> (f64, f64) {
+    fn range(&self) -> RangeInclusive<f64> {
         let format = self.get("format").as_str().unwrap_or_default();
         let bits = |prefix| format.strip_prefix(prefix).map(|bits: &str| bits.parse().unwrap_or(64));
         let (low, high) = match (bits("uint"), bits("int"), format) {
@@ -90,7 +99,7 @@ impl Form {
             _ => (f64::MIN, f64::MAX),
         };
         let bound = |keyword| self.get("const").as_f64().or(self.get(keyword).as_f64());
-        (bound("minimum").map_or(low, |it| it.max(low)), bound("maximum").map_or(high, |it| it.min(high)))
+        bound("minimum").map_or(low, |it| it.max(low))..=bound("maximum").map_or(high, |it| it.min(high))
     }
 
     fn describe(&self) -> &str {
@@ -150,7 +159,8 @@ fn forms(root: &Value, schema: &Value, depth: usize) -> Vec<Form> {
 /// Names a variant after its tag, or else after its only field.
 fn name_variant(form: Form) -> Form {
     let tag = form.entries("properties").find_map(|(_, field)| field["const"].as_str());
-    let field = form.entries("properties").next().filter(|_| form.entries("properties").count() == 1);
+    let has_one_field = form.entries("properties").count() == 1;
+    let field = if has_one_field { form.entries("properties").next() } else { None };
     let name = tag.or(field.map(|(name, _)| name.as_str())).map(str::to_owned);
     Form { variant: form.variant.clone().or(name), ..form }
 }
@@ -165,20 +175,34 @@ pub(super) struct OldData {
 }
 
 pub(super) fn compare(old: &Value, new: &Value, path: &str, data: OldData) -> Breaks {
-    let mut comparison = Comparison { roots: (old, new), data, open: HashSet::new(), breaks: Breaks::new() };
-    comparison.schemas(old, new, path, [false; 2]);
+    let mut comparison =
+        Comparison { old_root: old, new_root: new, data, open: HashSet::new(), breaks: Breaks::new() };
+    comparison.schemas(old, new, path, Buffered { old: false, new: false });
     comparison.breaks
 }
 
 /// For the old and the new type: true inside an enum whose content serde buffers. That buffer can produce
 /// neither integers of 128 bits nor integer keys.
-type Buffered = [bool; 2];
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Buffered {
+    old: bool,
+    new: bool,
+}
+
+/// Two schemas as text, in one context.
+#[derive(PartialEq, Eq, Hash)]
+struct Pair {
+    old: String,
+    new: String,
+    buffered: Buffered,
+}
 
 struct Comparison<'a> {
-    roots: (&'a Value, &'a Value),
+    old_root: &'a Value,
+    new_root: &'a Value,
     data: OldData,
     /// The pairs that are being compared, which ends the recursion of a recursive type.
-    open: HashSet<(String, String, Buffered)>,
+    open: HashSet<Pair>,
     breaks: Breaks,
 }
 
@@ -201,10 +225,11 @@ impl Comparison<'_> {
     }
 
     fn schemas(&mut self, old: &Value, new: &Value, path: &str, buffered: Buffered) {
-        if !self.open.insert((old.to_string(), new.to_string(), buffered)) {
+        if !self.open.insert(Pair { old: old.to_string(), new: new.to_string(), buffered }) {
             return;
         }
-        let (olds, news) = (forms(self.roots.0, old, 0), forms(self.roots.1, new, 0));
+        let olds = forms(self.old_root, old, 0);
+        let news = forms(self.new_root, new, 0);
         let is_untagged = |forms: &[Form]| {
             let values = || forms.iter().filter(|it| it.kind() != "null");
             values().count() > 1 && values().any(|it| it.variant.is_none())
@@ -224,8 +249,10 @@ impl Comparison<'_> {
             // The only field of an externally tagged variant adds the name to the path.
             let has_tag = form.variant.as_ref().filter(|name| form.get("properties").get(name).is_none());
             let path = has_tag.map_or_else(|| path.to_owned(), |name| format!("{path}.{name}"));
-            let inner = [(buffered[0], &olds), (buffered[1], &news)]
-                .map(|(outer, all)| outer || has_tag.is_some() || is_untagged(all));
+            let inner = Buffered {
+                old: buffered.old || has_tag.is_some() || is_untagged(&olds),
+                new: buffered.new || has_tag.is_some() || is_untagged(&news),
+            };
             self.forms(form, &news[at], &path, inner);
             // Serde takes the first untagged variant that fits, so whatever comes first must be what came first.
             let may_fit = |it: &&Form| {
@@ -241,17 +268,20 @@ impl Comparison<'_> {
         }
         // Types without references can't recur, and each of their places should be named.
         if !old.to_string().contains("$ref") {
-            self.open.remove(&(old.to_string(), new.to_string(), buffered));
+            self.open.remove(&Pair { old: old.to_string(), new: new.to_string(), buffered });
         }
     }
 
     /// Returns true if two forms are equal, and so are all types to which they refer.
     fn is_same(&self, old: &Form, new: &Form) -> bool {
-        let (mut left, mut seen) = (vec![Value::Object(old.keywords.clone())], HashSet::new());
+        let mut left = vec![Value::Object(old.keywords.clone())];
+        let mut seen = HashSet::new();
         while let Some(value) = left.pop() {
-            if let Some(reference) = value["$ref"].as_str().filter(|it| seen.insert((*it).to_owned())) {
-                let target = resolve(self.roots.0, reference);
-                if target != resolve(self.roots.1, reference) {
+            if let Some(reference) = value["$ref"].as_str()
+                && seen.insert(reference.to_owned())
+            {
+                let target = resolve(self.old_root, reference);
+                if target != resolve(self.new_root, reference) {
                     return false;
                 }
                 left.extend(target.cloned());
@@ -280,12 +310,16 @@ impl Comparison<'_> {
         }
         match new.kind() {
             "number" => {
-                let ((old_low, old_high), (low, high)) = (old.range(), new.range());
+                let old_range = old.range();
+                let new_range = new.range();
                 let loses_fraction = old.get("type") == "number" && new.get("type") == "integer";
                 let is_wide = |form: &Form| form.describe().ends_with("128");
-                if old_low < low || old_high > high || loses_fraction {
+                if old_range.start() < new_range.start()
+                    || old_range.end() > new_range.end()
+                    || loses_fraction
+                {
                     self.refuse(path, changed(old, new));
-                } else if buffered[1] && is_wide(new) && !(buffered[0] && is_wide(old)) {
+                } else if buffered.new && is_wide(new) && !(buffered.old && is_wide(old)) {
                     self.refuse(
                         path,
                         "has 128 bits, which serde can't read inside a tagged or untagged enum",
@@ -297,8 +331,8 @@ impl Comparison<'_> {
                 let item = |form: &Form, at: usize| {
                     form.get("prefixItems").get(at).unwrap_or(form.get("items")).clone()
                 };
-                let (listed, most) =
-                    (prefix(old).max(prefix(new)), old.get("maxItems").as_u64().unwrap_or(u64::MAX));
+                let listed = prefix(old).max(prefix(new));
+                let most = old.get("maxItems").as_u64().unwrap_or(u64::MAX);
                 for at in (0..=listed).filter(|at| (*at as u64) < most) {
                     let path = if at < listed { format!("{path}.{at}") } else { format!("{path}[]") };
                     self.schemas(&item(old, at), &item(new, at), &path, buffered);
@@ -310,33 +344,36 @@ impl Comparison<'_> {
     }
 
     fn objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
-        if buffered == [false, true]
+        if !buffered.old
+            && buffered.new
             && new.entries("patternProperties").any(|(key, _)| key.ends_with(r"\d+$"))
         {
             self.refuse(path, "has integer keys, which serde can't read inside a tagged or untagged enum");
         } else if self.data.is_raw && old.others().is_null() && *new.others() == false {
             self.refuse(path, "now denies unknown fields, which clients may have sent");
         }
-        let is_map = |form: &Form| !matches!(form.others(), Value::Null | Value::Bool(false));
+
         let is_new = |name: &String| old.get("properties").get(name).is_none();
         for (name, field) in new.entries("properties") {
             let path = format!("{path}.{name}");
             if new.requires(name) && !old.requires(name) {
                 self.refuse(&path, "is required, but stored data can lack it: add `#[serde(default)]`");
-            } else if let Some(old) = old.get("properties").get(name).or(is_map(old).then(|| old.others())) {
+            } else if let Some(old) = old.get("properties").get(name).or(old.map_values()) {
                 self.schemas(old, field, &path, buffered);
             }
         }
         for (name, field) in
             old.entries("properties").filter(|(name, _)| new.get("properties").get(name).is_none())
         {
-            let (path, added) =
-                (format!("{path}.{name}"), new.entries("properties").find(|(name, _)| is_new(name)));
-            if is_map(new) {
-                self.schemas(field, new.others(), &path, buffered);
+            let path = format!("{path}.{name}");
+            let added = new.entries("properties").find(|(name, _)| is_new(name));
+            if let Some(values) = new.map_values() {
+                self.schemas(field, values, &path, buffered);
             } else if *new.others() == false {
                 self.refuse(&path, "is in stored data, and the type now denies it");
-            } else if let Some((added, _)) = added.filter(|_| self.data.is_previous) {
+            } else if self.data.is_previous
+                && let Some((added, _)) = added
+            {
                 self.refuse(
                     &path,
                     format!("is gone and `{added}` is new; if it was renamed, its value would be lost"),
@@ -345,11 +382,11 @@ impl Comparison<'_> {
         }
         let patterns =
             old.entries("patternProperties").map(|(pattern, values)| (Some(pattern.as_str()), values));
-        for (pattern, values) in patterns.chain(is_map(old).then(|| (None, old.others()))) {
+        for (pattern, values) in patterns.chain(old.map_values().map(|values| (None, values))) {
             let signed = pattern.map(|pattern| pattern.replacen(r"^\d", r"^-?\d", 1));
             let same =
                 [pattern, signed.as_deref()].into_iter().find_map(|it| new.get("patternProperties").get(it?));
-            match same.or(is_map(new).then(|| new.others())) {
+            match same.or(new.map_values()) {
                 Some(new) => self.schemas(values, new, &format!("{path}[]"), buffered),
                 None => self.refuse(path, "is a map, and the type no longer takes all its keys"),
             }

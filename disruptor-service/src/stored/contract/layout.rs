@@ -23,7 +23,8 @@ impl Layout {
     /// Asks a type's `Deserialize` what it expects.
     #[must_use]
     pub fn of<T: DeserializeOwned>() -> Self {
-        let (mut layout, mut paths) = (BTreeMap::new(), std::collections::VecDeque::from([Vec::new()]));
+        let mut layout = BTreeMap::new();
+        let mut paths = std::collections::VecDeque::from([Vec::new()]);
         while let Some(path) = paths.pop_front() {
             let Node { kind, names } =
                 if layout.len() < MAX_NODES { trace::node::<T>(&path) } else { Node::unknown() };
@@ -36,7 +37,8 @@ impl Layout {
 
     /// Returns what `new` would misread in data of this layout.
     pub(super) fn compare(&self, new: &Self, path: &str) -> Breaks {
-        let (mut breaks, mut places) = (Breaks::new(), vec![(String::new(), path.to_owned())]);
+        let mut breaks = Breaks::new();
+        let mut places = vec![(String::new(), path.to_owned())];
         while let Some((key, path)) = places.pop() {
             let nodes = [self, new].map(|layout| layout.0.get(&key).and_then(|node| node.split_first()));
             let [Some((old_kind, old_names)), Some((kind, names))] = nodes else { continue };
@@ -56,13 +58,13 @@ impl Layout {
                 .find(|(at, name)| names.contains(name) && names.get(*at) != Some(name));
             // A renamed part can't be told from one that another has replaced.
             let gone = old_names.iter().find(|name| !names.contains(name));
-            let added =
-                names.iter().find(|name| !old_names.contains(name)).filter(|_| names.len() > old_names.len());
+            let has_more_fields = kind != "enum" && names.len() > old_names.len();
+            let added = names.iter().find(|name| !old_names.contains(name));
             let (path, reason) = if old_kind != kind && !is_wider {
                 (path.clone(), format!("is stored as {old_kind}, and is now {kind}"))
             } else if let Some(name) = gone {
                 (part(name), "is in stored data, and is gone or renamed".to_owned())
-            } else if let Some(name) = added.filter(|_| kind != "enum") {
+            } else if has_more_fields && let Some(name) = added {
                 (
                     part(name),
                     "isn't in stored data, and the binary codec has no defaults: add a variant instead"

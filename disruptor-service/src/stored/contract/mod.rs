@@ -28,6 +28,9 @@ pub type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 /// Appends a stored value as JSON.
 pub type WriteJson = fn(&[u8], &mut Vec<u8>) -> Result<(), BoxError>;
 
+const DOCUMENTING_KEYWORDS: [&str; 8] =
+    ["title", "description", "examples", "default", "deprecated", "readOnly", "writeOnly", "$schema"];
+
 type Describe = fn(Direction) -> StoredType;
 
 /// The types that a service publishes.
@@ -82,9 +85,9 @@ impl StoredType {
     pub fn of<T: JsonSchema>(layout: Option<Layout>, direction: Direction) -> Self {
         // Documentation changes often, and says nothing about the data.
         let strip = RecursiveTransform(|schema: &mut Schema| {
-            ["title", "description", "examples", "default", "deprecated", "readOnly", "writeOnly", "$schema"]
-                .into_iter()
-                .for_each(|keyword| _ = schema.remove(keyword));
+            for keyword in DOCUMENTING_KEYWORDS {
+                schema.remove(keyword);
+            }
         });
         let settings = SchemaSettings::draft2020_12().with_transform(strip);
         let settings = if direction == Direction::Written { settings.for_serialize() } else { settings };
@@ -124,13 +127,17 @@ impl<T: StoredSchema, E: StoredSchema> StoredSchema for Result<T, E> {
     }
 
     fn write_json(stored: &[u8], into: &mut Vec<u8>) -> Result<(), BoxError> {
-        let (head, write, value): (&[u8], WriteJson, _) = match stored {
-            [b'+', value @ ..] => (br#"{"Ok":"#, T::write_json, value),
-            [b'-', value @ ..] => (br#"{"Err":"#, E::write_json, value),
+        match stored {
+            [b'+', value @ ..] => {
+                into.extend_from_slice(br#"{"Ok":"#);
+                T::write_json(value, into)?;
+            }
+            [b'-', value @ ..] => {
+                into.extend_from_slice(br#"{"Err":"#);
+                E::write_json(value, into)?;
+            }
             _ => return Err("the bytes aren't a `Result`".into()),
-        };
-        into.extend_from_slice(head);
-        write(value, into)?;
+        }
         into.push(b'}');
         Ok(())
     }

@@ -219,10 +219,8 @@ impl Parts<'_> {
     }
 
     fn part(&self, index: usize) -> Probe<'_> {
-        Probe {
-            path: self.inner.path.filter(|_| self.target == Some(index)),
-            outer: self.inner.outer.clone(),
-        }
+        let path = if self.target == Some(index) { self.inner.path } else { None };
+        Probe { path, outer: self.inner.outer.clone() }
     }
 }
 
@@ -231,7 +229,10 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
         self.next += 1;
-        (self.next <= self.names.len()).then(|| seed.deserialize(self.part(self.next - 1))).transpose()
+        if self.next > self.names.len() {
+            return Ok(None);
+        }
+        seed.deserialize(self.part(self.next - 1)).map(Some)
     }
 }
 
@@ -241,7 +242,7 @@ impl<'de> MapAccess<'de> for Parts<'_> {
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
         self.next += 1;
-        (self.next == 1).then(|| self.name(seed)).transpose()
+        if self.next == 1 { self.name(seed).map(Some) } else { Ok(None) }
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Node> {
@@ -257,7 +258,10 @@ impl<'de> MapAccess<'de> for Entries<'_> {
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
         self.0.next += 1;
-        self.0.target.filter(|_| self.0.next == 1).map(|_| seed.deserialize(self.0.part(0))).transpose()
+        if self.0.target.is_none() || self.0.next > 1 {
+            return Ok(None);
+        }
+        seed.deserialize(self.0.part(0)).map(Some)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Node> {

@@ -1,0 +1,143 @@
+//! Writes the service's own entries and calls, and the entries of channels. No caller waits for them.
+
+use std::time::{Instant, SystemTime};
+
+use disruptor_engine::{Message, Receipt};
+use disruptor_journal::Sequence;
+
+use super::{Gate, Inner, Scheduled, message};
+use crate::base::error::CallError;
+use crate::base::identity::Caller;
+use crate::base::sync::{self, lock};
+use crate::stored::entry::{Entry, OwnCall, Record, SessionEntry};
+
+impl<R> Inner<R> {
+    /// Returns the sequence after the last entry that can change a state.
+    fn changes_end(&self) -> Sequence {
+        let receipts = [&self.last, &self.last_change].into_iter().flatten();
+        receipts.filter(|it| !it.is_lost()).map(|it| it.sequence() + 1).max().unwrap_or(0)
+    }
+
+    fn publish_own(&mut self, calls: &[OwnCall]) -> Result<Receipt, CallError> {
+        let causations: Vec<_> = calls.iter().map(|call| call.origin.encode()).collect();
+        let messages = calls.iter().zip(&causations).map(|(call, causation)| {
+            Message::new(&call.input).causation(causation).time(sync::time(call.time))
+        });
+        let receipt = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages)?;
+        Ok(self.last_change.insert(receipt).clone())
+    }
+}
+
+impl<R> Gate<R> {
+    /// Writes one of the service's own entries without blocking.
+    pub(crate) fn append(&self, entry: Entry<'_>, time: SystemTime) -> Result<Receipt, CallError> {
+        let (kind, payload) = entry.encode();
+        let mut message = Message::new(&payload).time(time);
+        if let Entry::Hashes(Record { scheduled: Some(hash), .. }) = entry {
+            message = message.version(hash);
+        }
+        if let Some(kind) = kind {
+            message = message.kind(kind);
+        }
+        let mut inner = lock(&self.inner);
+        let receipt = inner.log.as_mut().ok_or(CallError::Closed)?.try_publish(message)?;
+        if entry == Entry::Tick {
+            inner.last_change = Some(receipt.clone());
+        }
+        Ok(receipt)
+    }
+
+    /// Returns the sequence after the last entry that can change a state, or 0 if this run has written none.
+    pub(crate) fn changes_end(&self) -> Sequence {
+        lock(&self.inner).changes_end()
+    }
+
+    /// Writes scheduled calls, unless an entry at or after `next` may have cancelled them.
+    pub(crate) fn append_scheduled(
+        &self,
+        calls: &[OwnCall],
+        next: Sequence,
+        due: u64,
+    ) -> Result<(), CallError> {
+        let mut inner = lock(&self.inner);
+        if inner.changes_end() > next {
+            return Err(CallError::Busy);
+        }
+        let receipt = inner.publish_own(calls)?;
+        inner.scheduled = Some(Scheduled { due, receipt });
+        Ok(())
+    }
+
+    /// Writes follow-up calls. They don't wait for room among the calls in flight, because their effect may
+    /// be what holds those calls up.
+    pub(crate) fn append_follow_ups(
+        &self,
+        calls: &[OwnCall],
+        arrived: Instant,
+    ) -> Result<Receipt, CallError> {
+        let mut inner = lock(&self.inner);
+        // A service that is stopping fires no more timers, so there is nothing to wait for.
+        if inner.accepts_calls && inner.is_overtaking(Some(arrived), self.processed()) {
+            return Err(CallError::Busy);
+        }
+        inner.publish_own(calls)
+    }
+
+    /// Writes messages, or other entries of channels. They pass a full channel, or a cycle could deadlock.
+    pub(crate) fn append_for_channel(
+        &self,
+        entries: &[Entry<'_>],
+        arrived: Instant,
+    ) -> Result<Receipt, CallError> {
+        let encoded: Vec<_> = entries.iter().map(Entry::encode).collect();
+        let mut causations = Vec::new();
+        for entry in entries {
+            if let Entry::Call { origin, .. } = entry {
+                causations.push(origin.encode());
+            }
+        }
+        let are_messages = !causations.is_empty();
+        assert!(
+            !are_messages || causations.len() == entries.len(),
+            "messages are written apart from other entries"
+        );
+        let events = encoded.iter().enumerate().map(|(index, (kind, payload))| {
+            let event = message(payload, entries[index].caller()).kind(kind.unwrap_or_default());
+            if are_messages { event.causation(&causations[index]) } else { event }
+        });
+        let inner = &mut *lock(&self.inner);
+        if are_messages && !inner.accepts_calls {
+            return Err(CallError::Closed);
+        }
+        let is_held = inner.channels_held_until.is_some_and(|until| Instant::now() < until);
+        if is_held || are_messages && inner.is_overtaking(Some(arrived), self.processed()) {
+            return Err(CallError::Busy);
+        }
+        let receipt = inner.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(events)?;
+        if are_messages {
+            inner.last_change = Some(receipt.clone());
+        }
+        Ok(receipt)
+    }
+
+    /// Ends the connections of these sessions, so that no call follows their closing entries, and writes those.
+    /// They don't wait for room among the calls in flight, which busy clients would never leave.
+    pub(crate) fn close_sessions(
+        &self,
+        closes: &[(SessionEntry, Option<Caller>)],
+        arrived: Instant,
+    ) -> Result<Receipt, CallError> {
+        let inner = &mut *lock(&self.inner);
+        if inner.is_overtaking(Some(arrived), self.processed()) {
+            return Err(CallError::Busy);
+        }
+        let mut entries = Vec::new();
+        for (entry @ (SessionEntry::Close { client, .. } | SessionEntry::Open { client }), caller) in closes {
+            if let Some(mailbox) = inner.connections.remove(client) {
+                mailbox.close();
+            }
+            entries.push(Entry::Session(*entry, caller.as_ref().map(Caller::as_str)));
+        }
+        inner.publish_sessions(&entries)
+    }
+}

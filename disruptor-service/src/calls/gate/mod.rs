@@ -1,0 +1,284 @@
+//! Admits calls to the log, and records which caller is waiting for each reply.
+//!
+//! A call passes the gate, the log, the feeder, the stages and the collector. A reply finds its caller only by
+//! the call's sequence, so the gate keeps these rules:
+//!
+//! - Publishing a call and registering its caller happen under the same lock. So when the collector takes that
+//!   lock, the callers of all calls in its batch are already registered, in sequence order.
+//! - After a disk failure, the log gives the lost sequences to other calls. So a sequence is always kept with
+//!   its receipt, which tells whether the entry was lost.
+//! - Nothing blocks under the lock. Whatever can't be written now gets [`CallError::Busy`], and its sender
+//!   waits for a [change](Gate::changed).
+//! - A call doesn't overtake a scheduled call that was due when it arrived.
+//!
+//! The supervisor opens the gate in two steps once its run is live: [`Gate::connect`] for the service's own
+//! entries, and [`Gate::accept_calls`] for clients. It closes the gate in the opposite order.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `admit` | the calls and connections of clients. `Inner::check` has the checks for every call |
+//! | `append` | the service's own entries and calls, and the entries of channels |
+
+mod admit;
+mod append;
+
+pub(crate) use admit::{Admission, NumberedCalls, Opening};
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant, SystemTime};
+
+use disruptor_engine::{Message, PublishError, Publisher, Receipt, Stream};
+use disruptor_journal::Sequence;
+use event_listener::{Event, EventListener};
+use futures_timer::Delay;
+
+use super::callers::Callers;
+use super::clients::Mailbox;
+use super::retry::Reader;
+use crate::base::error::CallError;
+use crate::base::sync::{duration_nanos, lock, nanos};
+use crate::stored::entry::Entry;
+use crate::stored::timers::NEVER;
+
+/// How long a caller waits if the log itself has refused it. The log then waits for memory or is waking up,
+/// and the service hears of neither.
+const FULL_LOG_RETRY_INTERVAL: Duration = Duration::from_millis(1);
+
+pub(crate) struct Gate<R> {
+    inner: Mutex<Inner<R>>,
+    /// Every entry below this sequence has passed the collector.
+    processed: AtomicI64,
+    /// Notified when `processed` or the service's phase changes.
+    pub(crate) changed: Event,
+    pub(crate) reader: Arc<Reader>,
+}
+
+struct Inner<R> {
+    /// Present while this replica is the leader, and has replayed its log.
+    log: Option<Publisher>,
+    accepts_calls: bool,
+    /// The receipt of the last call that was published.
+    last: Option<Receipt>,
+    /// The receipt of the entry for which the last new connection has waited.
+    fence: Option<Receipt>,
+    /// True if the log has refused the last attempt to publish a call.
+    is_log_full: bool,
+    /// The time of the last call that was published with the hash of its body.
+    hashed_at: SystemTime,
+    /// The receipt of the last entry that can change a state: a call, a tick, or that of a session.
+    last_change: Option<Receipt>,
+    /// When the first scheduled call is due, as far as the collector has seen.
+    call_due: u64,
+    /// The last scheduled calls that were published, until they are processed or lost.
+    scheduled: Option<Scheduled>,
+    max_in_flight: usize,
+    /// What clients get while a channel is full.
+    refusal: Option<CallError>,
+    /// Until then, a backup lets no entry of a channel into the log.
+    channels_held_until: Option<Instant>,
+    callers: Callers<R>,
+    /// The callers that a collector has left behind.
+    abandoned: Callers<R>,
+    /// Each client's only connection that may publish.
+    connections: HashMap<u128, Arc<Mailbox<R>>>,
+}
+
+struct Scheduled {
+    /// When the first of the calls was due.
+    due: u64,
+    receipt: Receipt,
+}
+
+/// Returns the event of an entry.
+#[inline]
+fn message<'a>(payload: &'a [u8], caller: Option<&'a str>) -> Message<'a> {
+    match caller {
+        Some(caller) => Message::new(payload).key(caller),
+        None => Message::new(payload),
+    }
+}
+
+impl<R> Inner<R> {
+    /// Publishes entries that open or close sessions.
+    fn publish_sessions(&mut self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
+        let encoded: Vec<_> = entries.iter().map(Entry::encode).collect();
+        let messages = (entries.iter().zip(&encoded))
+            .map(|(entry, (kind, payload))| message(payload, entry.caller()).kind(kind.unwrap_or_default()));
+        let published = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages);
+        let receipt = self.note(published)?;
+        Ok(self.last_change.insert(receipt).clone())
+    }
+
+    /// Returns true if a call that arrived at this time must wait for a scheduled call that was due by then.
+    #[inline]
+    fn is_overtaking(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
+        self.scheduled.take_if(|it| it.receipt.sequence() < processed || it.receipt.is_lost());
+        let due = self.scheduled.as_ref().map_or(self.call_due, |it| self.call_due.min(it.due));
+        let waited = || arrived.map_or(0, |arrived| duration_nanos(arrived.elapsed()));
+        due != NEVER && due <= nanos(SystemTime::now()).saturating_sub(waited())
+    }
+
+    /// Remembers whether the log had room.
+    #[inline]
+    fn note<T>(&mut self, published: Result<T, PublishError>) -> Result<T, CallError> {
+        self.is_log_full = matches!(published, Err(PublishError::Full));
+        Ok(published?)
+    }
+}
+
+impl<R> Gate<R> {
+    pub(crate) fn new() -> Self {
+        let inner = Inner {
+            log: None,
+            accepts_calls: false,
+            last: None,
+            fence: None,
+            is_log_full: false,
+            hashed_at: SystemTime::UNIX_EPOCH,
+            last_change: None,
+            call_due: NEVER,
+            scheduled: None,
+            max_in_flight: 0,
+            refusal: None,
+            channels_held_until: None,
+            callers: Callers::new(),
+            abandoned: Callers::new(),
+            connections: HashMap::new(),
+        };
+        Self {
+            inner: Mutex::new(inner),
+            processed: AtomicI64::new(0),
+            changed: Event::new(),
+            reader: Arc::default(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn processed(&self) -> Sequence {
+        // Acquire: pairs with the Release in `set_processed`, so that a later query sees those entries.
+        self.processed.load(Ordering::Acquire)
+    }
+
+    /// Returns true while the receipt's entry may still reach the collector.
+    pub(crate) fn is_in_flight(&self, receipt: &Receipt) -> bool {
+        receipt.sequence() >= self.processed() && !receipt.is_lost()
+    }
+
+    pub(crate) fn set_processed(&self, next: Sequence) {
+        // Release: pairs with the Acquire in `processed`.
+        self.processed.store(next, Ordering::Release);
+        self.changed.notify(usize::MAX);
+    }
+
+    /// Lets the service write its own entries.
+    pub(crate) fn connect(&self, log: &Stream, call_due: u64) {
+        let mut inner = lock(&self.inner);
+        inner.call_due = call_due;
+        inner.scheduled = None;
+        inner.last_change = None;
+        inner.log = Some(log.publisher());
+        inner.max_in_flight = log.ring_size();
+    }
+
+    pub(crate) fn accept_calls(&self, accepts: bool) {
+        let mut inner = lock(&self.inner);
+        assert!(!accepts || inner.log.is_some(), "only a connected gate accepts calls");
+        inner.accepts_calls = accepts;
+    }
+
+    pub(crate) fn refuse_clients(&self, refusal: Option<CallError>) {
+        let mut inner = lock(&self.inner);
+        if inner.refusal != refusal {
+            inner.refusal = refusal;
+            drop(inner);
+            self.changed.notify(usize::MAX);
+        }
+    }
+
+    pub(crate) fn hold_channels(&self, until: Option<Instant>) {
+        lock(&self.inner).channels_held_until = until;
+        self.changed.notify(usize::MAX);
+    }
+
+    /// Rejects all further entries.
+    pub(crate) fn disconnect(&self) {
+        let mut inner = lock(&self.inner);
+        inner.log = None;
+        inner.last = None;
+        inner.accepts_calls = false;
+        for (_, mailbox) in inner.connections.drain() {
+            mailbox.close();
+        }
+    }
+
+    /// Takes over the callers that the collector will never answer, so that [`interrupt`](Self::interrupt)
+    /// can fail them.
+    pub(crate) fn abandon(&self, callers: &mut Callers<R>) {
+        lock(&self.inner).abandoned.append(callers);
+    }
+
+    /// Fails all callers of a run that has ended. `refused` is the call that the service has skipped by
+    /// itself.
+    pub(crate) fn interrupt(&self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
+        let mut inner = lock(&self.inner);
+        let mut callers = std::mem::replace(&mut inner.abandoned, Callers::new());
+        callers.append(&mut inner.callers);
+        drop(inner);
+        callers.interrupt(reason, refused);
+    }
+
+    /// Returns how long a caller that was refused may wait for a [change](Self::changed) before it tries again.
+    pub(crate) fn retry_interval(&self) -> Option<Duration> {
+        lock(&self.inner).is_log_full.then_some(FULL_LOG_RETRY_INTERVAL)
+    }
+
+    /// Returns a future that completes when a refused request may succeed.
+    pub(crate) fn changed(self: &Arc<Self>) -> Changed<R> {
+        Changed { gate: Arc::clone(self), listener: self.changed.listen(), delay: None }
+    }
+
+    /// Starts the timeouts of the latest calls, in case the collector is stuck. Returns true if some caller may
+    /// wait for a call that was lost in a disk failure.
+    pub(crate) fn tend_callers(&self) -> bool {
+        let mut inner = lock(&self.inner);
+        inner.callers.seal();
+        inner.last.take_if(|last| last.is_lost()).is_some()
+            || inner.fence.take_if(|it| it.is_lost()).is_some()
+    }
+
+    /// Moves all registered callers to the collector's list. The gate learns of scheduled calls here, so
+    /// before the calls that scheduled them are answered.
+    pub(crate) fn take_callers(&self, into: &mut Callers<R>, call_due: u64) {
+        let mut inner = lock(&self.inner);
+        inner.call_due = call_due;
+        into.append(&mut inner.callers);
+    }
+}
+
+/// The future of [`Gate::changed`].
+pub(crate) struct Changed<R> {
+    gate: Arc<Gate<R>>,
+    listener: EventListener,
+    delay: Option<Delay>,
+}
+
+impl<R> Future for Changed<R> {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        if Pin::new(&mut self.listener).poll(context).is_ready() {
+            return Poll::Ready(());
+        }
+        if self.delay.is_none() {
+            self.delay = self.gate.retry_interval().map(Delay::new);
+        }
+        match &mut self.delay {
+            Some(delay) => Pin::new(delay).poll(context),
+            None => Poll::Pending,
+        }
+    }
+}

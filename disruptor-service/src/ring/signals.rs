@@ -1,0 +1,33 @@
+//! What all runs of a service share with their stages.
+
+use std::sync::{Arc, Mutex};
+
+use crate::base::relaxed::Flag;
+use crate::base::sync::{Waker, lock};
+use crate::handler::isolation::{Guard, Isolation};
+
+/// The values that exist once for each service, rather than once for each run.
+#[derive(Debug, Default)]
+pub(crate) struct Signals {
+    /// Wakes the supervisor.
+    pub(crate) supervisor: Waker,
+    pub(crate) leads: Flag,
+    /// True once the server accepts no more connections, so that no session may expire.
+    pub(crate) is_unreachable: Flag,
+    /// True while a server is about to start the service for the first time.
+    pub(crate) is_expected: Flag,
+    pub(crate) isolation: Mutex<Option<Arc<dyn Isolation>>>,
+}
+
+impl Signals {
+    /// Returns the guard of a stage. The decoder of the inputs has an empty name.
+    pub(crate) fn guard(&self, stage: &str) -> Guard {
+        Guard::new(lock(&self.isolation).clone(), stage)
+    }
+
+    /// Calls a method of the service's isolation, if the service has one.
+    pub(crate) fn with_isolation<T>(&self, call: impl FnOnce(&dyn Isolation) -> T) -> Option<T> {
+        let isolation = lock(&self.isolation).clone();
+        isolation.map(|isolation| call(&*isolation))
+    }
+}

@@ -1,0 +1,170 @@
+//! What the supervisor does between a failed run and the next one.
+//!
+//! The same log would stop the next run in the same way. So the service waits until something has changed: the
+//! operator restarts it, a skip is recorded here or by the leader, or a storage failure may have passed.
+
+use std::time::{Duration, Instant};
+
+use disruptor_engine::supervise::Backoff;
+use disruptor_journal::Sequence;
+
+use super::checks;
+use super::shared::{Shared, Streams};
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::status::Phase;
+use crate::base::sync::lock;
+use crate::snapshot::NOTES;
+use crate::stored::decisions::Decisions;
+use crate::stored::manifest;
+
+/// How often a failed replica checks whether the leader has recorded a decision.
+const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What a run has started with.
+pub(super) struct Attempt {
+    pub(super) judged: Judged,
+    pub(super) decisions: Result<Decisions, Failure>,
+}
+
+/// What the verdict on a build depends on.
+#[derive(PartialEq, Eq)]
+pub(super) struct Judged {
+    leads: bool,
+    /// Those of the manifest and of the snapshots.
+    note_versions: [u64; 3],
+}
+
+impl Judged {
+    pub(super) fn now<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> Self {
+        let leads = shared.signals.leads.get();
+        let note_versions = [manifest::NOTE, NOTES[0], NOTES[1]].map(|name| streams.log.note_version(name));
+        Self { leads, note_versions }
+    }
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Next {
+    Run,
+    Stop,
+}
+
+/// Reports a failure, and waits until another run may succeed, or the service is told to stop.
+pub(super) fn wait<D: Declaration>(
+    shared: &Shared<D>,
+    streams: &Streams,
+    mut failure: Failure,
+    attempt: &Attempt,
+    backoff: &mut Backoff,
+) -> Next {
+    // A standby retries if it has no usable snapshot, because the leader may still replicate one.
+    let awaits_snapshot = failure.kind == FailureKind::Snapshot && failure.stage.is_none();
+    let retries = failure.kind == FailureKind::Storage || awaits_snapshot && !shared.signals.leads.get();
+    let refused = refusal(shared, streams, &mut failure);
+    if failure.kind == FailureKind::Input
+        && let Some(sequence) = failure.sequence
+    {
+        failure.is_answered = checks::is_handled(streams, sequence) == Ok(true);
+    }
+    let retry_at = if retries { Some(Instant::now() + backoff.next_delay()) } else { None };
+    // A standby's build may fit the data that the leader stores later.
+    let is_verdict = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
+    let may_be_overruled = is_verdict && !attempt.judged.leads;
+    loop {
+        let commands = lock(&shared.commands);
+        let stops = commands.stop.is_some();
+        let restarts = commands.restart;
+        drop(commands);
+        if (!stops || refused.is_some())
+            && let Err(error) = decide(shared, streams, &failure, refused.is_some())
+        {
+            report(shared, &error);
+        } else if !stops && Decisions::load(&streams.log) != attempt.decisions {
+            match refused {
+                Some(at) => {
+                    shared.gate.interrupt(&format!("call {at} was refused: {}", failure.reason), refused)
+                }
+                None => shared.gate.interrupt(&failure, None),
+            }
+            return Next::Run;
+        } else {
+            report(shared, &failure);
+        }
+        // Notify callers only now, so that the status already shows the failure when they check it.
+        shared.gate.interrupt(&failure, None);
+        if stops {
+            return Next::Stop;
+        }
+        if restarts
+            || may_be_overruled && Judged::now(shared, streams) != attempt.judged
+            || retry_at.is_some_and(|at| Instant::now() >= at)
+        {
+            return Next::Run;
+        }
+        shared.signals.supervisor.wait(DECISION_POLL_INTERVAL);
+    }
+}
+
+/// Returns the call that the service may skip by itself, because nobody has answered it. The last answers of
+/// another leader leave no trace in the log, and its build or its limits may differ.
+fn refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &mut Failure) -> Option<Sequence> {
+    if !failure.is_refusal {
+        return None;
+    }
+    let sequence = failure.sequence?;
+    if streams.log.has_quorum() && lock(&shared.current).live_from.is_none_or(|from| sequence < from) {
+        failure.reason += "; the call arrived before this server last became the leader, and may have been answered, \
+                           so first check that all servers have the same build and the same `max_event`";
+        return None;
+    }
+    if checks::is_handled(streams, sequence) == Ok(false) { Some(sequence) } else { None }
+}
+
+fn report<D: Declaration>(shared: &Shared<D>, failure: &Failure) {
+    shared.update(|current| {
+        current.status.phase = Phase::Failed;
+        current.status.failure = Some(failure.clone());
+    });
+}
+
+/// Records a skip or an accepted divergence, if the operator has allowed one for this failure, or if the
+/// service refuses the call.
+fn decide<D: Declaration>(
+    shared: &Shared<D>,
+    streams: &Streams,
+    failure: &Failure,
+    is_refused: bool,
+) -> Result<(), Failure> {
+    let Some(sequence) = failure.sequence else { return Ok(()) };
+    if !shared.signals.leads.get() {
+        return Ok(());
+    }
+    let is_allowed = match &*lock(&shared.commands) {
+        commands if failure.kind == FailureKind::Diverged => {
+            commands.accepted_divergences.contains(&sequence)
+        }
+        // An answered call gets its own refusal below.
+        commands => (failure.can_be_skipped() || failure.is_answered) && commands.skips.contains(&sequence),
+    };
+    if !is_allowed && !is_refused {
+        return Ok(());
+    }
+    let mut decisions = Decisions::load(&streams.log)?;
+    if failure.kind == FailureKind::Input
+        && let Some(obstacle) = checks::skip_obstacle(streams, sequence)?
+    {
+        let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
+        return Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() });
+    }
+    let planned = lock(&shared.current).manifest.clone();
+    decisions.allow(failure, planned.as_ref(), streams.log.next_sequence());
+    decisions.save(&streams.log)?;
+    // Each permission from the operator is used only once, even if the service fails again at the same
+    // sequence.
+    shared.command(|commands| {
+        commands.skips.retain(|allowed| *allowed != sequence);
+        commands.accepted_divergences.retain(|allowed| *allowed != sequence);
+    });
+    shared.wait_for_standbys(&streams.log);
+    Ok(())
+}

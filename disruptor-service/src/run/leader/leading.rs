@@ -1,0 +1,46 @@
+//! What the leader writes its own entries with, and when it does so again.
+
+use std::time::Duration;
+
+use disruptor_engine::{PublishError, Stream};
+use disruptor_journal::Sequence;
+
+use crate::base::declaration::Declaration;
+use crate::base::error::CallError;
+use crate::base::failure::Failure;
+use crate::calls::gate::Gate;
+use crate::run::shared::{RunHandle, Shared};
+
+/// The delay before the next attempt, if the log has no room.
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The parts of a live run through which entries are written.
+pub(crate) struct Leading<'a, D: Declaration> {
+    pub(super) gate: &'a Gate<D::Reply>,
+    pub(super) handle: &'a RunHandle,
+    pub(super) log: &'a Stream,
+}
+
+impl<'a, D: Declaration> Leading<'a, D> {
+    pub(crate) fn new(shared: &'a Shared<D>, handle: &'a RunHandle, log: &'a Stream) -> Self {
+        Self { gate: &shared.gate, handle, log }
+    }
+
+    /// Makes the collector wake the supervisor once it reaches `end`. Returns a zero sleep if it has already.
+    pub(super) fn wake_after(&self, end: Sequence) -> Option<Duration> {
+        let wake_at = &self.handle.ports.wake_at_sequence;
+        wake_at.set(wake_at.get().min(end));
+        if self.gate.processed() >= end { Some(Duration::ZERO) } else { None }
+    }
+}
+
+/// Returns when to try a rejected write again. A full disk recovers by itself, but a smaller limit doesn't.
+pub(super) fn retry_after(error: CallError, max_sleep: Duration) -> Result<Duration, Failure> {
+    match error {
+        CallError::Busy => Ok(RETRY_INTERVAL),
+        CallError::Publish(error @ PublishError::TooLarge { .. }) => {
+            Err(Failure::storage(format!("the service can't log a call of its own: {error}")))
+        }
+        _ => Ok(max_sleep),
+    }
+}

@@ -1,0 +1,132 @@
+//! Ends a run.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_journal::Sequence;
+
+use super::{FollowUps, Run, STOP_POLL_INTERVAL};
+use crate::base::declaration::Declaration;
+use crate::base::failure::RunError;
+use crate::base::sync::lock;
+use crate::ring::side_run::STUCK_HALT_TIMEOUT;
+use crate::run::effects::EffectWatchdog;
+use crate::run::leader::Leading;
+use crate::run::shared::Stop;
+
+/// How long the stages get to finish their slots when a run ends. In a graceful stop, this timeout starts
+/// after the wait for the calls in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a run that has ended waits for its last follow-up calls. A leader that was replaced waits in
+/// vain.
+const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl<D: Declaration> Run<D> {
+    /// Ends the run because it is told to stop or, for `None`, because it has failed.
+    pub(crate) fn stop(mut self, stop: Option<Stop>) -> Result<(), RunError> {
+        self.shared.gate.accept_calls(false);
+        if let Some(stop) = stop
+            && self.handle.ports.is_live.get()
+        {
+            self.finish_calls(stop);
+        }
+        self.end()
+    }
+
+    /// Answers the calls in flight before the leader stops. A graceful stop also writes a snapshot, so that
+    /// the next start has nothing to replay.
+    pub(super) fn finish_calls(&mut self, stop: Stop) {
+        let shared = Arc::clone(&self.shared);
+        if stop == Stop::Detach {
+            // Wait only for the calls that are already committed. If this leader was replaced, its other calls
+            // will never be committed.
+            let end = self.log.committed();
+            let deadline = Instant::now().checked_add(DRAIN_TIMEOUT);
+            return self.wait(deadline, FollowUps::Leave, &|| shared.gate.processed() >= end);
+        }
+        let end = self.log.next_sequence();
+        let deadline = Instant::now().checked_add(shared.config.timeout);
+        // A snapshot would wait for a stuck effect, too. The next start runs that effect again.
+        if self.finish_effects(end, deadline) {
+            self.write_last_entries(deadline);
+        }
+    }
+
+    /// Waits for the stages and the effects to handle the entries below `end`, and for a while for their follow-up
+    /// calls. Returns false if an effect is stuck.
+    fn finish_effects(&mut self, end: Sequence, deadline: Option<Instant>) -> bool {
+        let gate = Arc::clone(&self.shared.gate);
+        let ports = Arc::clone(&self.handle.ports);
+        let is_idle_at = |end| gate.processed() >= end && ports.effects.iter().all(|it| it.next() >= end);
+        let watchdog = EffectWatchdog::new(&ports, &gate);
+        self.wait(deadline, FollowUps::Write, &|| gate.processed() >= end || watchdog.is_stuck());
+        // The marker moves the effects past the entries that aren't calls.
+        self.handle.send_marker();
+        self.wait(deadline, FollowUps::Write, &|| is_idle_at(end) || watchdog.is_stuck());
+        if !is_idle_at(end) && watchdog.is_stuck() {
+            return false;
+        }
+        // The snapshot should include the follow-up calls too, but a chain of them may never end.
+        let drained_at = Instant::now() + DRAIN_TIMEOUT;
+        let deadline = deadline.map_or(drained_at, |deadline| deadline.min(drained_at));
+        self.wait(Some(deadline), FollowUps::Write, &|| is_idle_at(gate.changes_end()));
+        true
+    }
+
+    /// Writes the deliveries, a snapshot and the hashes.
+    fn write_last_entries(&mut self, deadline: Option<Instant>) {
+        let gate = Arc::clone(&self.shared.gate);
+        let ports = Arc::clone(&self.handle.ports);
+        // The next build may lack the target, or have another name, and must not find these messages waiting.
+        let delivered = self.deliveries.write_now(&gate, &ports);
+        self.wait(deadline, FollowUps::Write, &|| delivered.is_none_or(|end| gate.processed() >= end));
+        ports.wants_hashes.set(ports.work.get() > self.checkpoint.work || ports.wants_hashes.get());
+        // A replay gives up at its next entry, but can't be interrupted while it loads. The last snapshot
+        // shouldn't pay for that.
+        let before_replay_ended = Instant::now();
+        self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
+        let deadline = deadline.and_then(|deadline| deadline.checked_add(before_replay_ended.elapsed()));
+        self.wait(deadline, FollowUps::Write, &|| !ports.is_snapshotting.get());
+        if ports.work.get() > 0 {
+            self.write_snapshot(deadline);
+        }
+        self.handle.send_marker();
+        self.wait(deadline, FollowUps::Write, &|| !ports.wants_hashes.get());
+    }
+
+    /// Stops the run's threads, and returns the run's error.
+    pub(super) fn end(self) -> Result<(), RunError> {
+        let side_run_timeout = if self.has_stuck_effect() { STUCK_HALT_TIMEOUT } else { DRAIN_TIMEOUT };
+        let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
+        let ports = &handle.ports;
+        if let Some(side_run) = side_run {
+            side_run.threads.stop(&side_run.handle, side_run_timeout);
+        }
+        threads.stop(&handle, DRAIN_TIMEOUT);
+        // Effects have acted until now. Without their follow-up calls in the log, the next run would repeat
+        // them.
+        let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;
+        while ports.is_live.get()
+            && own_calls.write_follow_ups(&Leading::new(&shared, &handle, &log)).is_ok()
+            && ports.effects.iter().any(|effect| !lock(&effect.outbox).calls.is_empty())
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(STOP_POLL_INTERVAL);
+        }
+        if ports.signals.leads.get() {
+            // If a position can't be stored, the next run repeats the effect for the last calls.
+            for position in ports.effects.iter().filter_map(|it| it.position.as_ref()) {
+                drop(position.store());
+            }
+        }
+        let error = ports.error();
+        let status = shared.status();
+        shared.update(|current| {
+            current.run = None;
+            current.status = status;
+        });
+        shared.gate.disconnect();
+        error.map_or(Ok(()), Err)
+    }
+}

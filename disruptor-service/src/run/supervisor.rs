@@ -1,0 +1,109 @@
+//! The supervisor's thread, which starts one run after the other.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_engine::supervise::Backoff;
+
+use super::failed::{self, Attempt, Judged, Next};
+use super::live::Run;
+use super::shared::{Shared, Streams};
+use super::{checks, recover};
+use crate::base::declaration::Declaration;
+use crate::base::failure::{Failure, FailureKind, RunError};
+use crate::base::status::Phase;
+use crate::base::sync::lock;
+use crate::stored::decisions::Decisions;
+
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+
+/// The supervisor's thread. It returns once the service is told to stop.
+pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
+    lock(&shared.current).live_from = None;
+    run_until_stopped(shared, streams);
+    #[cfg(all(feature = "processes", target_os = "linux"))]
+    super::gather::remove_ring(&shared.config);
+}
+
+fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
+    let mut backoff = RETRY_BACKOFF;
+    loop {
+        let judged = Judged::now(shared, streams);
+        begin_recovery(shared);
+        let loaded = Decisions::load(&streams.log);
+        let forced =
+            loaded.clone().and_then(|it| checks::force_skips(streams, it, &shared.config.forced_skips));
+        let attempt = Attempt { judged, decisions: forced.clone().or(loaded) };
+        let ended = match forced.and_then(|decisions| recover::start(shared, streams, decisions, None)) {
+            Ok(run) => run_to_end(shared, streams, run, &mut backoff),
+            Err(failure) => Err(failure.into()),
+        };
+        shared.signals.with_isolation(|it| it.end_recovery());
+        let next = match ended {
+            Ok(()) => {
+                shared.gate.interrupt(&"the service stopped", None);
+                Next::Stop
+            }
+            Err(RunError::Replan) if shared.is_stopping() => Next::Stop,
+            Err(RunError::Replan) => Next::Run,
+            Err(RunError::Failed(failure)) if failure.kind == FailureKind::Process => {
+                note_lost_process(shared, failure)
+            }
+            Err(RunError::Failed(failure)) => failed::wait(shared, streams, failure, &attempt, &mut backoff),
+        };
+        if next == Next::Stop {
+            return;
+        }
+    }
+}
+
+fn begin_recovery<D: Declaration>(shared: &Shared<D>) {
+    lock(&shared.commands).restart = false;
+    shared.update(|current| {
+        current.status.phase = Phase::Recovering;
+        current.status.failure = None;
+        current.status.recoveries += 1;
+    });
+}
+
+/// Returns when the service is told to stop, or when the run fails.
+fn run_to_end<D: Declaration>(
+    shared: &Arc<Shared<D>>,
+    streams: &Streams,
+    mut run: Run<D>,
+    backoff: &mut Backoff,
+) -> Result<(), RunError> {
+    loop {
+        let stop = lock(&shared.commands).stop;
+        if stop.is_some() || run.has_failed() {
+            return run.stop(stop);
+        }
+        run.observe_effects();
+        if let Some(effects) = run.set_aside_if_stuck() {
+            let decisions = Decisions::load(&streams.log);
+            match decisions.and_then(|decisions| recover::start(shared, streams, decisions, Some(effects))) {
+                Ok(successor) => {
+                    run = successor.with_side_run(run);
+                    continue;
+                }
+                Err(failure) => run.fail(failure),
+            }
+        }
+        if run.has_side_run_caught_up() {
+            return run.end_for_ordinary_run();
+        }
+        let sleep = run.take_turn(backoff);
+        shared.signals.supervisor.wait(sleep);
+    }
+}
+
+/// The service isn't marked as failed. The next run starts as soon as the dead process is replaced, and calls
+/// wait until then.
+fn note_lost_process<D: Declaration>(shared: &Shared<D>, failure: Failure) -> Next {
+    shared.gate.interrupt(&failure, None);
+    if shared.is_stopping() {
+        return Next::Stop;
+    }
+    shared.update(|current| current.status.lost_process = Some(failure));
+    Next::Run
+}

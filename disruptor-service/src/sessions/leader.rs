@@ -1,0 +1,38 @@
+//! What only the leader knows of the sessions: who is connected, and when each session must close.
+
+use std::collections::BTreeSet;
+
+use crate::base::session::{CloseReason, Session};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Presence {
+    /// This replica doesn't lead, or the session is closed.
+    Unknown,
+    /// The number identifies the connection.
+    Connected(u64),
+    /// The session expires at this time.
+    Absent(u64),
+    /// No connection may attach, because the closing entry may be in the log already.
+    Closing(CloseReason),
+}
+
+impl Presence {
+    pub(super) fn deadline(self) -> Option<u64> {
+        match self {
+            Self::Absent(deadline) => Some(deadline),
+            Self::Closing(_) => Some(0),
+            Self::Unknown | Self::Connected(_) => None,
+        }
+    }
+}
+
+/// What only the leader keeps.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Leader {
+    pub(super) grace_nanos: u64,
+    pub(super) connections: u64,
+    /// A session stays here until its closing entry is applied, so a lost entry is written again.
+    pub(super) deadlines: BTreeSet<(u64, Session)>,
+    /// The sessions with acknowledgements that the standbys don't know.
+    pub(super) unlogged: BTreeSet<Session>,
+}
