@@ -290,7 +290,7 @@ impl<D: Declaration> Service<D> {
     /// Gives a command to a failed service, and waits until the next recovery has started.
     fn recover_after(&self, before: &Status, command: impl FnOnce(&mut Commands)) -> Result<(), Error> {
         self.0.shared.command(command);
-        self.wait_for(|status| (status.recoveries > before.recoveries).then_some(Ok(())))
+        self.wait_for(|status| if status.recoveries > before.recoveries { Some(Ok(())) } else { None })
     }
 
     /// Writes a snapshot that includes every call that has been answered, and waits until it is on the disk.
@@ -347,8 +347,8 @@ impl<D: Declaration> Service<D> {
         })
     }
 
-    /// Lets a [halted](crate::ChannelState::Halted) channel go on with the messages that its receiver hasn't applied.
-    /// What either end has lost stays lost.
+    /// Lets a [halted](crate::ChannelState::Halted) channel go on with the messages that its receiver hasn't
+    /// applied. What either end has lost stays lost.
     ///
     /// # Errors
     /// Returns an [`Error`] unless the channel has halted, and both ends are live.
@@ -453,8 +453,8 @@ impl<D: Declaration> Service<D> {
         self.0.shared.signals.is_unreachable.set(true);
     }
 
-    /// Makes blocking requests wait for the first [`attach`](Self::attach), instead of failing, so that an effect
-    /// can call a service that starts later.
+    /// Makes blocking requests wait for the first [`attach`](Self::attach), instead of failing, so that an
+    /// effect can call a service that starts later.
     #[doc(hidden)]
     pub fn expect_start(&self) {
         self.0.shared.signals.is_expected.set(true);

@@ -19,8 +19,8 @@ const SERVICE: &str = "service:";
 pub(crate) const PATTERN: &str = "^(token|user|service):";
 pub(crate) const PATTERN_WITHOUT_SERVICES: &str = "^(token|user):";
 
-/// The verified identity of a caller. It is displayed and serialized as `token:NAME`, `user:NAME` or `service:NAME`,
-/// so a user can't pass for a token by choosing its name. Cloning it doesn't allocate.
+/// The verified identity of a caller. It is displayed and serialized as `token:NAME`, `user:NAME` or
+/// `service:NAME`, so a user can't pass for a token by choosing its name. Cloning it doesn't allocate.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Caller(Arc<str>);
 
@@ -37,8 +37,8 @@ impl Caller {
         Self([USER, name].concat().into())
     }
 
-    /// The service with this name, which has sent a [message](crate::To). Only a message has such a caller: a call
-    /// that names one has none.
+    /// The service with this name, which has sent a [message](crate::To). Only a message has such a caller: a
+    /// call that names one has none.
     #[must_use]
     pub fn service(name: &str) -> Self {
         Self([SERVICE, name].concat().into())
@@ -73,7 +73,7 @@ impl Caller {
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        (Self::is_of_client(text) || text.starts_with(SERVICE)).then(|| Self(text.into()))
+        if Self::is_of_client(text) || text.starts_with(SERVICE) { Some(Self(text.into())) } else { None }
     }
 }
 

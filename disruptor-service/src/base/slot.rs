@@ -61,10 +61,11 @@ impl Header {
     pub(crate) const ASKS_FOR_CALLS: u32 = 1 << 11;
     /// The entry is a call over a connection. It has this flag even if it is skipped.
     pub(crate) const FROM_CONNECTION: u32 = 1 << 12;
-    /// The entry names its client and its number. They are queued in the ports until the collector takes them.
+    /// The entry names its client and its number. They are queued in the ports until the collector takes
+    /// them.
     pub(crate) const NAMES_CLIENT: u32 = 1 << 13;
-    /// A leader has handled the entry, and found that its outputs read back. Other outputs would be a divergence,
-    /// which the hashes reveal.
+    /// A leader has handled the entry, and found that its outputs read back. Other outputs would be a
+    /// divergence, which the hashes reveal.
     pub(crate) const CHECKED: u32 = 1 << 14;
     /// The entry has a caller or a session, which the ports' identities hold.
     pub(crate) const IDENTIFIED: u32 = 1 << 15;
@@ -72,7 +73,8 @@ impl Header {
     pub(crate) const CHANGES_SESSIONS: u32 = 1 << 16;
     /// The stages are told that the entry opens or closes a session.
     pub(crate) const SESSION_EVENT: u32 = 1 << 17;
-    /// The entry says that messages were delivered. That is queued in the ports until the collector has sent them.
+    /// The entry says that messages were delivered. That is queued in the ports until the collector has sent
+    /// them.
     pub(crate) const DELIVERY: u32 = 1 << 18;
 
     #[inline(always)]
@@ -92,8 +94,8 @@ impl Header {
         self.sequence
     }
 
-    /// Returns the value of an effect's argument `effect_key`. A restored log uses its sequences again, but at
-    /// other times. Only scheduled calls can have the same time again.
+    /// Returns the value of an effect's argument `effect_key`. A restored log uses its sequences again, but
+    /// at other times. Only scheduled calls can have the same time again.
     #[must_use]
     pub fn effect_key(&self) -> String {
         let Self { sequence, time, timer, .. } = self;

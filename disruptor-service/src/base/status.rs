@@ -51,7 +51,8 @@ pub struct Status {
     pub timers: usize,
     /// The number of open sessions.
     pub sessions: usize,
-    /// The number of private messages that were sent to a closed session, or not acknowledged before it closed.
+    /// The number of private messages that were sent to a closed session, or not acknowledged before it
+    /// closed.
     pub dropped_messages: u64,
     /// The number of outputs since the start of the log.
     pub outputs: u64,
@@ -134,8 +135,8 @@ pub enum ChannelState {
     Halted,
 }
 
-/// A fault that hasn't stopped the service: a timer that nothing handled, a reply that wasn't stored, or a large
-/// state that had to be cloned.
+/// A fault that hasn't stopped the service: a timer that nothing handled, a reply that wasn't stored, or a
+/// large state that had to be cloned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Warning {
@@ -157,6 +158,7 @@ pub struct SnapshotStatus {
     pub time: SystemTime,
     /// The size of the snapshot.
     pub bytes: usize,
-    /// The longest time for which a stage paused calls, to clone its state. It is zero for a snapshot that was loaded.
+    /// The longest time for which a stage paused calls, to clone its state. It is zero for a snapshot that
+    /// was loaded.
     pub pause: Duration,
 }

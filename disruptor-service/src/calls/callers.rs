@@ -144,8 +144,8 @@ impl<R> Callers<R> {
         self.connects.append(&mut later.connects);
     }
 
-    /// Fails the callers whose calls were lost in a disk failure. The log reuses those sequences, so this must
-    /// happen before any later reply is passed on.
+    /// Fails the callers whose calls were lost in a disk failure. The log reuses those sequences, so this
+    /// must happen before any later reply is passed on.
     pub(crate) fn fail_lost(&mut self) {
         if self.new.front().is_some_and(|oldest| oldest.receipt.lost_from().is_some()) {
             for mut caller in std::mem::take(&mut self.new) {

@@ -1,7 +1,7 @@
 //! Answers, and the handles with which callers wait for them.
 //!
-//! Calls with consecutive sequences share one block of answers. So a call allocates nothing, and the collector
-//! takes one lock for all of them.
+//! Calls with consecutive sequences share one block of answers. So a call allocates nothing, and the
+//! collector takes one lock for all of them.
 
 use std::fmt;
 use std::pin::Pin;

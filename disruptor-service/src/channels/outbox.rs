@@ -109,9 +109,9 @@ impl Outbox {
         batch
     }
 
-    /// Returns where a halted channel goes on. A restored sender may still have messages that the receiver has
-    /// applied. They are no newer than the receiver's last one, unlike those that were sent after the restore. Their
-    /// numbers only break ties, because an accepted divergence may have shifted them.
+    /// Returns where a halted channel goes on. A restored sender may still have messages that the receiver
+    /// has applied. They are no newer than the receiver's last one, unlike those that were sent after the
+    /// restore. Their numbers only break ties, because an accepted divergence may have shifted them.
     pub(crate) fn resume_at(&self, receiver: Position) -> Position {
         let is_applied = |end: &Position| (end.time, end.next) <= (receiver.time, receiver.next);
         let ends = self.messages.iter().map(|message| message.end);

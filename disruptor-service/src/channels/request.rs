@@ -1,5 +1,5 @@
-//! What a courier asks a receiver. Every answer is the receiver's position afterwards, or the reason why it has
-//! none. `docs/reference/formats.md` specifies both.
+//! What a courier asks a receiver. Every answer is the receiver's position afterwards, or the reason why it
+//! has none. `docs/reference/formats.md` specifies both.
 
 use serde::{Deserialize, Serialize};
 
@@ -41,8 +41,8 @@ impl<'a> Batch<'a> {
         Self { start, messages: messages.iter().map(|it| (it.end.time, &*it.input)).collect() }
     }
 
-    /// Returns the entries that a receiver at this position logs. They end before a message that it can't take,
-    /// which in its log would stop the service. If that is the first, the error says why.
+    /// Returns the entries that a receiver at this position logs. They end before a message that it can't
+    /// take, which in its log would stop the service. If that is the first, the error says why.
     pub(crate) fn entries<D: Declaration>(
         &self,
         sender: &'a str,

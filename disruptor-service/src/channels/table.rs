@@ -150,7 +150,8 @@ impl ChannelPorts {
         }
     }
 
-    /// Returns each target that has confirmed messages which are still in its outbox, and its number of messages.
+    /// Returns each target that has confirmed messages which are still in its outbox, and its number of
+    /// messages.
     pub(crate) fn confirmations(&self) -> Vec<(String, u64)> {
         let outboxes = lock(&self.outboxes);
         let mut confirmations = Vec::new();

@@ -21,8 +21,8 @@ pub trait Receiver: 'static {
 
 type Input<S> = <<S as Receiver>::Declaration as Declaration>::Input;
 
-/// A stateful stage's channel to the service `S`. The stage lists it as `wallet: To<WalletService>`, where `wallet`
-/// is the name under which the program runs that service.
+/// A stateful stage's channel to the service `S`. The stage lists it as `wallet: To<WalletService>`, where
+/// `wallet` is the name under which the program runs that service.
 pub struct To<S> {
     target: &'static str,
     buffer: EncodeBuffer,
@@ -35,8 +35,8 @@ pub struct To<S> {
 }
 
 impl<S: Receiver> To<S> {
-    /// Sends a message, which the receiver handles like a call: exactly once, after the earlier messages of this
-    /// service, and only if the current call is committed. It never waits, and the reply is dropped.
+    /// Sends a message, which the receiver handles like a call: exactly once, after the earlier messages of
+    /// this service, and only if the current call is committed. It never waits, and the reply is dropped.
     ///
     /// A message that can't be stored fails like an [output](Context::emit).
     pub fn send(&mut self, message: &Input<S>) {

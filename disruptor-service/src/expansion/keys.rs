@@ -9,7 +9,8 @@ use crate::base::slot::Header;
 
 /// The key of a shard in a service.
 ///
-/// Only this crate implements the trait. Two workers could write to the same event if they disagreed on a key.
+/// Only this crate implements the trait. Two workers could write to the same event if they disagreed on a
+/// key.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be the key of a shard in a service",
     label = "not a key",
@@ -87,7 +88,8 @@ pub fn in_turn(header: &Header, workers: usize) -> usize {
     header.sequence as usize % workers
 }
 
-/// Lets rustc infer the parameter of a key function. Every worker reads every event, so events must be `Sync`.
+/// Lets rustc infer the parameter of a key function. Every worker reads every event, so events must be
+/// `Sync`.
 pub fn key_function<E: Sync, K: ShardKey, F: Fn(&E) -> K + Send>(function: F) -> F {
     function
 }

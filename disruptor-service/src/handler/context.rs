@@ -76,8 +76,8 @@ pub(crate) struct Firing {
     pub(crate) depth: u32,
 }
 
-/// Provides the caller, time, ids, random numbers, timers, outputs and messages to a stage. Every replay and every replica gets the
-/// same values.
+/// Provides the caller, time, ids, random numbers, timers, outputs and messages to a stage. Every replay and
+/// every replica gets the same values.
 #[derive(Debug)]
 pub struct Context {
     pub(crate) header: Header,
@@ -137,15 +137,16 @@ impl Context {
         }
     }
 
-    /// Returns who has made the call, or whose session opens or closes. It is `None` in a timer, in a scheduled
-    /// or a follow-up call, and for a client without an identity, which only a server without tokens admits.
+    /// Returns who has made the call, or whose session opens or closes. It is `None` in a timer, in a
+    /// scheduled or a follow-up call, and for a client without an identity, which only a server without
+    /// tokens admits.
     #[must_use]
     pub fn caller(&self) -> Option<Caller> {
         self.identity(|identity| identity.caller.clone())
     }
 
-    /// Returns true if a client has made the call, with or without an identity. Use this to refuse clients the
-    /// inputs that only your scheduled calls, follow-up calls and other services may have.
+    /// Returns true if a client has made the call, with or without an identity. Use this to refuse clients
+    /// the inputs that only your scheduled calls, follow-up calls and other services may have.
     #[must_use]
     pub fn is_from_client(&self) -> bool {
         self.header.has(Header::FROM_CLIENT) && self.firing.is_none()
@@ -164,9 +165,9 @@ impl Context {
         if is_identified { self.identities.read(self.header.timer, read) } else { None }
     }
 
-    /// Sends a message to the client of one session, as JSON. It arrives once, even across reconnects: after the
-    /// replies to this and all earlier calls, and before later ones. A message to a closed session is counted
-    /// and dropped. One that can't be serialized fails like an [output](Self::emit).
+    /// Sends a message to the client of one session, as JSON. It arrives once, even across reconnects: after
+    /// the replies to this and all earlier calls, and before later ones. A message to a closed session is
+    /// counted and dropped. One that can't be serialized fails like an [output](Self::emit).
     pub fn send(&mut self, session: Session, message: &(impl Serialize + ?Sized)) {
         self.has_changes = true;
         self.message.clear();

@@ -10,8 +10,8 @@ use super::context::Context;
 /// time, ids and random numbers from the [`Context`], and never depend on the iteration order of a `HashMap`.
 ///
 /// To take a snapshot, the stage clones its state, and another thread saves the clone. A clone must therefore
-/// share no mutable data with the original. If `clone` would pause calls for more than 10 ms, a second copy of
-/// the stages computes the state again from the log, so every handler but the effects runs twice.
+/// share no mutable data with the original. If `clone` would pause calls for more than 10 ms, a second copy
+/// of the stages computes the state again from the log, so every handler but the effects runs twice.
 /// [`Builder::always_clone_states`](crate::Builder::always_clone_states) prevents that.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be the state of a stage",

@@ -1,4 +1,5 @@
-//! Measures how long a stage's handler takes. It times only a sample, so that most calls don't read the clock.
+//! Measures how long a stage's handler takes. It times only a sample, so that most calls don't read the
+//! clock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

@@ -33,8 +33,8 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(25);
 /// How long the stages get to finish their batches when a run ends.
 const HALT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often the main process hears of the progress of an effect within a batch. It would otherwise take a slow effect
-/// for a stuck one, and repeat the calls that a stuck one has finished.
+/// How often the main process hears of the progress of an effect within a batch. It would otherwise take a
+/// slow effect for a stuck one, and repeat the calls that a stuck one has finished.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The size of the pieces in which a state is sent. The stages can send their outputs between two pieces.
@@ -175,8 +175,8 @@ impl<D: Declaration> Builder<D> {
         })
     }
 
-    /// Acts on the main process's messages until the run ends. If it becomes a side run, this thread joins the
-    /// runs beside it.
+    /// Acts on the main process's messages until the run ends. If it becomes a side run, this thread joins
+    /// the runs beside it.
     fn follow<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
@@ -242,8 +242,8 @@ fn apply(status: &Status, ports: &Ports) {
     }
 }
 
-/// Serializes the frozen states outside the stages' threads, and sends them to the main process. In between, sends
-/// the changes to the ports at this interval.
+/// Serializes the frozen states outside the stages' threads, and sends them to the main process. In between,
+/// sends the changes to the ports at this interval.
 fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: Duration) {
     loop {
         match parts.recv_timeout(interval) {

@@ -169,7 +169,8 @@ impl Draft<'_> {
 
     fn needs_snapshot(&self) -> bool {
         let old = &self.survey.manifest;
-        // A snapshot has a copy of the manifest, so a new one also protects a changed manifest against damage.
+        // A snapshot has a copy of the manifest, so a new one also protects a changed manifest against
+        // damage.
         let stateful = |it: &Manifest| Vec::from_iter(it.stages.iter().filter(|it| !it.is_effect).cloned());
         let has_changed = old.generation > 0 && stateful(&self.manifest) != stateful(old);
         !self.is_empty && (self.rebuilds || has_changed || !self.resharded.is_empty())
@@ -259,7 +260,8 @@ fn open_renames<'a>(
     Ok(renames)
 }
 
-/// Finds the stored stage of each declared stage. It fails if a state would be lost without the program's consent.
+/// Finds the stored stage of each declared stage. It fails if a state would be lost without the program's
+/// consent.
 fn match_stages<'a>(
     declared: &[&StageInfo],
     old: &'a Manifest,

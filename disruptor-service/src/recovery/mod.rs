@@ -1,10 +1,10 @@
 //! Decides whether a build may run on the stored data. [`survey`] reads that data, and [`judge`] returns a
-//! [`Plan`](crate::ring::plan::Plan) or a refusal. A start, a standby, a replay and the simulator all use these two
-//! functions, so they agree.
+//! [`Plan`](crate::ring::plan::Plan) or a refusal. A start, a standby, a replay and the simulator all use
+//! these two functions, so they agree.
 //!
 //! Neither writes anything, so a build that is refused leaves the manifest as it was. The changes that
-//! a build makes to the manifest apply from the end of the log on, and only a leader knows where that is. So a
-//! standby plans them without a sequence, and needs a new plan when it learns one.
+//! a build makes to the manifest apply from the end of the log on, and only a leader knows where that is. So
+//! a standby plans them without a sequence, and needs a new plan when it learns one.
 //!
 //! | module | contents |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! Keeps a run that isn't live in step with the manifest and the skips, and records the manifest when the run goes live.
+//! Keeps a run that isn't live in step with the manifest and the skips, and records the manifest when the run
+//! goes live.
 
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
@@ -67,7 +68,8 @@ impl Watch {
         self.planned.compares_snapshots_from(self.first)
     }
 
-    /// Returns the sequence after which the leader's next snapshot must replace this standby's states, if it must.
+    /// Returns the sequence after which the leader's next snapshot must replace this standby's states, if it
+    /// must.
     pub(crate) fn adopts_snapshot_after(&self, build: u32) -> Option<Sequence> {
         let must_adopt = self.stored.build == build && !self.stored.shares_states(self.first);
         if must_adopt { Some(self.stored.build_from) } else { None }

@@ -32,8 +32,8 @@ const MAX_CALLS: usize = 4_096;
 pub struct Hello {
     /// Identifies the client. No other caller may be able to choose the same id.
     pub client: u128,
-    /// A sequence that the client had seen before it first sent its oldest unanswered call, or `None` if it has
-    /// sent no such call.
+    /// A sequence that the client had seen before it first sent its oldest unanswered call, or `None` if it
+    /// has sent no such call.
     pub since: Option<Sequence>,
     /// Who the client is.
     pub caller: Option<Caller>,
@@ -250,7 +250,8 @@ impl<D: Declaration> Connection<D> {
         self.attachment.as_ref().is_some_and(|it| it.next_sequence < before.unwrap_or(self.messages_end))
     }
 
-    /// Passes some of [those messages](Self::has_messages) to `each` with their numbers, until it returns false.
+    /// Passes some of [those messages](Self::has_messages) to `each` with their numbers, until it returns
+    /// false.
     pub fn read_messages(&mut self, before: Option<Sequence>, each: impl FnMut(u64, &Message) -> bool) {
         if let Some(attachment) = &mut self.attachment {
             attachment.read(before.unwrap_or(self.messages_end), each);
@@ -297,7 +298,8 @@ impl<D: Declaration> Connection<D> {
         self.checker.check(encoded).map_err(|reason| CallError::Invalid { reason })
     }
 
-    /// Returns true if the service may already have this call. [`try_send`](Self::try_send) then ignores its input.
+    /// Returns true if the service may already have this call. [`try_send`](Self::try_send) then ignores its
+    /// input.
     #[must_use]
     pub fn is_retry(&self, number: u64) -> bool {
         number < self.resumed.next
@@ -333,8 +335,9 @@ impl<D: Declaration> Connection<D> {
         Err(CallError::Busy)
     }
 
-    /// Logs calls with the numbers from `first` on, except the [retries](Self::is_retry) among them. The client
-    /// needs no more replies below `acknowledged`. Call [`poll_replies`](Self::poll_replies) afterwards.
+    /// Logs calls with the numbers from `first` on, except the [retries](Self::is_retry) among them. The
+    /// client needs no more replies below `acknowledged`. Call [`poll_replies`](Self::poll_replies)
+    /// afterwards.
     ///
     /// # Errors
     /// After [`CallError::Busy`], nothing has happened: wait until the service has
@@ -378,18 +381,19 @@ impl<D: Declaration> Connection<D> {
         Ok(())
     }
 
-    /// Passes the outcomes that have arrived to `each`, with the numbers of their calls. An error among them is
-    /// final for its call.
+    /// Passes the outcomes that have arrived to `each`, with the numbers of their calls. An error among them
+    /// is final for its call.
     ///
     /// # Errors
-    /// Fails once the connection is over. The client must then connect again, and resend its unanswered calls.
+    /// Fails once the connection is over. The client must then connect again, and resend its unanswered
+    /// calls.
     pub fn poll_replies(
         &mut self,
         context: &mut Context<'_>,
         mut each: impl FnMut(u64, Outcome<D::Reply>),
     ) -> Poll<Result<(), CallError>> {
-        // The collector adds an entry's messages, then its reply, and then releases the messages. Reading in the
-        // opposite order finds everything that must come first.
+        // The collector adds an entry's messages, then its reply, and then releases the messages. Reading in
+        // the opposite order finds everything that must come first.
         let released = self.attachment.as_ref().map(|attachment| attachment.released(context.waker()));
         let is_over = self.registration.mailbox.take(&mut self.replies, context);
         if let Some(attachment) = &mut self.attachment

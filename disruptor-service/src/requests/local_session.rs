@@ -32,8 +32,8 @@ pub enum Delivery<R> {
 }
 
 /// A [session](crate::Builder::sessions) of one client of your own gateway. One thread can send while another
-/// receives. Keep one waiting in [`receive`](Self::receive), which resumes the session after a recovery of the
-/// service. Dropping it closes the session.
+/// receives. Keep one waiting in [`receive`](Self::receive), which resumes the session after a recovery of
+/// the service. Dropping it closes the session.
 pub struct LocalSession<D: Declaration> {
     shared: Arc<Shared<D>>,
     session: Session,
@@ -202,8 +202,8 @@ impl<D: Declaration> LocalSession<D> {
     /// Waits for the next reply or message. Returns `None` after the timeout.
     ///
     /// # Errors
-    /// Returns [`CallError::SessionClosed`] once the session is over. The calls that still lack a reply then had
-    /// no effect. Other errors mean that the service has stopped or doesn't lead.
+    /// Returns [`CallError::SessionClosed`] once the session is over. The calls that still lack a reply then
+    /// had no effect. Other errors mean that the service has stopped or doesn't lead.
     pub fn receive(&self, timeout: Duration) -> Result<Option<Delivery<D::Reply>>, CallError> {
         let receive = |deadline| {
             block_on(deadline, |context| lock(&self.inner).poll_receive(&self.shared, context)).transpose()
@@ -214,8 +214,8 @@ impl<D: Declaration> LocalSession<D> {
         }
     }
 
-    /// Returns why the session is over and how many messages it has missed, once [`receive`](Self::receive) has
-    /// returned [`CallError::SessionClosed`].
+    /// Returns why the session is over and how many messages it has missed, once [`receive`](Self::receive)
+    /// has returned [`CallError::SessionClosed`].
     #[must_use]
     pub fn ending(&self) -> Option<Ending> {
         lock(&self.inner).connection.as_ref()?.ending()

@@ -131,7 +131,8 @@ pub(crate) struct Ports {
     /// True once the run no longer waits for its stages, so that another run may have begun.
     pub(crate) has_ended: Flag,
     pub(crate) is_snapshotting: Flag,
-    /// True if a replay computes the states of the snapshot in progress. It is set before that slot is published.
+    /// True if a replay computes the states of the snapshot in progress. It is set before that slot is
+    /// published.
     pub(crate) is_snapshot_replayed: Flag,
     pub(crate) is_replaying: Flag,
     /// The number of entries that this run's replays have handled.
@@ -147,8 +148,8 @@ pub(crate) struct Ports {
     /// The first entry whose outputs differ from the stored outputs, among the entries that have no hash in
     /// the log.
     pub(crate) mismatch: Number,
-    /// See [`Manifest::strict_from`](crate::stored::manifest::Manifest::strict_from). It is set before that entry
-    /// reaches the log.
+    /// See [`Manifest::strict_from`](crate::stored::manifest::Manifest::strict_from). It is set before that
+    /// entry reaches the log.
     pub(crate) strict_from: Number,
     /// The number of tentative calls that didn't count.
     pub(crate) void_calls: Number,

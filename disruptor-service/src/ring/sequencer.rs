@@ -25,7 +25,8 @@ pub(crate) struct Sequencer<D: Declaration> {
     pub(crate) cursor: Cursor,
     /// See [`Manifest::strict_from`](crate::stored::manifest::Manifest::strict_from).
     pub(crate) strict_from: Sequence,
-    /// The entries that get [`Header::CHECKED`]: those that the leader names, and those whose outputs are stored.
+    /// The entries that get [`Header::CHECKED`]: those that the leader names, and those whose outputs are
+    /// stored.
     pub(crate) checked: Range<Sequence>,
     pub(crate) handled_below: Sequence,
     /// See [`History::has_later_input`](crate::stored::contract::History::has_later_input).
@@ -44,7 +45,8 @@ pub(crate) struct Sequencer<D: Declaration> {
     /// The identity that was last added to the ports, and its index.
     latest: Identity,
     latest_index: u64,
-    /// [`Header::IDENTIFIED`] if the last call that named its client has the latest identity, and otherwise 0.
+    /// [`Header::IDENTIFIED`] if the last call that named its client has the latest identity, and otherwise
+    /// 0.
     continued_flag: u32,
 }
 
@@ -175,8 +177,8 @@ impl<D: Declaration> Sequencer<D> {
         Ok(())
     }
 
-    /// Moves an inbox past a message, or returns a tick instead of a message that isn't the next one. A message
-    /// is logged again if a disk failure has hidden its first copy from the courier.
+    /// Moves an inbox past a message, or returns a tick instead of a message that isn't the next one. A
+    /// message is logged again if a disk failure has hidden its first copy from the courier.
     #[inline(always)]
     fn accept_message<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
         if let Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. } = entry
@@ -187,7 +189,8 @@ impl<D: Declaration> Sequencer<D> {
         entry
     }
 
-    /// Decodes a call into the event, or acts on another entry. Returns the flags that say what the slot holds.
+    /// Decodes a call into the event, or acts on another entry. Returns the flags that say what the slot
+    /// holds.
     #[inline(always)]
     fn read(&mut self, event: &mut D::Event, sequence: Sequence, entry: Entry<'_>) -> Result<u32, Failure> {
         Ok(match entry {
@@ -220,8 +223,8 @@ impl<D: Declaration> Sequencer<D> {
     #[inline(always)]
     fn decode(&self, event: &mut D::Event, sequence: Sequence, input: &[u8]) -> Result<(), Failure> {
         let decoded = self.guard.run(sequence, FailureKind::Input, || {
-            // In a replay, the call may land in a different slot, so no data from the slot's previous call may
-            // remain.
+            // In a replay, the call may land in a different slot, so no data from the slot's previous call
+            // may remain.
             D::reset(event, &self.initial);
             if self.has_later_input && !self.ports.is_live.get() {
                 check_fields::<D>(input)?;

@@ -1,10 +1,11 @@
 //! Lets a recovery end although an effect is stuck.
 //!
-//! A stuck effect fills its ring, so the stages can't reach the end of the log. The supervisor then *sets that run
-//! aside*, and starts another one, whose effects do nothing. The new run answers calls, and writes outputs and
-//! snapshots. The *side run* follows it through the log with its own copy of the states, and runs the effects. Both
-//! share the effects' ports, so positions and follow-up calls work as usual. Once the effects have caught up, both
-//! runs end, and an ordinary one starts from a fresh snapshot. A stage process serves both runs, each on its own ring.
+//! A stuck effect fills its ring, so the stages can't reach the end of the log. The supervisor then *sets
+//! that run aside*, and starts another one, whose effects do nothing. The new run answers calls, and writes
+//! outputs and snapshots. The *side run* follows it through the log with its own copy of the states, and runs
+//! the effects. Both share the effects' ports, so positions and follow-up calls work as usual. Once the
+//! effects have caught up, both runs end, and an ordinary one starts from a fresh snapshot. A stage process
+//! serves both runs, each on its own ring.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use crate::base::sync::lock;
 /// How long the stages of a side run get to end, if it is known that an effect won't.
 pub(crate) const STUCK_HALT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Whether a run is a side run. That changes only between two batches of its collector, so that two collectors never
-/// write outputs or answer calls.
+/// Whether a run is a side run. That changes only between two batches of its collector, so that two
+/// collectors never write outputs or answer calls.
 #[derive(Default)]
 pub(crate) struct SideRun(Mutex<Stand>);
 

@@ -25,7 +25,8 @@ pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Opt
     Ok(manifest.effects().find(|it| it.first <= sequence && is_beyond(&it.id)).map(|it| it.name.clone()))
 }
 
-/// Returns true if a hash or a delivery in the log, or an effect, shows that the stages have handled this entry.
+/// Returns true if a hash or a delivery in the log, or an effect, shows that the stages have handled this
+/// entry.
 pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result<bool, Failure> {
     let is_proof = |_, entry: Entry<'_>| match entry {
         Entry::Hashes(record) => hashes::end_of(record.bytes) > sequence,

@@ -1,7 +1,7 @@
 //! What the supervisor does between a failed run and the next one.
 //!
-//! The same log would stop the next run in the same way. So the service waits until something has changed: the
-//! operator restarts it, a skip is recorded here or by the leader, or a storage failure may have passed.
+//! The same log would stop the next run in the same way. So the service waits until something has changed:
+//! the operator restarts it, a skip is recorded here or by the leader, or a storage failure may have passed.
 
 use std::time::{Duration, Instant};
 
@@ -113,8 +113,9 @@ fn refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &mut 
     }
     let sequence = failure.sequence?;
     if streams.log.has_quorum() && lock(&shared.current).live_from.is_none_or(|from| sequence < from) {
-        failure.reason += "; the call arrived before this server last became the leader, and may have been answered, \
-                           so first check that all servers have the same build and the same `max_event`";
+        failure.reason += "; the call arrived before this server last became the leader, and may \
+                           have been answered, so first check that all servers have the same build and \
+                           the same `max_event`";
         return None;
     }
     if checks::is_handled(streams, sequence) == Ok(false) { Some(sequence) } else { None }

@@ -2,7 +2,8 @@
 //! so the stages can't behave differently in a replay.
 //!
 //! The feeder also moves the ring's stage `replicate`, which passes a slot once its entry is committed. So on
-//! the live leader, calls can enter the ring as soon as they are synced, for the stages that don't wait for it.
+//! the live leader, calls can enter the ring as soon as they are synced, for the stages that don't wait for
+//! it.
 //!
 //! A new leader may replace an entry that isn't committed, so these rules keep such an entry from having any
 //! result:
@@ -10,7 +11,8 @@
 //! - Only the calls of clients run ahead of the commit. Every other entry acts when the sequencer reads it.
 //! - A marker waits until no slot is ahead, so a snapshot or an answer to a retry includes only committed
 //!   entries.
-//! - At most half of the ring is ahead. Only the feeder can release those slots, so it must never wait for them.
+//! - At most half of the ring is ahead. Only the feeder can release those slots, so it must never wait for
+//!   them.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -51,8 +53,8 @@ pub(super) struct Feeder<D: Declaration> {
     pub(super) handle: Arc<RunHandle>,
     pub(super) snapshot_hashes: Arc<Mutex<SnapshotHashes>>,
     pub(super) accepted_below: Sequence,
-    /// The first entry of this run after every skip. A standby may not have heard of a skip yet, and must then
-    /// find the fault by its own check.
+    /// The first entry of this run after every skip. A standby may not have heard of a skip yet, and must
+    /// then find the fault by its own check.
     pub(super) checked_from: Sequence,
     /// The calls that some effect skips.
     pub(super) skipped_effects: Vec<Sequence>,
@@ -108,8 +110,8 @@ impl<D: Declaration> Feeder<D> {
         }
     }
 
-    /// Lets the stages have the slots that are still ahead, as they are committed. So after a failure, they still
-    /// get every slot before it.
+    /// Lets the stages have the slots that are still ahead, as they are committed. So after a failure, they
+    /// still get every slot before it.
     fn release_remaining_slots(&mut self, guests: &mut Option<&mut Guests<'_>>) {
         loop {
             self.handle.stopper.resume();
@@ -122,8 +124,8 @@ impl<D: Declaration> Feeder<D> {
         }
     }
 
-    /// Waits until the log's committed and synced ends meet a condition, or for a request. Returns false if the
-    /// log was closed.
+    /// Waits until the log's committed and synced ends meet a condition, or for a request. Returns false if
+    /// the log was closed.
     #[inline]
     fn wait_for_log(&mut self, holds: impl Fn((Sequence, Sequence)) -> bool) -> bool {
         self.consumer.wait_until(self.wait, holds) || self.handle.stopper.is_stopped()
@@ -177,12 +179,8 @@ impl<D: Declaration> Feeder<D> {
                 if sends_marker {
                     self.replicate.advance(committed, guests);
                 }
-                let turn = pace.next_turn(self.role(), Instant::now);
-                if !self.publish(feed, count.min(half_ring).min(turn.max_entries))? {
+                if !self.publish_turn(feed, &mut pace, count, half_ring)? {
                     return Ok(());
-                }
-                if turn.yields && count > turn.max_entries {
-                    thread::yield_now();
                 }
             } else if !sends_marker {
                 pace.note_caught_up();
@@ -195,6 +193,23 @@ impl<D: Declaration> Feeder<D> {
                 }
             }
         }
+    }
+
+    /// Publishes as many of the `waiting` entries as the pace allows. Returns false if the run is ending.
+    #[inline]
+    fn publish_turn(
+        &mut self,
+        feed: &mut dyn Feed<D::Event>,
+        pace: &mut Pace,
+        waiting: usize,
+        half_ring: usize,
+    ) -> Result<bool, RunError> {
+        let turn = pace.next_turn(self.role(), Instant::now);
+        let is_open = self.publish(feed, waiting.min(half_ring).min(turn.max_entries))?;
+        if is_open && turn.yields && waiting > turn.max_entries {
+            thread::yield_now();
+        }
+        Ok(is_open)
     }
 
     fn role(&self) -> Role {
@@ -417,8 +432,8 @@ impl<D: Declaration> Feeder<D> {
         if ports.is_snapshotting.set(true) {
             return 0;
         }
-        // A standby answers no calls, so it saves its live states, and compares them with the leader's snapshot. A
-        // snapshot that isn't logged is taken while no call is accepted.
+        // A standby answers no calls, so it saves its live states, and compares them with the leader's
+        // snapshot. A snapshot that isn't logged is taken while no call is accepted.
         let may_replay = is_logged && ports.is_live.get() && ports.peers.get().is_none();
         ports.is_snapshot_replayed.set(may_replay && lock(&ports.clone_cost).needs_replay(ports.usage()));
         ports.contribute(Part::Begin {

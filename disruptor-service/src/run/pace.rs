@@ -1,7 +1,8 @@
 //! Decides how many entries the feeder publishes at a time.
 //!
-//! With few cores, the feeder runs the stages, and the replies of a batch leave together. So large batches make the
-//! calls travel as one convoy, in which the connection, the disk and the stages take turns instead of overlapping.
+//! With few cores, the feeder runs the stages, and the replies of a batch leave together. So large batches
+//! make the calls travel as one convoy, in which the connection, the disk and the stages take turns instead
+//! of overlapping.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +12,13 @@ const LIVE_ENTRIES: usize = 256;
 /// For a backlog, and for effects, which may write once for each batch.
 const BULK_ENTRIES: usize = 1_024;
 
-/// A standby hears of commits in bursts, and no caller waits for its stages. But callers do wait for the threads that
-/// replicate, which the kernel may queue behind the feeder. So it yields after this many entries.
+/// A standby hears of commits in bursts, and no caller waits for its stages. But callers do wait for the
+/// threads that replicate, which the kernel may queue behind the feeder. So it yields after this many
+/// entries.
 const STANDBY_ENTRIES: usize = 64;
 
-/// Yielding to busy threads can take long, so a standby stops doing that when it has been behind for this time.
+/// Yielding to busy threads can take long, so a standby stops doing that when it has been behind for this
+/// time.
 const MAX_YIELDING_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

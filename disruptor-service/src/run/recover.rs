@@ -1,7 +1,7 @@
 //! Starts a run: loads a snapshot, creates the stages, and starts the threads.
 //!
-//! A recovery trusts only the stored data, and the feeder replays the log as it would read new calls. Each kind
-//! of result has its own record of what has already left the service, so the replay repeats none:
+//! A recovery trusts only the stored data, and the feeder replays the log as it would read new calls. Each
+//! kind of result has its own record of what has already left the service, so the replay repeats none:
 //!
 //! | result | record |
 //! |---|---|

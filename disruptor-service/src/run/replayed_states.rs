@@ -1,8 +1,8 @@
 //! Computes the states for a snapshot beside the live stages, which then needn't pause to clone theirs.
 //!
-//! Fresh stages load an earlier snapshot, and replay the log without effects. They arrive at the live states if both
-//! have begun with the same states, and the handlers are deterministic. A hash checks the first. The second shows
-//! in the replies, outputs, messages and scheduled calls, which must have the live run's digest.
+//! Fresh stages load an earlier snapshot, and replay the log without effects. They arrive at the live states
+//! if both have begun with the same states, and the handlers are deterministic. A hash checks the first. The
+//! second shows in the replies, outputs, messages and scheduled calls, which must have the live run's digest.
 
 use std::thread;
 use std::time::Duration;
@@ -83,7 +83,8 @@ impl Replayer {
         &self,
         target: &Target<'_, D>,
     ) -> Result<Vec<FrozenState>, Unreplayed> {
-        // After a crash in here, the guard refuses. The stages then clone, and each answers for its own crashes.
+        // After a crash in here, the guard refuses. The stages then clone, and each answers for its own
+        // crashes.
         let guard = target.shared.signals.guard("");
         let replay = || guard.save(|| self.replay(target)).map_err(Unreplayed::Failed)?;
         thread::scope(|scope| {

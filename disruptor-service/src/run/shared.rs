@@ -52,9 +52,11 @@ pub(crate) struct Current {
     pub(crate) run: Option<Arc<RunHandle>>,
     /// The manifest with which the latest run started.
     pub(crate) manifest: Option<Manifest>,
-    /// The end of the log when this replica went live as its leader. No other replica has answered a later call.
+    /// The end of the log when this replica went live as its leader. No other replica has answered a later
+    /// call.
     pub(crate) live_from: Option<Sequence>,
-    /// The end of the last snapshot from which this standby has started again, to get the states of its leader.
+    /// The end of the last snapshot from which this standby has started again, to get the states of its
+    /// leader.
     pub(crate) adopted_snapshot: Sequence,
 }
 
@@ -237,8 +239,8 @@ impl<D: Declaration> Shared<D> {
         }
     }
 
-    /// On the supervisor's thread, waits until the log's notes are replicated. A standby that took over without
-    /// them would compute a different state.
+    /// On the supervisor's thread, waits until the log's notes are replicated. A standby that took over
+    /// without them would compute a different state.
     pub(crate) fn wait_for_standbys(&self, log: &Stream) {
         while !log.wait_for_notes(NOTES_TIMEOUT) && !self.is_stopping() {
             self.signals.supervisor.wait(NOTES_RETRY_INTERVAL);

@@ -1,9 +1,9 @@
 //! Collects the parts of a snapshot from the stages, and saves them.
 //!
 //! A snapshot is a slot of the ring, so every stage contributes its part between the same two entries. A
-//! recovery from the snapshot repeats nothing before that slot. So the snapshot is stored only once everything
-//! that the earlier entries have caused is durable: their outputs, the work of their effects, and the follow-up
-//! calls of those. [`crate::snapshot`] says what retention may then remove.
+//! recovery from the snapshot repeats nothing before that slot. So the snapshot is stored only once
+//! everything that the earlier entries have caused is durable: their outputs, the work of their effects, and
+//! the follow-up calls of those. [`crate::snapshot`] says what retention may then remove.
 
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
@@ -29,7 +29,8 @@ use crate::stored::hashes::{Digest, SnapshotHashes};
 use crate::stored::outputs::{self, Produced};
 use crate::stored::replies::Replies;
 
-/// If a replay takes longer than its calls did, each next one takes longer still. From this length on, a clone follows.
+/// If a replay takes longer than its calls did, each next one takes longer still. From this length on, a
+/// clone follows.
 const MAX_LAGGING_REPLAY_TIME: Duration = Duration::from_secs(600);
 
 /// How often a snapshot checks whether the follow-up calls before it are committed.
@@ -128,7 +129,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
     }
 
-    /// Lets the next snapshot choose between a clone and a replay. This one has begun `interval` after the last.
+    /// Lets the next snapshot choose between a clone and a replay. This one has begun `interval` after the
+    /// last.
     fn note_cost(&self, measured: Sizing, took: Duration, interval: Duration) {
         let ports = &self.handle.ports;
         if !ports.is_snapshot_replayed.get() {
@@ -270,8 +272,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(())
     }
 
-    /// Lets a retention by age remove the last output, too. A recovery then takes the stream's first sequence for the
-    /// number of outputs, which is right as long as the stream has had no other events.
+    /// Lets a retention by age remove the last output, too. A recovery then takes the stream's first sequence
+    /// for the number of outputs, which is right as long as the stream has had no other events.
     fn release_last_output(&self, produced: Produced) -> Result<(), Failure> {
         let count = produced.count as Sequence;
         let is_exact = self.outputs.committed() == count && self.outputs.next_sequence() == count;

@@ -95,8 +95,8 @@ impl Attachment {
         sessions.released
     }
 
-    /// Passes on the next messages of the entries below `end`, with their numbers, until `each` returns false.
-    /// Some may remain even so.
+    /// Passes on the next messages of the entries below `end`, with their numbers, until `each` returns
+    /// false. Some may remain even so.
     pub(crate) fn read(&mut self, end: Sequence, mut each: impl FnMut(u64, &Message) -> bool) {
         let sessions = lock(&self.sessions);
         let record = sessions.records.get(&self.session);

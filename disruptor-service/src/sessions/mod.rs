@@ -1,7 +1,7 @@
 //! Sessions, and their private messages.
 //!
-//! The log says when a session opens and closes. Every replica computes the messages, and keeps them until the
-//! client has acknowledged them. Only the leader knows who is connected, so it decides when to close.
+//! The log says when a session opens and closes. Every replica computes the messages, and keeps them until
+//! the client has acknowledged them. Only the leader knows who is connected, so it decides when to close.
 //!
 //! | module | contents |
 //! |---|---|

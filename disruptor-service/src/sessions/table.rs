@@ -1,5 +1,5 @@
-//! The sessions and their unacknowledged messages. `docs/reference/formats.md` specifies how a snapshot stores
-//! them.
+//! The sessions and their unacknowledged messages. `docs/reference/formats.md` specifies how a snapshot
+//! stores them.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -126,7 +126,8 @@ impl Sessions {
         self.records.len() - self.closed.len()
     }
 
-    /// Returns the number of messages that were sent to a closed session, or not acknowledged before it closed.
+    /// Returns the number of messages that were sent to a closed session, or not acknowledged before it
+    /// closed.
     pub(crate) fn dropped(&self) -> u64 {
         self.dropped
     }

@@ -50,8 +50,9 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Makes every snapshot clone the live states, however long that pauses calls. By default, a replay of the log
-    /// computes a large state, so every handler but the effects runs twice. Use this if `clone` is cheap.
+    /// Makes every snapshot clone the live states, however long that pauses calls. By default, a replay of
+    /// the log computes a large state, so every handler but the effects runs twice. Use this if `clone` is
+    /// cheap.
     pub fn always_clone_states(mut self) -> Self {
         self.config.always_clones_states = true;
         self
@@ -63,8 +64,8 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Sets how many messages may wait in a [channel](crate::To) before the service takes no more calls of clients.
-    /// The default is 100,000. A channel that holds 64 MiB is full, too.
+    /// Sets how many messages may wait in a [channel](crate::To) before the service takes no more calls of
+    /// clients. The default is 100,000. A channel that holds 64 MiB is full, too.
     pub fn max_backlog(mut self, messages: usize) -> Self {
         self.config.max_backlog = messages.max(1);
         self

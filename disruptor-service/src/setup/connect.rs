@@ -30,8 +30,8 @@ impl<D: Declaration> Endpoint for Shared<D> {
 }
 
 /// Connects services that send messages [to](crate::To) each other, in a program without a server:
-/// `Channels::new().service("orders", &orders).service("wallet", &wallet).connect()`. Until then, their messages
-/// wait.
+/// `Channels::new().service("orders", &orders).service("wallet", &wallet).connect()`. Until then, their
+/// messages wait.
 #[derive(Default)]
 #[must_use = "nothing is connected until you call `connect`"]
 pub struct Channels {
@@ -66,8 +66,8 @@ impl Channels {
     /// Lets the messages flow.
     ///
     /// # Errors
-    /// Returns [`Error::Rejected`] if a name is invalid or used twice, or if a target is missing or has another
-    /// input.
+    /// Returns [`Error::Rejected`] if a name is invalid or used twice, or if a target is missing or has
+    /// another input.
     pub fn connect(self) -> Result<(), Error> {
         self.check().map_err(|reason| Error::Rejected { reason })?;
         let members: Arc<[Member]> = self.members.into();

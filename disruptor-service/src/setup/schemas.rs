@@ -72,17 +72,17 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Confirms a change that the contract refuses, with the path that the refusal quotes. Use it if the build
-    /// does read the old data, as with `#[serde(alias)]`, or if no such data is stored. Later builds don't need
-    /// this setting.
+    /// Confirms a change that the contract refuses, with the path that the refusal quotes. Use it if the
+    /// build does read the old data, as with `#[serde(alias)]`, or if no such data is stored. Later builds
+    /// don't need this setting.
     pub fn accept_type_change(mut self, path: impl Into<String>) -> Self {
         self.config.contract.accepted_paths.push(path.into());
         self
     }
 
-    /// Checks in a test that this build's types can read those in a file, which you keep in version control. It
-    /// creates the file, and adds each compatible change. If the environment variable `CI` is set, a missing or
-    /// outdated file fails instead.
+    /// Checks in a test that this build's types can read those in a file, which you keep in version control.
+    /// It creates the file, and adds each compatible change. If the environment variable `CI` is set, a
+    /// missing or outdated file fails instead.
     ///
     /// # Panics
     /// Panics with the path of each field that can't be read.

@@ -103,8 +103,8 @@ impl Clients {
         }
     }
 
-    /// Reads all messages of a connected client, and returns their number. The last one isn't acknowledged, as
-    /// if that were still in flight.
+    /// Reads all messages of a connected client, and returns their number. The last one isn't acknowledged,
+    /// as if that were still in flight.
     pub(super) fn read(&mut self, number: u64) -> Result<u64, Found> {
         let Some(Client { resume, attachment: Some(attachment), .. }) = self.clients.get_mut(&number) else {
             return Ok(0);

@@ -105,7 +105,8 @@ impl Suspect {
         ((self.measure)(results) == self.stable) == self.is_stable_in_past
     }
 
-    /// Fails if the entry's result flips as real time passes. `result` takes the date at which the log begins.
+    /// Fails if the entry's result flips as real time passes. `result` takes the date at which the log
+    /// begins.
     fn examine(&self, result: impl Fn(i64) -> Results) -> Result<(), Found> {
         let mut early = -EXTREME_NANOS;
         let mut late = EXTREME_NANOS;

@@ -1,6 +1,4 @@
 //! Tests a service's determinism and invariants on one thread, with virtual time and without I/O.
-//!
-//! `docs/library/testing-services.md` is the guide.
 
 // | module | contents |
 // |---|---|
@@ -166,8 +164,9 @@ impl<D: Declaration> Simulation<D> {
         Self { steps, ..self }
     }
 
-    /// Adds a client for each of these callers. The clients make the calls, and come and go. By default, calls
-    /// have no caller, unless the service has sessions: it then gets the users `anna`, `ben` and `cleo`.
+    /// Adds a client for each of these callers. The clients make the calls, and come and go. By default,
+    /// calls have no caller, unless the service has sessions: it then gets the users `anna`, `ben` and
+    /// `cleo`.
     pub fn clients(mut self, callers: impl IntoIterator<Item = Caller>) -> Self {
         self.callers.extend(callers);
         self
@@ -224,14 +223,15 @@ impl<D: Declaration> Simulation<D> {
         self
     }
 
-    /// Sets the name by which [other services](Self::with) know this one. The default is the declaration's name in
-    /// lower case.
+    /// Sets the name by which [other services](Self::with) know this one. The default is the declaration's
+    /// name in lower case.
     pub fn named(self, name: impl Into<String>) -> Self {
         Self { name: name.into(), ..self }
     }
 
     /// Runs another service beside this one, with its own calls, failures and invariants. Their batches of
-    /// [messages](crate::To) get lost, come late and are repeated. The seeds and steps of this simulation apply.
+    /// [messages](crate::To) get lost, come late and are repeated. The seeds and steps of this simulation
+    /// apply.
     pub fn with<Other: Declaration>(mut self, mut other: Simulation<Other>) -> Self {
         self.settled.append(&mut other.settled);
         self.others.append(&mut other.others);
@@ -239,8 +239,8 @@ impl<D: Declaration> Simulation<D> {
         self
     }
 
-    /// Adds a condition on the states of all services. It must hold whenever no message is waiting, which is at least
-    /// at the end of each case.
+    /// Adds a condition on the states of all services. It must hold whenever no message is waiting, which is
+    /// at least at the end of each case.
     pub fn settled(mut self, name: &str, holds: impl Fn(&Services<'_>) -> bool + 'static) -> Self {
         self.settled.push(Settled { name: name.to_owned(), holds: Box::new(holds) });
         self

@@ -47,7 +47,8 @@ impl Services<'_> {
     /// Returns a clone of the only state of this type: `let book: Book = services.state();`.
     ///
     /// # Panics
-    /// Panics if no stage or several workers keep an `S`. The simulation then reports the condition as broken.
+    /// Panics if no stage or several workers keep an `S`. The simulation then reports the condition as
+    /// broken.
     #[must_use]
     pub fn state<S: State>(&self) -> S {
         let mut states = self.states();

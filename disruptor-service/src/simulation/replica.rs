@@ -215,8 +215,8 @@ impl<D: Declaration> Replica<D> {
             fault = Fault::LostState;
             replica =
                 format!("a replica that restarted from a snapshot of the entries before sequence {next}");
-            causes = "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` keeps \
-                      state.";
+            causes = "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` \
+                      keeps state.";
         } else {
             fault = Fault::Nondeterminism;
             replica = "another replica that applied the same log".to_owned();

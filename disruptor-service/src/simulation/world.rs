@@ -215,7 +215,8 @@ impl<'a, D: Declaration> World<'a, D> {
         self.take_over(self.end() - 1)
     }
 
-    /// Writes the scheduled calls that come before a client's entry. That entry itself fires the plain timers.
+    /// Writes the scheduled calls that come before a client's entry. That entry itself fires the plain
+    /// timers.
     fn fire_due_calls(&mut self, report: &mut Report) -> Result<(), Found> {
         for _ in 0..MAX_OWN_CALL_ROUNDS {
             if self.leader.machine.due().call <= self.clock {

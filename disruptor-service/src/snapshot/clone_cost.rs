@@ -1,7 +1,7 @@
 //! Decides whether the stages may clone their states for a snapshot, or would pause calls for too long.
 //!
-//! The last clone tells how long the next one takes, unless the states have grown since. Their size is unknown, but
-//! growing takes both the time of a stage, and memory of the process.
+//! The last clone tells how long the next one takes, unless the states have grown since. Their size is
+//! unknown, but growing takes both the time of a stage, and memory of the process.
 
 use std::fs;
 use std::time::Duration;

@@ -29,7 +29,8 @@ pub(crate) struct Snapshot {
     /// samples.
     pub(crate) manifest: Option<Manifest>,
     pub(crate) samples: Vec<Sample>,
-    /// The encoded [clients](crate::calls::clients::Clients). It is empty if an older build wrote the snapshot.
+    /// The encoded [clients](crate::calls::clients::Clients). It is empty if an older build wrote the
+    /// snapshot.
     pub(crate) clients: Vec<u8>,
     /// The identity of the next entry, if that continues the calls of a client.
     pub(crate) continued: Identity,

@@ -57,8 +57,8 @@ pub(crate) fn fingerprint(saved: &[u8]) -> u64 {
     XxHash64::oneshot(0, saved)
 }
 
-/// Fails if the initial state has changed. Its clones then share data with the live state, which a `load` or a
-/// replay would overwrite. `pristine` is the [`fingerprint`] that `initial` had before the worker started.
+/// Fails if the initial state has changed. Its clones then share data with the live state, which a `load` or
+/// a replay would overwrite. `pristine` is the [`fingerprint`] that `initial` had before the worker started.
 pub(crate) fn check_unshared(initial: &impl State, pristine: Option<u64>) -> Result<(), String> {
     if pristine.is_some() && save_unchecked(initial).ok().map(|saved| fingerprint(&saved)) != pristine {
         return Err(

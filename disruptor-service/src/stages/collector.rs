@@ -1,9 +1,10 @@
 //! The last stage of a service. It runs after every stage that isn't an effect, so it only sees entries that
 //! all those stages have handled. It answers callers, writes outputs, and compares hashes.
 //!
-//! It sees only committed entries, so whatever it passes on survives a failover. The end of a batch has a fixed
-//! order: the outputs are published, the gate learns of the progress, the callers get their replies, and only
-//! then may the private messages follow. So whoever has a reply finds its outputs, and a query sees its call.
+//! It sees only committed entries, so whatever it passes on survives a failover. The end of a batch has a
+//! fixed order: the outputs are published, the gate learns of the progress, the callers get their replies,
+//! and only then may the private messages follow. So whoever has a reply finds its outputs, and a query sees
+//! its call.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -206,8 +207,8 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    /// Stores the reply if a retry may need it. The call has changed the states already, so a reply that can't be
-    /// stored only makes its retries fail.
+    /// Stores the reply if a retry may need it. The call has changed the states already, so a reply that
+    /// can't be stored only makes its retries fail.
     #[inline(always)]
     fn store_reply(&mut self, header: &Header, reply: &D::Reply) -> Encoded {
         let has_id = header.has(Header::HAS_ID);

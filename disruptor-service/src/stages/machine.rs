@@ -118,8 +118,9 @@ impl<D: Declaration> Machine<D> {
         )
     }
 
-    /// Returns a machine that repeats a live run from the entry after `snapshot`. It has no effects, and makes
-    /// none of the checks that the run has made below the sequence `end`. [`freeze`](Self::freeze) ends it.
+    /// Returns a machine that repeats a live run from the entry after `snapshot`. It has no effects, and
+    /// makes none of the checks that the run has made below the sequence `end`. [`freeze`](Self::freeze) ends
+    /// it.
     pub(crate) fn repeating(
         recipe: &Recipe<D>,
         config: &Config,

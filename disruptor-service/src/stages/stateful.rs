@@ -116,8 +116,8 @@ impl<S: State> Stateful<S> {
         }
     }
 
-    /// A replay would change the live state if their clones share data. That shows as a change of the initial state,
-    /// which later calls may undo, so the check at a snapshot isn't enough.
+    /// A replay would change the live state if their clones share data. That shows as a change of the initial
+    /// state, which later calls may undo, so the check at a snapshot isn't enough.
     fn watch_initial_state(&mut self) {
         let Some(batches) = &mut self.watched_batches else { return };
         *batches += 1;

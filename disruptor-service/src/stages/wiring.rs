@@ -28,7 +28,8 @@ use crate::snapshot::{Saved, fingerprint, save_unchecked};
 use crate::stored::codec;
 use crate::stored::timers::Timers;
 
-/// A live worker watches its initial state for changes only up to this size, because it pauses to save that state.
+/// A live worker watches its initial state for changes only up to this size, because it pauses to save that
+/// state.
 const MAX_WATCHED_BYTES: usize = 64 << 10;
 
 type Launch<D> = dyn Fn(&mut Wiring<D>) -> Result<Launched<D>, Failure> + Send;
@@ -205,8 +206,8 @@ impl<D: Declaration> Wiring<D> {
     }
 }
 
-/// Fails if this build can't decode a scheduled call. Otherwise, that call would stop the service only when it
-/// is due.
+/// Fails if this build can't decode a scheduled call. Otherwise, that call would stop the service only when
+/// it is due.
 fn check_scheduled_calls<D: Declaration>(timers: &Timers) -> Result<(), String> {
     let mut checker = codec::InputChecker::<D>::new();
     for (timer, input) in timers.calls() {

@@ -70,17 +70,17 @@ pub(crate) enum Entry<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record<'a> {
     pub(crate) bytes: &'a [u8],
-    /// Covers which calls the entries have scheduled or cancelled, and for when. A worker's time waits for its
-    /// scheduled calls, so a build that expected other calls would give the logged ones other times. Earlier releases
-    /// neither write nor read it.
+    /// Covers which calls the entries have scheduled or cancelled, and for when. A worker's time waits for
+    /// its scheduled calls, so a build that expected other calls would give the logged ones other times.
+    /// Earlier releases neither write nor read it.
     pub(crate) scheduled: Option<u32>,
 }
 
 /// An entry of a channel that isn't a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChannelEntry<'a> {
-    /// In the sender's log: the receiver has committed this many messages. The stages had handled the entries below
-    /// `handled` by then.
+    /// In the sender's log: the receiver has committed this many messages. The stages had handled the entries
+    /// below `handled` by then.
     Delivered { target: &'a str, count: u64, handled: Sequence },
     /// In the receiver's log: moves an inbox, if it is at `from`.
     Resume { sender: &'a str, from: Position, to: Position },
@@ -203,10 +203,12 @@ impl<'a> Entry<'a> {
     /// Decodes only the most frequent entries: calls that have no id, and don't name their client.
     #[inline(always)]
     pub(crate) fn decode_plain(event: &Event<'a>) -> Option<Self> {
-        let origin = match event.has_fields() {
-            false => Origin::Client,
-            true if event.only_version() == Some(SAME_CLIENT) => Origin::Connection(None),
-            true => return None,
+        let origin = if !event.has_fields() {
+            Origin::Client
+        } else if event.only_version() == Some(SAME_CLIENT) {
+            Origin::Connection(None)
+        } else {
+            return None;
         };
         Some(Self::Call { input: event.payload(), has_id: false, origin, caller: None })
     }

@@ -120,10 +120,12 @@ impl Hashes {
         is_written
     }
 
-    /// Compares the record at this sequence with this replica's hashes, and forgets the hashes that it covers.
+    /// Compares the record at this sequence with this replica's hashes, and forgets the hashes that it
+    /// covers.
     pub(crate) fn verify(&mut self, sequence: Sequence, record: Record<'_>) -> Result<(), Failure> {
         let mut fields = Fields(record.bytes);
-        let (Some(from), Some(combined)) = (fields.i64(), fields.u64()) else { return Ok(()) };
+        let Some(from) = fields.i64() else { return Ok(()) };
+        let Some(combined) = fields.u64() else { return Ok(()) };
         let (expected, _) = fields.0.as_chunks::<2>();
         let to = from.saturating_add(expected.len() as Sequence);
         // Compare only the entries for which this replica has hashes. If it started from a snapshot, it has

@@ -44,8 +44,8 @@ pub(crate) struct Manifest {
     /// The version of the build that has led last.
     #[serde(default = "first_build", skip_serializing_if = "is_first_build")]
     pub(crate) build: u32,
-    /// Where a leader has last gone live with states that other replicas may not share, or 0. A new build may keep
-    /// more in its states than the old one, and each replica began with that when it was upgraded.
+    /// Where a leader has last gone live with states that other replicas may not share, or 0. A new build may
+    /// keep more in its states than the old one, and each replica began with that when it was upgraded.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) build_from: Sequence,
     #[serde(default, skip_serializing_if = "History::is_empty")]

@@ -45,7 +45,8 @@ pub(crate) enum Recipient<'a> {
     Stream(Option<&'a str>),
     Session(Session),
     Service(&'a str),
-    /// The payload describes a call that was scheduled or cancelled. It is only [hashed](crate::stored::entry::Record::scheduled).
+    /// The payload describes a call that was scheduled or cancelled. It is only
+    /// [hashed](crate::stored::entry::Record::scheduled).
     Schedule,
 }
 

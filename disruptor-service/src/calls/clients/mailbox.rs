@@ -8,7 +8,8 @@ use disruptor_journal::Sequence;
 use crate::base::sync::lock;
 use crate::calls::pending::Answer;
 
-/// A connection's limit on calls in flight also limits its mailbox, so the collector never waits for a client.
+/// A connection's limit on calls in flight also limits its mailbox, so the collector never waits for a
+/// client.
 pub(crate) struct Mailbox<R>(Mutex<Inner<R>>);
 
 struct Inner<R> {

@@ -67,8 +67,8 @@ impl<R> Client<R> {
         self.calls.push_back(call);
     }
 
-    /// Drops the oldest replies until the rest has this size, and returns the bytes that were freed. The calls
-    /// stay known, so none is applied again.
+    /// Drops the oldest replies until the rest has this size, and returns the bytes that were freed. The
+    /// calls stay known, so none is applied again.
     #[cold]
     fn shed(&mut self, kept_bytes: usize) -> usize {
         let before = self.bytes;
@@ -189,8 +189,8 @@ impl<R> Clients<R> {
         Self { current: None, others: HashMap::new(), forgotten, stored_bytes: 0, next_expiry: 0 }
     }
 
-    /// Stores the reply to a client's call, or `None` if the call was skipped. `reply_bytes` is its encoded size.
-    /// Without `call`, it continues the calls of the previous entry's client.
+    /// Stores the reply to a client's call, or `None` if the call was skipped. `reply_bytes` is its encoded
+    /// size. Without `call`, it continues the calls of the previous entry's client.
     #[inline(always)]
     pub(crate) fn push(
         &mut self,

@@ -120,8 +120,8 @@ impl<R> Gate<R> {
         Ok(receipt)
     }
 
-    /// Ends the connections of these sessions, so that no call follows their closing entries, and writes those.
-    /// They don't wait for room among the calls in flight, which busy clients would never leave.
+    /// Ends the connections of these sessions, so that no call follows their closing entries, and writes
+    /// those. They don't wait for room among the calls in flight, which busy clients would never leave.
     pub(crate) fn close_sessions(
         &self,
         closes: &[(SessionEntry, Option<Caller>)],

@@ -1,10 +1,10 @@
 //! Admits calls to the log, and records which caller is waiting for each reply.
 //!
-//! A call passes the gate, the log, the feeder, the stages and the collector. A reply finds its caller only by
-//! the call's sequence, so the gate keeps these rules:
+//! A call passes the gate, the log, the feeder, the stages and the collector. A reply finds its caller only
+//! by the call's sequence, so the gate keeps these rules:
 //!
-//! - Publishing a call and registering its caller happen under the same lock. So when the collector takes that
-//!   lock, the callers of all calls in its batch are already registered, in sequence order.
+//! - Publishing a call and registering its caller happen under the same lock. So when the collector takes
+//!   that lock, the callers of all calls in its batch are already registered, in sequence order.
 //! - After a disk failure, the log gives the lost sequences to other calls. So a sequence is always kept with
 //!   its receipt, which tells whether the entry was lost.
 //! - Nothing blocks under the lock. Whatever can't be written now gets [`CallError::Busy`], and its sender
@@ -231,9 +231,10 @@ impl<R> Gate<R> {
         callers.interrupt(reason, refused);
     }
 
-    /// Returns how long a caller that was refused may wait for a [change](Self::changed) before it tries again.
+    /// Returns how long a caller that was refused may wait for a [change](Self::changed) before it tries
+    /// again.
     pub(crate) fn retry_interval(&self) -> Option<Duration> {
-        lock(&self.inner).is_log_full.then_some(FULL_LOG_RETRY_INTERVAL)
+        if lock(&self.inner).is_log_full { Some(FULL_LOG_RETRY_INTERVAL) } else { None }
     }
 
     /// Returns a future that completes when a refused request may succeed.
@@ -241,8 +242,8 @@ impl<R> Gate<R> {
         Changed { gate: Arc::clone(self), listener: self.changed.listen(), delay: None }
     }
 
-    /// Starts the timeouts of the latest calls, in case the collector is stuck. Returns true if some caller may
-    /// wait for a call that was lost in a disk failure.
+    /// Starts the timeouts of the latest calls, in case the collector is stuck. Returns true if some caller
+    /// may wait for a call that was lost in a disk failure.
     pub(crate) fn tend_callers(&self) -> bool {
         let mut inner = lock(&self.inner);
         inner.callers.seal();

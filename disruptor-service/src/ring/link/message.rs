@@ -79,14 +79,16 @@ pub(crate) struct Status {
     pub(crate) leads: bool,
     pub(crate) is_live: bool,
     pub(crate) is_stopping: bool,
-    /// True once this run is a [side run](crate::ring::side_run). The process must then join the other run, too.
+    /// True once this run is a [side run](crate::ring::side_run). The process must then join the other run,
+    /// too.
     pub(crate) is_aside: bool,
     pub(crate) has_side_run: bool,
     /// For each effect: its position, and whether the effect is missing from the leader's build.
     pub(crate) effects: Vec<(Sequence, bool)>,
 }
 
-/// A message from a stage process. `worker` and `effect` are indices in the [`Ports`](crate::ring::ports::Ports).
+/// A message from a stage process. `worker` and `effect` are indices in the
+/// [`Ports`](crate::ring::ports::Ports).
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Up {
     /// The stages have loaded their states, and wait for slots.

@@ -26,7 +26,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
 
-/// Starts the couriers of a run that has gone live. Nobody joins them, because a peer may take long to answer.
+/// Starts the couriers of a run that has gone live. Nobody joins them, because a peer may take long to
+/// answer.
 pub(crate) fn start<D: Declaration>(shared: &Arc<Shared<D>>, ports: &Arc<Ports>) -> io::Result<()> {
     let outboxes = lock(&ports.channels.outboxes);
     for (target, _) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, D::TARGETS)) {
@@ -78,7 +79,8 @@ impl<D: Declaration> Courier<'_, D> {
             && self.outbox(|outbox| is_in_use(self.target, outbox, D::TARGETS))
         {
             let answer = self.deliver(receiver.take()).and_then(|position| {
-                // A leader that was replaced has an old position or an old outbox, so ask both ends for proof.
+                // A leader that was replaced has an old position or an old outbox, so ask both ends for
+                // proof.
                 let is_doubtful = self.find(position).is_err() && halted_at != Some(position);
                 if is_doubtful { self.confirm() } else { Ok(position) }
             });

@@ -17,7 +17,8 @@ use crate::run::shared::Shared;
 use crate::stored::entry::{ChannelEntry, Entry, MESSAGE_ENVELOPE_BYTES};
 use crate::stored::source::Source;
 
-/// How long a request may wait for the log and the stages. It is shorter than a server's timeout for its peers.
+/// How long a request may wait for the log and the stages. It is shorter than a server's timeout for its
+/// peers.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A loss of entries, or the end of a backup's hold, wakes nobody.
@@ -125,9 +126,9 @@ impl<'a, D: Declaration> Writer<'a, D> {
 
 /// Makes the service log nothing for its channels for a moment, and waits for its earlier entries.
 ///
-/// A backup holds all services, and then reads where each log ends. If no log has such an entry in between, the
-/// copies fit together: each message or delivery in one copy was committed before the end of any other was read,
-/// and so was its cause.
+/// A backup holds all services, and then reads where each log ends. If no log has such an entry in between,
+/// the copies fit together: each message or delivery in one copy was committed before the end of any other
+/// was read, and so was its cause.
 pub(crate) fn hold<D: Declaration>(shared: &Shared<D>, log: &Stream) {
     shared.gate.hold_channels(Some(Instant::now() + MAX_HOLD));
     let end = log.next_sequence();

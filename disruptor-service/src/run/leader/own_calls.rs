@@ -28,7 +28,8 @@ pub(crate) struct OwnCalls {
     /// The last tick.
     tick: Option<Tick>,
     asked: Option<Asked>,
-    /// The number of scheduled calls that were last written together, and the number of void calls before them.
+    /// The number of scheduled calls that were last written together, and the number of void calls before
+    /// them.
     batch_calls: usize,
     void_calls: i64,
     /// For each effect.
@@ -110,8 +111,8 @@ impl OwnCalls {
         Ok(leading.wake_after(written_end).unwrap_or(max_sleep))
     }
 
-    /// Asks the workers for the calls that are due after the entries below `end`. Returns `None` until they have
-    /// answered.
+    /// Asks the workers for the calls that are due after the entries below `end`. Returns `None` until they
+    /// have answered.
     fn take_due_calls<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -170,8 +171,8 @@ impl OwnCalls {
     }
 }
 
-/// Drops the follow-ups that the log has from an effect's outbox, among them the first `committed` ones. Returns
-/// the next batch.
+/// Drops the follow-ups that the log has from an effect's outbox, among them the first `committed` ones.
+/// Returns the next batch.
 fn next_follow_ups<D: Declaration>(
     leading: &Leading<'_, D>,
     port: &EffectPort,

@@ -24,7 +24,8 @@ const MAX_PAUSE_NANOS: i64 = 1_000_000_000;
 pub(crate) struct SessionWriter {
     /// The receipt of the last closing entry, until it is processed or lost.
     closing: Option<Receipt>,
-    /// Since when the next closing entries have waited. Only scheduled calls that were due by then come first.
+    /// Since when the next closing entries have waited. Only scheduled calls that were due by then come
+    /// first.
     due_since: Option<Instant>,
     /// Acknowledgements for which the log had no room.
     received: Vec<u8>,

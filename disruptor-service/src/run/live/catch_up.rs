@@ -1,7 +1,7 @@
 //! Ends a recovery: waits for the replay, and makes the run a standby, or live.
 //!
-//! A new leader must have handled every call that the old leader has answered. So its target is the end of its
-//! log, and not only what it knows to be committed. Going live then has a fixed order:
+//! A new leader must have handled every call that the old leader has answered. So its target is the end of
+//! its log, and not only what it knows to be committed. Going live then has a fixed order:
 //!
 //! 1. The stored outputs and snapshots must follow from the log. Otherwise a part of the log is missing, and
 //!    new calls would get sequences that have had other results.
@@ -27,8 +27,8 @@ use crate::stored::entry::Entry;
 use crate::stored::source::Source;
 
 impl<D: Declaration> Run<D> {
-    /// Waits for the replay to reach its target, which is the end of the log when the run started, or when this
-    /// replica became the leader. Returns how long to sleep.
+    /// Waits for the replay to reach its target, which is the end of the log when the run started, or when
+    /// this replica became the leader. Returns how long to sleep.
     pub(super) fn catch_up(&mut self) -> Result<Duration, RunError> {
         let ports = &self.handle.ports;
         if !self.target.leads && ports.signals.leads.get() {
@@ -78,7 +78,8 @@ impl<D: Declaration> Run<D> {
         };
         self.stored_snapshot = Some(StoredSnapshot { note_versions, end });
         let adopted = &mut lock(&self.shared.current).adopted_snapshot;
-        // The outputs must reach the snapshot. If the next run can't use it anyway, that run waits for another.
+        // The outputs must reach the snapshot. If the next run can't use it anyway, that run waits for
+        // another.
         if end <= after || end > self.shared.gate.processed() || end == *adopted {
             return Ok(());
         }
@@ -145,7 +146,8 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Takes or requests a snapshot if no stored one has these states, or if the standbys need one of this build.
+    /// Takes or requests a snapshot if no stored one has these states, or if the standbys need one of this
+    /// build.
     fn save_new_states(&mut self) {
         let is_new_build =
             lock(&self.handle.watch).adopts_snapshot_after(self.shared.config.version).is_some();

@@ -174,7 +174,8 @@ impl<D: Declaration> Run<D> {
             ports.fail(self.explain(&stopped));
         }
         match ports.error() {
-            // A new leader may replace a call that isn't committed, so nobody may learn of its failure, or skip it.
+            // A new leader may replace a call that isn't committed, so nobody may learn of its failure, or
+            // skip it.
             Some(RunError::Failed(Failure {
                 kind: FailureKind::Input, sequence: Some(sequence), ..
             })) => sequence < self.log.committed(),
@@ -182,8 +183,8 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Describes why a stage has stopped the ring without recording a failure. The wrappers record every other
-    /// kind, so the cause is an effect's error, a panic in a hook, or a dead process.
+    /// Describes why a stage has stopped the ring without recording a failure. The wrappers record every
+    /// other kind, so the cause is an effect's error, a panic in a hook, or a dead process.
     fn explain(&self, stopped: &disruptor_pipeline::Failure) -> Failure {
         let ports = &self.handle.ports;
         if let Some(effect) =

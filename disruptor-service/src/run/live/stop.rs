@@ -39,8 +39,8 @@ impl<D: Declaration> Run<D> {
     pub(super) fn finish_calls(&mut self, stop: Stop) {
         let shared = Arc::clone(&self.shared);
         if stop == Stop::Detach {
-            // Wait only for the calls that are already committed. If this leader was replaced, its other calls
-            // will never be committed.
+            // Wait only for the calls that are already committed. If this leader was replaced, its other
+            // calls will never be committed.
             let end = self.log.committed();
             let deadline = Instant::now().checked_add(DRAIN_TIMEOUT);
             return self.wait(deadline, FollowUps::Leave, &|| shared.gate.processed() >= end);
@@ -53,8 +53,8 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Waits for the stages and the effects to handle the entries below `end`, and for a while for their follow-up
-    /// calls. Returns false if an effect is stuck.
+    /// Waits for the stages and the effects to handle the entries below `end`, and for a while for their
+    /// follow-up calls. Returns false if an effect is stuck.
     fn finish_effects(&mut self, end: Sequence, deadline: Option<Instant>) -> bool {
         let gate = Arc::clone(&self.shared.gate);
         let ports = Arc::clone(&self.handle.ports);

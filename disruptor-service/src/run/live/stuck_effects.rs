@@ -34,8 +34,8 @@ impl<D: Declaration> Run<D> {
         stalls.iter().flatten().any(|stall| stall.since.elapsed() >= MAX_STALL_IN_RECOVERY)
     }
 
-    /// If an effect holds up the recovery, sets this run aside. Returns the ports of the effects, which the run
-    /// beside it shares.
+    /// If an effect holds up the recovery, sets this run aside. Returns the ports of the effects, which the
+    /// run beside it shares.
     pub(crate) fn set_aside_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
         let ports = &self.handle.ports;
         let has_own_effects = !ports.is_live.get() && self.side_run.is_none();

@@ -32,8 +32,8 @@ const MIN_ELEMENTS: usize = 1 << 16;
 pub struct Binary;
 
 impl Binary {
-    /// Like [`Format::read`], for bytes from a client, which may be nested deeply enough to overflow the stack, or
-    /// may claim an endless sequence.
+    /// Like [`Format::read`], for bytes from a client, which may be nested deeply enough to overflow the
+    /// stack, or may claim an endless sequence.
     ///
     /// # Errors
     /// Fails unless the bytes are exactly one value.
@@ -46,8 +46,8 @@ impl Binary {
     /// Runs `encode`, which must check a value with its codec.
     ///
     /// # Errors
-    /// Fails if that codec writes JSON. Nothing then shows that the value reads back the same from postcard, which
-    /// even confuses the variants of an enum if one has `#[serde(skip)]`.
+    /// Fails if that codec writes JSON. Nothing then shows that the value reads back the same from postcard,
+    /// which even confuses the variants of an enum if one has `#[serde(skip)]`.
     #[inline]
     pub fn refusing_json<T>(encode: impl FnOnce() -> T) -> Result<T, &'static str> {
         HAS_WRITTEN_JSON.set(false);
@@ -60,8 +60,8 @@ impl Binary {
         Ok(encoded)
     }
 
-    /// Returns true if the value's own type has `stored_as_binary!(unchecked: …)`. The bytes from which it was parsed
-    /// are then a stored form of it.
+    /// Returns true if the value's own type has `stored_as_binary!(unchecked: …)`. The bytes from which it
+    /// was parsed are then a stored form of it.
     pub fn is_stored_unchecked<T: Encode>(value: &T) -> bool {
         LAST_UNCHECKED_BINARY.set("");
         // Only the call of the generated `encode` matters here, and not its result.

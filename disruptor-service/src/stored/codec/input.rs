@@ -44,7 +44,8 @@ pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
     fields(logged)?.difference(&fields(kept)?).next().cloned()
 }
 
-/// Leaves out the values that a field usually has by default, and the indices of arrays, because a set has no order.
+/// Leaves out the values that a field usually has by default, and the indices of arrays, because a set has no
+/// order.
 fn collect_fields(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {

@@ -7,9 +7,9 @@
 /// A service refuses to store a value that wouldn't read back the same. In JSON, these are NaN, infinity,
 /// `Some(None)`, integer keys inside a tagged enum, and nesting of more than 127 levels.
 ///
-/// That check costs about as much as parsing the value again. `stored_as_json!(unchecked: Outcome)` turns it off,
-/// except in a [`Simulation`](crate::Simulation). A service then stores such an output or reply as it is written.
-/// It still refuses an input that doesn't decode at all.
+/// That check costs about as much as parsing the value again. `stored_as_json!(unchecked: Outcome)` turns it
+/// off, except in a [`Simulation`](crate::Simulation). A service then stores such an output or reply as it is
+/// written. It still refuses an input that doesn't decode at all.
 ///
 /// ```
 /// #[derive(serde::Serialize, serde::Deserialize)]

@@ -51,7 +51,8 @@ impl History {
         own.zip(last).is_some_and(|((_, describe), last)| describe(Direction::Written) != last.stored)
     }
 
-    /// Adds a build's types, or says why it can't read the earlier ones. `key_of` returns where a part is stored.
+    /// Adds a build's types, or says why it can't read the earlier ones. `key_of` returns where a part is
+    /// stored.
     pub(crate) fn admit(
         &mut self,
         contract: &Contract,
@@ -64,8 +65,8 @@ impl History {
             let read = describe(Direction::Read);
             let types = self.0.entry(key_of(name)).or_default();
             let is_known = types.iter().any(|it| it.stored == written);
-            // Without a confirmed change, later types only have more values. The sequencer stops at those, instead of
-            // misreading them, except in bytes that a stage parses.
+            // Without a confirmed change, later types only have more values. The sequencer stops at those,
+            // instead of misreading them, except in bytes that a stage parses.
             let returns_to = if rollback == Rollback::JudgedByData && name != RAW_INPUT {
                 types.iter().position(|it| it.stored == written && it.accepted.is_empty())
             } else {
@@ -108,8 +109,8 @@ struct Refused {
     confirmation: String,
 }
 
-/// Each change at a path needs its own confirmation, so that a forgotten one accepts no other. `confirmed` has
-/// the path and the reason of each earlier one.
+/// Each change at a path needs its own confirmation, so that a forgotten one accepts no other. `confirmed`
+/// has the path and the reason of each earlier one.
 fn confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String, String)>) -> String {
     match confirmed.iter().filter(|(at, why)| at == path && why != reason).count() {
         0 => path.to_owned(),

@@ -1,7 +1,7 @@
 //! Decides whether a serde type reads all JSON that another one writes, from their schemas.
 //!
-//! This is stricter than JSON Schema's own rules, because a value that loads with another meaning is a break too.
-//! What it doesn't understand must stay the same.
+//! This is stricter than JSON Schema's own rules, because a value that loads with another meaning is a break
+//! too. What it doesn't understand must stay the same.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::RangeInclusive;
@@ -254,7 +254,8 @@ impl Comparison<'_> {
                 new: buffered.new || has_tag.is_some() || is_untagged(&news),
             };
             self.forms(form, &news[at], &path, inner);
-            // Serde takes the first untagged variant that fits, so whatever comes first must be what came first.
+            // Serde takes the first untagged variant that fits, so whatever comes first must be what came
+            // first.
             let may_fit = |it: &&Form| {
                 ["", form.kind()].contains(&it.kind()) && (it.variant.is_none() || form.variant.is_none())
             };

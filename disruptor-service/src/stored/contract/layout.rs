@@ -14,7 +14,8 @@ const MAX_NODES: usize = 10_000;
 /// Each of these integers is a varint that the later ones read.
 const WIDTHS: [[&str; 4]; 2] = [["u16", "u32", "u64", "u128"], ["i16", "i32", "i64", "i128"]];
 
-/// For each part of a type, by its positions such as `.0.2`: its kind, followed by the names of its own parts.
+/// For each part of a type, by its positions such as `.0.2`: its kind, followed by the names of its own
+/// parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Layout(BTreeMap<String, Vec<String>>);

@@ -100,8 +100,8 @@ impl StoredType {
 }
 
 /// A stored type with a schema. [`stored_as_json!`](crate::stored_as_json) and
-/// [`stored_as_binary!`](crate::stored_as_binary) implement it for types that derive `JsonSchema`. If your own
-/// codec writes JSON, write `impl StoredSchema for Command {}`.
+/// [`stored_as_binary!`](crate::stored_as_binary) implement it for types that derive `JsonSchema`. If your
+/// own codec writes JSON, write `impl StoredSchema for Command {}`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no schema",
     note = "derive `schemars::JsonSchema`, and pass the type to `stored_as_json!` or `stored_as_binary!`"

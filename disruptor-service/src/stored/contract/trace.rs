@@ -1,7 +1,7 @@
 //! Asks a type's `Deserialize` what it expects at one place.
 //!
-//! A deserializer follows a path of positions into the type, and ends with an error that describes what it has
-//! reached. So it needs hardly any values, which a type might reject.
+//! A deserializer follows a path of positions into the type, and ends with an error that describes what it
+//! has reached. So it needs hardly any values, which a type might reject.
 
 use std::any::type_name;
 use std::fmt;
