@@ -1,9 +1,5 @@
 //! The data that the stages of one run share with the service's own threads.
 
-use super::effect_port::EffectPort;
-use super::parts::Part;
-use super::signals::Signals;
-use crate::base::relaxed::{Flag, Number};
 use std::any::Any;
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -16,11 +12,15 @@ use disruptor_engine::Receipt;
 use disruptor_journal::Sequence;
 use disruptor_pipeline::HandlerResult;
 
+use super::effect_port::EffectPort;
+use super::parts::Part;
 use super::queries::Desk;
 use super::side_run::SideRun;
+use super::signals::Signals;
 use crate::base::declaration::{Declaration, StageKind};
 use crate::base::failure::{Failure, RunError};
 use crate::base::identity::{Identities, Identity};
+use crate::base::relaxed::{Flag, Number};
 use crate::base::status::Warning;
 use crate::base::sync::{Waker, lock};
 use crate::channels::ChannelPorts;

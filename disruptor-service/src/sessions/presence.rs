@@ -4,7 +4,6 @@ use super::leader::{Leader, Presence};
 use super::table::{Record, Sessions};
 use crate::base::identity::Caller;
 use crate::base::session::{CloseReason, Session};
-use crate::base::stamp::Stamp;
 use crate::stored::entry::SessionEntry;
 
 const MAX_SESSIONS: usize = 100_000;
@@ -196,6 +195,7 @@ impl Sessions {
 mod tests {
     use super::super::Change;
     use super::*;
+    use crate::base::stamp::Stamp;
 
     fn with_sessions(count: u64) -> Sessions {
         let mut sessions = Sessions::default();
