@@ -82,12 +82,11 @@ fn run_to_end<D: Declaration>(
         if let Some(effects) = run.set_aside_if_stuck() {
             let decisions = Decisions::load(&streams.log);
             match decisions.and_then(|decisions| recover::start(shared, streams, decisions, Some(effects))) {
-                Ok(successor) => {
-                    run = successor.with_side_run(run);
-                    continue;
-                }
+                Ok(successor) => run = successor.with_side_run(run),
                 Err(failure) => run.fail(failure),
             }
+            // A run that is set aside writes no outputs, so it must get no turn in which it could go live.
+            continue;
         }
         if run.has_side_run_caught_up() {
             return run.end_for_ordinary_run();
