@@ -8,7 +8,7 @@ use disruptor_engine::{Options, Sequence};
 
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
-use crate::nats::Nats;
+use crate::nats::connection::Nats;
 use crate::raft::{Embedded, Key, RaftSettings, Recovered, RecoveryPlan};
 use crate::replication::{Consistency, Details, Host, Replication};
 use crate::{Access, Error, Settings};

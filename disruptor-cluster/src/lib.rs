@@ -60,23 +60,16 @@
 //! ```
 
 mod access;
-mod api;
 mod blocking;
 mod cluster;
 mod declarations;
-mod echo;
 mod error;
-mod list;
 mod listing;
 mod lock;
 pub mod membership;
 mod nats;
-mod presence;
-mod provision;
 mod raft;
-mod repair;
 pub mod replication;
-mod requests;
 mod settings;
 
 pub use access::{Access, hide_login};
@@ -86,10 +79,10 @@ pub use cluster::Cluster;
 pub use declarations::Declaration;
 pub use error::Error;
 pub use listing::{Content, List, Listing, Slot};
-pub use raft::{RaftSettings, Recovered, RecoveryPlan, Survivor};
 #[cfg(feature = "_fuzzing")]
 #[doc(hidden)]
-pub use replication::record::check::check_record;
+pub use nats::record::check::check_record;
+pub use raft::{RaftSettings, Recovered, RecoveryPlan, Survivor};
 pub use settings::Settings;
 
 /// Compiles the examples in this documentation page.

@@ -20,45 +20,16 @@
 //! | `registry` | the list of pipelines |
 //! | `node`, `embedded`, `settings` | what the groups share, and its blocking interface |
 
-mod addresses;
-mod catch_up;
-mod checkpoint;
-mod election;
-mod embedded;
-mod follower;
-mod founding;
-mod group;
-mod heal;
-mod identity;
-mod leader;
-mod lease;
-mod leaving;
-mod link;
-mod log;
-mod machine;
-mod message;
-mod network;
-mod node;
-mod peers;
-mod proposals;
-mod recovery;
-mod registry;
-mod replica;
-mod respond;
-mod rivals;
-mod salvage;
+mod formats;
+mod running;
 mod settings;
-mod store;
+mod storage;
 #[cfg(test)]
 mod tests;
-mod tls;
-mod types;
-mod upkeep;
-mod voters;
-mod wal;
+mod transport;
 mod world;
 
-pub(crate) use embedded::Embedded;
-pub use recovery::{Recovered, RecoveryPlan, Survivor};
+pub(crate) use formats::types::Key;
+pub(crate) use running::embedded::Embedded;
+pub use running::recovery::{Recovered, RecoveryPlan, Survivor};
 pub use settings::RaftSettings;
-pub(crate) use types::Key;

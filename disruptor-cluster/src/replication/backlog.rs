@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use disruptor_engine::replica::{Progress, SavedState, Source};
 use disruptor_engine::{HOLD_PREFIX, Sequence};
 
-use super::record::{Extension, Record, StatePart};
-use super::snapshot::Letters;
 use crate::Error;
 use crate::error::SNAPSHOT_NOTE_PREFIX;
+use crate::nats::record::{Extension, Record, StatePart};
+use crate::nats::snapshot::Letters;
 
 /// The maximum size of a consumer's progress, excluding its name and outcomes.
 const MAX_PROGRESS_BYTES: usize = 32;

@@ -19,25 +19,8 @@
 mod aside;
 pub(crate) mod backlog;
 pub(crate) mod checkpoint;
-mod copy;
-mod election;
-mod heal;
-mod join;
-mod leader;
-mod log;
-mod node;
-mod recent;
-pub(crate) mod record;
-mod room;
-mod roster;
-mod rpc;
-mod salvage;
-mod snapshot;
+pub(crate) mod repair;
 mod stage;
-mod stamp;
-mod standby;
-mod term;
-mod voters;
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -51,10 +34,10 @@ use tokio::sync::{mpsc, watch};
 use crate::Error;
 use crate::blocking::{outside_runtime, unblock};
 use crate::lock::lock;
-use crate::nats::Nats;
+use crate::nats::connection::Nats;
+use crate::nats::node::Node;
 pub(crate) use aside::is_blank;
 pub use aside::{move_aside, moved_aside};
-use node::Node;
 pub use stage::Replicate;
 
 /// The name of the consumer that replicates a stream. `receipt.outcome("replicate", …)` waits for it.

@@ -11,11 +11,11 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::super::message::Call;
-use super::super::node::Node;
-use super::super::{Key, RaftSettings};
 use super::machines::{Disk, Machine, Network, Weather};
 use crate::lock::lock;
+use crate::raft::formats::message::Call;
+use crate::raft::running::node::Node;
+use crate::raft::{Key, RaftSettings};
 use crate::replication::{Host, Replication, Role};
 
 const TICK: Duration = Duration::from_millis(40);

@@ -8,12 +8,12 @@ use std::time::Duration;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 
-use super::super::message::{Call, Protocol, Reply};
-use super::super::types::{Ballot, Id, Key, Member};
 use super::machines::Disk;
 use super::seeded::{own_seed, run_again};
 use super::servers::Servers;
 use crate::lock::lock;
+use crate::raft::formats::message::{Call, Protocol, Reply};
+use crate::raft::formats::types::{Ballot, Id, Key, Member};
 use crate::replication::Role;
 
 const PEERS: [&str; 3] = ["a", "b", "c"];

@@ -6,13 +6,13 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::runtime::Handle;
 
-use super::super::log::Log;
-use super::super::machine::Machine;
-use super::super::node::Node;
-use super::super::store::{Repair, Site, Store};
-use super::super::types::Types;
 use super::machines::Network;
 use super::servers::{options, settings};
+use crate::raft::formats::types::Types;
+use crate::raft::running::node::Node;
+use crate::raft::storage::log::Log;
+use crate::raft::storage::machine::Machine;
+use crate::raft::storage::store::{Repair, Site, Store};
 
 struct Builder(Arc<Node>);
 

@@ -1,0 +1,73 @@
+//! Requests to JetStream's API, with errors that name their cause.
+
+use async_nats::jetstream::context::RequestErrorKind;
+use async_nats::jetstream::response::Response;
+use async_nats::jetstream::{self, ErrorCode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::Nats;
+use crate::Error;
+
+const ENABLE: &str = "start nats-server with `--jetstream`, and give the account `jetstream: enabled`";
+
+impl Nats {
+    /// Sends a request. The inner error is JetStream's error response, so that callers can handle the errors
+    /// they expect.
+    pub(crate) async fn call_api<T: DeserializeOwned>(
+        &self,
+        action: &'static str,
+        subject: String,
+        body: &impl Serialize,
+    ) -> Result<Result<T, jetstream::Error>, Error> {
+        self.connected(action).await?;
+        match self.context().request(subject, body).await {
+            Ok(Response::<Value>::Ok(value)) => {
+                serde_json::from_value(value).map(Ok).map_err(|error| Error::nats(action, error))
+            }
+            Ok(Response::Err { error }) => Ok(Err(error)),
+            Err(error) if error.kind() == RequestErrorKind::NoResponders => {
+                let reason = "JetStream is disabled on the NATS server, or is still starting".to_owned();
+                Err(Error::Refused { action, reason, remedy: ENABLE })
+            }
+            Err(error) => Err(self.unanswered(action, error)),
+        }
+    }
+
+    /// Returns the settings and state of a stream, or `None` if there is no such stream.
+    pub(crate) async fn stream_info<T: DeserializeOwned>(
+        &self,
+        action: &'static str,
+        stream: &str,
+    ) -> Result<Option<T>, Error> {
+        match self.call_api(action, format!("STREAM.INFO.{stream}"), &()).await? {
+            Err(error) if error.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),
+            response => response.map(Some).map_err(|error| explain(action, &error)),
+        }
+    }
+}
+
+/// Separates transient errors from those that need an operator.
+pub(crate) fn explain(action: &'static str, error: &jetstream::Error) -> Error {
+    let reason = error.to_string();
+    match error.error_code() {
+        ErrorCode::STORAGE_RESOURCES_EXCEEDED
+        | ErrorCode::ACCOUNT_RESOURCES_EXCEEDED
+        | ErrorCode::INSUFFICIENT_RESOURCES
+        | ErrorCode::MAXIMUM_STREAMS_LIMIT
+        | ErrorCode::STREAM_MAX_STREAM_BYTES_EXCEEDED => Error::NoRoom { action, reason },
+        // A NATS cluster returns the same error code for servers that are out of storage and for servers that
+        // are down, so check the message too.
+        ErrorCode::CLUSTER_NO_PEERS if reason.contains("insufficient") => Error::NoRoom { action, reason },
+        ErrorCode::CLUSTER_NO_PEERS | ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED | ErrorCode::NO_LIMITS => {
+            let remedy =
+                "start all NATS servers, or set `server.cluster.replicas` to a number that NATS allows";
+            Error::Refused { action, reason, remedy }
+        }
+        ErrorCode::JETSTREAM_NOT_ENABLED | ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT => {
+            Error::Refused { action, reason, remedy: ENABLE }
+        }
+        _ => Error::nats(action, reason),
+    }
+}

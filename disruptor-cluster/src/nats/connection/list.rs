@@ -1,0 +1,167 @@
+//! The list of pipelines as it is stored: the key-value bucket `disruptor-CLUSTER` of JetStream.
+//!
+//! | key | value |
+//! |---|---|
+//! | `NAME` | a [`Listing`] as JSON. Earlier releases write only `id` and `definition` |
+//! | `NAME` | a delete marker with `{"id": ID}`. Earlier releases write an empty one |
+//! | `deleted/NAME/ID` | an empty delete marker: the tombstone of that pipeline, which stays for good |
+//!
+//! For compatibility, note that earlier releases treat every key that has a value as a pipeline, and ignore
+//! keys with a delete marker. All reads go to the NATS server that leads the bucket. A lagging NATS replica
+//! could return a stale value, which would look as if the list had been rolled back.
+
+use async_nats::jetstream::context::PublishErrorKind;
+use async_nats::jetstream::message::PublishMessage;
+use async_nats::jetstream::stream::{Info, LastRawMessageErrorKind};
+use async_nats::jetstream::{self, ErrorCode};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde_json::{Value, json};
+
+use super::Nats;
+use super::api::explain;
+use super::provision::{PARALLEL_REQUESTS, list_name, list_subject};
+use crate::Error;
+use crate::listing::{Content, List, Listing, OPERATION, Slot};
+use crate::lock::lock;
+
+/// The key prefix of tombstones.
+const TOMBSTONE: &str = "deleted/";
+
+const READ: &str = "read the list of pipelines";
+
+impl Nats {
+    pub(crate) fn list(&self, only: Option<&str>) -> Result<List, Error> {
+        self.block_on(async || {
+            let stream = list_name(self.settings());
+            let Some(Info { created, state, .. }) = self.stream_info(READ, &stream).await? else {
+                return self.add_list().await.map(|()| List::default());
+            };
+            let mut list = List {
+                created_micros: (created.unix_timestamp_nanos() / 1000) as u64,
+                version: (state.messages, state.last_sequence, state.last_timestamp.unix_timestamp_nanos()),
+                ..List::default()
+            };
+            if let Some(last) = lock(&self.last_list).as_ref().filter(|last| last.version == list.version) {
+                return Ok(List { created_micros: list.created_micros, ..last.clone() });
+            }
+            let mut names = Vec::new();
+            for key in self.keys().await? {
+                match key.strip_prefix(TOMBSTONE).and_then(|rest| rest.rsplit_once('/')) {
+                    Some((name, id)) => list.tombstones.extend(id.parse().map(|id| (name.to_owned(), id))),
+                    None if only.is_none_or(|name| name == key) => names.push(key),
+                    None => {}
+                }
+            }
+            let slots = stream::iter(names).map(|name| async { self.slot(&name).await.map(|it| (name, it)) });
+            list.slots = slots.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
+            for (name, slot) in &list.slots {
+                if let Content::Deleted(Some(id)) = slot.content {
+                    // Add the tombstone from the slot too, because the pipeline may have been deleted after
+                    // we listed the keys.
+                    list.tombstones.insert((name.clone(), id));
+                }
+            }
+            if only.is_none() {
+                *lock(&self.last_list) = Some(list.clone());
+            }
+            Ok(list)
+        })
+    }
+
+    pub(crate) fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
+        let payload = serde_json::to_vec(listing).expect("it has only texts as keys");
+        let message = PublishMessage::build().payload(payload.into());
+        let message = message.expected_last_subject_sequence(slot.revision);
+        self.block_on(async || self.write("declare the pipeline", name, message).await)
+    }
+
+    pub(crate) fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
+        const ACTION: &str = "delete the pipeline";
+        let marker = || PublishMessage::build().header(OPERATION, "DEL");
+        self.block_on(async || {
+            self.write(ACTION, &tombstone_key(name, id), marker()).await?;
+            loop {
+                let slot = self.slot(name).await?;
+                let message = marker().payload(json!({"id": id}).to_string().into());
+                if slot.listing().is_none_or(|listing| listing.id != id)
+                    || self.write(ACTION, name, message.expected_last_subject_sequence(slot.revision)).await?
+                {
+                    break;
+                }
+            }
+            // Ignore errors, because a leftover log only wastes space.
+            let _ = self.delete_log(name, id).await;
+            Ok(())
+        })
+    }
+
+    /// Whether the pipeline list shows that the pipeline with this id was deleted or replaced. Returns false
+    /// if the list itself was lost, because that proves nothing about the pipeline.
+    pub(crate) async fn is_gone(&self, name: &str, id: u64) -> Result<bool, Error> {
+        if self.stream_info::<Value>(READ, &list_name(self.settings())).await?.is_none() {
+            return Ok(false);
+        }
+        Ok(match self.slot(name).await?.content {
+            Content::Deleted(None) => true,
+            Content::Declared(listing) if listing.id != id => true,
+            _ => self.has_tombstone(name, id).await?,
+        })
+    }
+
+    pub(crate) async fn has_tombstone(&self, name: &str, id: u64) -> Result<bool, Error> {
+        let has_list = self.stream_info::<Value>(READ, &list_name(self.settings())).await?.is_some();
+        Ok(has_list && self.slot(&tombstone_key(name, id)).await?.content != Content::Vacant)
+    }
+
+    async fn keys(&self) -> Result<Vec<String>, Error> {
+        let (subject, prefix) =
+            (format!("STREAM.INFO.{}", list_name(self.settings())), list_subject(self.settings(), ""));
+        let mut keys = Vec::new();
+        loop {
+            let page = json!({"subjects_filter": ">", "offset": keys.len()});
+            let info = self.call_api::<Value>(READ, subject.clone(), &page).await?;
+            let info = info.map_err(|error| explain(READ, &error))?;
+            let Some(subjects) = info["state"]["subjects"].as_object() else { return Ok(keys) };
+            keys.extend(subjects.keys().map(|subject| subject.replacen(&prefix, "", 1)));
+            if subjects.is_empty() || info["total"].as_u64().unwrap_or(0) <= keys.len() as u64 {
+                return Ok(keys);
+            }
+        }
+    }
+
+    async fn slot(&self, key: &str) -> Result<Slot, Error> {
+        let stream = self.context().get_stream_no_info(list_name(self.settings())).await;
+        let stream = stream.map_err(|error| Error::nats(READ, error))?;
+        match stream.get_last_raw_message_by_subject(&list_subject(self.settings(), key)).await {
+            Ok(message) => Slot::read(&message).map_err(|error| Error::Refused {
+                action: READ,
+                reason: format!("the key `{key}` has no declaration: {error}"),
+                remedy: "delete that key from the bucket in NATS",
+            }),
+            Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => Ok(Slot::default()),
+            Err(error) => Err(self.unanswered(READ, error)),
+        }
+    }
+
+    /// Writes a key, and notifies the other nodes. Returns false if a concurrent write changed the key first.
+    async fn write(&self, action: &'static str, key: &str, message: PublishMessage) -> Result<bool, Error> {
+        self.connected(action).await?;
+        let subject = list_subject(self.settings(), key);
+        let Err(error) = async { self.context().send_publish(subject, message).await?.await }.await else {
+            self.announce().await;
+            return Ok(true);
+        };
+        let refusal = std::error::Error::source(&error).and_then(|it| it.downcast_ref::<jetstream::Error>());
+        match refusal {
+            _ if error.kind() == PublishErrorKind::WrongLastSequence => Ok(false),
+            // A NATS cluster returns this code if a concurrent write to the key is still in flight.
+            Some(it) if it.error_code() == ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT => Ok(false),
+            Some(refusal) => Err(explain(action, refusal)),
+            None => Err(self.unanswered(action, error)),
+        }
+    }
+}
+
+fn tombstone_key(name: &str, id: u64) -> String {
+    format!("{TOMBSTONE}{name}/{id}")
+}

@@ -1,0 +1,316 @@
+//! A node's connection to the NATS servers.
+
+mod api;
+mod echo;
+mod list;
+pub(super) mod presence;
+pub(super) mod provision;
+mod requests;
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use async_nats::connection::State;
+use async_nats::jetstream::context::ContextBuilder;
+use async_nats::{
+    Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr, ServerError, jetstream,
+};
+use disruptor_engine::supervise::Backoff;
+use futures_util::StreamExt;
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::watch;
+
+use crate::blocking::outside_runtime;
+use crate::listing::List;
+use crate::lock::lock;
+use crate::{Access, Error, Settings};
+use echo::Echo;
+use presence::Presence;
+
+/// The timeout for JetStream requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The maximum delay between attempts to connect.
+const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(500);
+
+/// The initial and maximum delay between checks of whether the nearest server is back.
+const NEAREST_SERVER_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+
+/// How often a disconnected node probes the servers to find the cause.
+const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A node's connection to the NATS servers, with its own tokio runtime.
+#[derive(Debug)]
+pub(crate) struct Nats {
+    settings: Settings,
+    client: Client,
+    context: jetstream::Context,
+    disconnects: Disconnects,
+    link: Arc<Mutex<Link>>,
+    pub(crate) presence: Presence,
+    pub(crate) echo: Echo,
+    /// The list of pipelines as it was last read.
+    pub(crate) last_list: Mutex<Option<List>>,
+    /// Dropped last, because the connection uses it.
+    runtime: Option<Runtime>,
+}
+
+/// The state of the connection, for diagnostics.
+#[derive(Debug, Default)]
+struct Link {
+    /// The name of the server at the first URL in the settings.
+    nearest: Option<String>,
+    /// Why there is no connection, with a hint if the cause is permanent.
+    fault: Option<(String, Option<&'static str>)>,
+    /// The last permission violation that NATS reported. A request that violates permissions gets no
+    /// response.
+    denial: Option<(String, Instant)>,
+}
+
+impl Nats {
+    pub(crate) fn start(settings: Settings, access: &Access) -> Result<Arc<Self>, Error> {
+        settings.check()?;
+        let (servers, login) = access.options(&settings.servers)?;
+        let login = login.name(&settings.node).connection_timeout(REQUEST_TIMEOUT);
+        let link = Arc::<Mutex<Link>>::default();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("cluster")
+            .enable_all()
+            .build()
+            .map_err(Error::Thread)?;
+        let (disconnects, watched) = watch::channel(0);
+        let told = Arc::clone(&link);
+        let options = login
+            .clone()
+            .retry_on_initial_connect()
+            // Prefer the first server: it is usually local, so losing another machine doesn't break the
+            // connection.
+            .retain_servers_order()
+            .request_timeout(Some(REQUEST_TIMEOUT))
+            .event_callback(move |event| {
+                match event {
+                    Event::Disconnected => disconnects.send_modify(|count| *count += 1),
+                    Event::ServerError(ServerError::Other(text)) if text.starts_with("Permissions") => {
+                        lock(&told).denial = Some((text, Instant::now()));
+                    }
+                    _ => {}
+                }
+                std::future::ready(())
+            })
+            // Two unanswered pings close the connection to a dead server.
+            .ping_interval(Duration::from_secs(1))
+            // The first two attempts have no delay. If the local NATS server fails, a leader therefore
+            // connects to another server before the standbys conclude that the leader's process has exited.
+            .reconnect_delay_callback(|attempts| {
+                let delayed = attempts.saturating_sub(2).min(100) as u32;
+                (Duration::from_millis(20) * delayed).min(MAX_RECONNECT_DELAY)
+            });
+        let client = runtime
+            .block_on(options.connect(servers.clone()))
+            .map_err(|error| Error::nats("connect to the NATS servers", error))?;
+        let context = runtime.block_on(async {
+            ContextBuilder::new().timeout(REQUEST_TIMEOUT).ack_timeout(REQUEST_TIMEOUT).build(client.clone())
+        });
+        if let Some(first) = servers.first() {
+            runtime.spawn(stay_near(client.clone(), login.clone(), first.clone(), Arc::clone(&link)));
+        }
+        runtime.spawn(diagnose(client.clone(), login, servers, Arc::clone(&link)));
+        let (disconnects, last_list) = (Disconnects(watched), Mutex::default());
+        let echo = Echo::start(&client, runtime.handle());
+        let (presence, runtime) = (Presence::start(&client, runtime.handle(), &settings), Some(runtime));
+        Ok(Arc::new(Self {
+            settings,
+            client,
+            context,
+            disconnects,
+            link,
+            presence,
+            echo,
+            last_list,
+            runtime,
+        }))
+    }
+
+    pub(crate) fn wait_for_connection(&self, action: &'static str) -> Result<(), Error> {
+        self.block_on(async || self.connected(action).await)
+    }
+
+    /// Waits until the client is connected. Call this before sending a request. While disconnected, the
+    /// client would queue the request, which could then take effect long after it has timed out.
+    pub(crate) async fn connected(&self, action: &'static str) -> Result<(), Error> {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        while self.client.connection_state() != State::Connected {
+            if Instant::now() >= deadline {
+                return Err(match lock(&self.link).fault.clone() {
+                    Some((reason, Some(remedy))) => Error::Refused { action, reason, remedy },
+                    Some((reason, None)) => Error::nats(action, reason),
+                    None => Error::nats(action, "no NATS server answers"),
+                });
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a request that got no response.
+    pub(crate) fn unanswered(&self, action: &'static str, error: impl std::fmt::Display) -> Error {
+        match lock(&self.link).denial.clone().filter(|(_, time)| time.elapsed() < 2 * REQUEST_TIMEOUT) {
+            Some((reason, _)) => {
+                let remedy = "let the NATS user publish and subscribe to `disruptor.>`, `$JS.>`, `$KV.>` \
+                              and `_INBOX.>`";
+                Error::Refused { action, reason, remedy }
+            }
+            None => Error::nats(action, error),
+        }
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Returns the number of NATS replicas for each stream. Send a request before calling this, because the
+    /// client only knows whether the server is clustered after the server has responded.
+    pub(crate) fn replicas(&self) -> usize {
+        let is_cluster = self.client.server_info().cluster.is_some();
+        self.settings.replicas.unwrap_or(if is_cluster { 3 } else { 1 })
+    }
+
+    /// Returns the name of the first (local) server in the settings, if it has ever responded. The current
+    /// connection may go to another server.
+    pub(crate) fn nearest_server(&self) -> Option<String> {
+        lock(&self.link).nearest.clone()
+    }
+
+    pub(crate) fn wait_for_declarations(&self, limit: Duration) -> bool {
+        self.block_on(async || {
+            let Ok(mut changes) = self.client().subscribe(self.changes()).await else {
+                tokio::time::sleep(limit).await;
+                return false;
+            };
+            tokio::time::timeout(limit, changes.next()).await.is_ok()
+        })
+    }
+
+    fn changes(&self) -> String {
+        format!("disruptor.{}.declared", self.settings().cluster)
+    }
+
+    pub(crate) async fn announce(&self) {
+        // The other nodes also poll, so a lost notification is harmless.
+        let _ = self.client().publish(self.changes(), Default::default()).await;
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub(crate) fn disconnects(&self) -> &Disconnects {
+        &self.disconnects
+    }
+
+    pub(crate) fn context(&self) -> &jetstream::Context {
+        &self.context
+    }
+
+    /// Runs a future on the connection's runtime, and waits for it.
+    pub(crate) fn block_on<T: Send>(&self, call: impl AsyncFnOnce() -> T + Send) -> T {
+        outside_runtime(|| self.runtime().block_on(call()))
+    }
+
+    pub(crate) fn runtime(&self) -> &Handle {
+        self.runtime.as_ref().expect("it ends with this value").handle()
+    }
+}
+
+/// Signals when the connection to a NATS server is lost.
+#[derive(Clone, Debug)]
+pub(crate) struct Disconnects(watch::Receiver<u64>);
+
+impl Disconnects {
+    /// Waits until the current connection is lost. Requests in flight then get no response.
+    pub(crate) fn next(&self) -> impl Future<Output = ()> + Send + 'static {
+        let mut count = self.0.clone();
+        count.mark_unchanged();
+        async move {
+            if count.changed().await.is_err() {
+                std::future::pending().await
+            }
+        }
+    }
+}
+
+/// Identifies the server at the first URL, and reconnects to it after an outage. That server is preferred
+/// because it shares this node's machine.
+async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, link: Arc<Mutex<Link>>) {
+    let mut backoff = Backoff::new(2 * NEAREST_SERVER_BACKOFF.0, NEAREST_SERVER_BACKOFF.1);
+    let mut pause = NEAREST_SERVER_BACKOFF.0;
+    loop {
+        let known = lock(&link).nearest.clone();
+        let present = client.server_info().server_name;
+        if known.as_ref() == Some(&present) {
+            backoff.reset();
+            pause = NEAREST_SERVER_BACKOFF.0;
+        } else if let Ok(first) = login.clone().connect(address.clone()).await {
+            let name = first.server_info().server_name;
+            lock(&link).nearest = Some(name.clone());
+            if name != present
+                && client.connection_state() == State::Connected
+                // A server that has just started isn't ready immediately.
+                && jetstream::new(first).query_account().await.is_ok()
+                && client.force_reconnect().await.is_ok()
+            {
+                // Back off before the next check. If the first URL is a load balancer, it may lead to a
+                // different server each time, and the node would otherwise reconnect constantly.
+                pause = backoff.next_delay();
+            }
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Finds out why there is no connection. The client retries in the background, but reports almost nothing.
+async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr>, link: Arc<Mutex<Link>>) {
+    loop {
+        tokio::time::sleep(DIAGNOSIS_INTERVAL).await;
+        let mut faults = Vec::new();
+        if client.connection_state() != State::Connected {
+            let attempts = servers.iter().map(|address| async {
+                let error = login.clone().connect(address.clone()).await.err()?;
+                Some((format!("{}: {error}", address.as_url_str()), hint(&error)))
+            });
+            faults.extend(futures_util::future::join_all(attempts).await.into_iter().flatten());
+        }
+        // Prefer to report a server that rejected us over a server that is down, because the rejection is
+        // more informative.
+        lock(&link).fault = faults.into_iter().min_by_key(|(_, remedy)| remedy.is_none());
+    }
+}
+
+/// Returns a hint if this error is permanent.
+fn hint(error: &ConnectError) -> Option<&'static str> {
+    match error.kind() {
+        ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => Some(
+            "provide a valid NATS login: in the address (`nats://user:password@host`), or with \
+             `nats_token_file`, `nats_credentials_file` or `nats_nkey_file` in `server.cluster`",
+        ),
+        // A failed handshake is reported as an I/O error.
+        kind if kind == ConnectErrorKind::Tls || error.to_string().to_lowercase().contains("certificate") => {
+            Some(
+                "check `nats_ca_file` in `server.cluster`, and `nats_certificate_file` and `nats_key_file` \
+                 if NATS verifies its clients",
+            )
+        }
+        _ => None,
+    }
+}
+
+impl Drop for Nats {
+    fn drop(&mut self) {
+        // The last handle may be dropped on one of the runtime's own threads, which must not block on the
+        // runtime's shutdown.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Creates the JetStream streams that hold the logs and the pipeline list, and keeps their settings up to
+//! date.
+
+use std::collections::BTreeMap;
+
+use async_nats::jetstream::ErrorCode;
+use async_nats::jetstream::stream::{Config, DiscardPolicy, StorageType, Stream};
+use futures_util::{StreamExt, stream};
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use super::Nats;
+use super::api::explain;
+use crate::{Error, Settings};
+
+/// The list's size limit, for accounts that require one: enough for thousands of definitions.
+const LIST_BYTES: i64 = 8 << 20;
+
+/// How long a NATS replica may be silent before it counts as missing.
+const SILENCE_NANOS: u64 = 10_000_000_000;
+
+/// The maximum number of concurrent requests when many streams or keys are read.
+pub(crate) const PARALLEL_REQUESTS: usize = 16;
+
+impl Nats {
+    /// Opens a pipeline's log. Creates the log if it is missing, unless the pipeline list shows that the
+    /// pipeline was deleted or replaced.
+    pub(crate) async fn provision_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
+        self.open_log(pipeline, id).await.map_err(|error| match error {
+            // A restarting server also rejects requests briefly. Treat the error as transient, so that
+            // replicas stay open during an outage.
+            Error::Refused { action, reason, remedy } => Error::nats(action, format!("{reason}; {remedy}")),
+            error => error,
+        })
+    }
+
+    async fn open_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
+        const ACTION: &str = "open the log";
+        let name = log_name(self.settings(), pipeline, id);
+        if let Some(mut info) = self.stream_info::<Value>(ACTION, &name).await? {
+            // Only raise the limit, or nodes with different settings would keep shrinking the log and losing
+            // records.
+            let config = &mut info["config"];
+            if config["max_bytes"].as_i64().is_some_and(|bytes| (0..self.keep_bytes()).contains(&bytes)) {
+                config["max_bytes"] = self.keep_bytes().into();
+                // Ignore errors. The log still works with its old limit, and `check_streams` warns about it.
+                let _ = self.update_stream("enlarge the log", &name, config).await;
+            }
+        } else {
+            let deleted = || Error::Deleted { pipeline: pipeline.to_owned() };
+            if self.is_gone(pipeline, id).await? {
+                return Err(deleted());
+            }
+            self.add_log(pipeline, id).await?;
+            // Check again after creating the log. If another node deleted the pipeline in the meantime, we
+            // must delete the new log ourselves.
+            if self.has_tombstone(pipeline, id).await? {
+                self.delete_log(pipeline, id).await?;
+                return Err(deleted());
+            }
+        }
+        self.context().get_stream(name).await.map_err(|error| self.unanswered(ACTION, error))
+    }
+
+    pub(crate) fn create_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        self.block_on(async || {
+            let name = log_name(self.settings(), pipeline, id);
+            match self.stream_info::<IgnoredAny>("create the log", &name).await? {
+                Some(_) => Ok(()),
+                None => self.add_log(pipeline, id).await,
+            }
+        })
+    }
+
+    pub(crate) fn remove_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        self.block_on(async || self.delete_log(pipeline, id).await)
+    }
+
+    pub(crate) fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
+        let settings = self.settings();
+        let list = ("the list of pipelines".to_owned(), list_name(settings), 0);
+        let logs = pipelines.iter().map(|(name, id)| {
+            (format!("the log of `{name}`"), log_name(settings, name, *id), self.keep_bytes())
+        });
+        let checks = stream::iter([list].into_iter().chain(logs)).map(|(title, name, bytes)| async move {
+            self.check_stream(&name, bytes).await.map(|cause| (cause, title))
+        });
+        let found: Vec<_> = self.block_on(async || checks.buffered(PARALLEL_REQUESTS).collect().await);
+        let mut causes = BTreeMap::<_, Vec<_>>::new();
+        for (cause, title) in found.into_iter().flatten() {
+            causes.entry(cause).or_default().push(title);
+        }
+        let warning = |(cause, titles): (String, Vec<String>)| match titles.len() {
+            1 => format!("{}: {cause}", titles[0]),
+            count => format!("{} and {} more: {cause}", titles[0], count - 1),
+        };
+        causes.into_iter().map(warning).collect()
+    }
+
+    /// Repairs a stream, and returns what is still wrong with it.
+    async fn check_stream(&self, name: &str, bytes: i64) -> Option<String> {
+        // A missing or unresponsive stream is reported by the code that uses it.
+        let mut info: Value = self.stream_info("check a stream", name).await.ok()??;
+        let (has, wanted) = (info["config"]["num_replicas"].as_u64()? as usize, self.replicas());
+        let config = &mut info["config"];
+        if has < wanted {
+            config["num_replicas"] = wanted.into();
+            let error = self.update_stream("add replicas", name, config).await.err()?;
+            return Some(format!("NATS keeps {has} of {wanted} replicas; {error}"));
+        }
+        if config["max_bytes"].as_i64().is_some_and(|has| (0..bytes).contains(&has)) {
+            config["max_bytes"] = bytes.into();
+            let error = self.update_stream("enlarge it to `keep`", name, config).await.err()?;
+            return Some(error.to_string());
+        }
+        // This list excludes the replica that responded.
+        let others = info["cluster"]["replicas"].as_array().map_or(&[][..], Vec::as_slice);
+        let online = 1 + others.iter().filter(|other| is_online(other)).count();
+        (online < wanted).then(|| {
+            format!(
+                "{online} of {wanted} replicas in NATS are online; start the missing nats-server, or add a \
+                 new nats-server and remove the lost server from JetStream's peers"
+            )
+        })
+    }
+
+    async fn add_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        const ACTION: &str = "create the log";
+        let settings = self.settings();
+        let config = Config {
+            name: log_name(settings, pipeline, id),
+            description: Some(format!("the replicated pipeline `{pipeline}`")),
+            subjects: vec![log_subject(settings, pipeline, id)],
+            max_bytes: self.keep_bytes(),
+            storage: StorageType::File,
+            num_replicas: self.replicas(),
+            allow_direct: true,
+            deny_delete: true,
+            ..Config::default()
+        };
+        self.add_stream(ACTION, &config).await?.map_err(|error| explain(ACTION, &error))
+    }
+
+    /// Creates the pipeline list as a key-value bucket. The NATS client's function for this isn't used,
+    /// because it hides the cause of a failure.
+    pub(crate) async fn add_list(&self) -> Result<(), Error> {
+        const ACTION: &str = "create the list of pipelines";
+        let mut config = Config {
+            name: list_name(self.settings()),
+            description: Some("the replicated pipelines of a disruptor cluster".to_owned()),
+            subjects: vec![list_subject(self.settings(), ">")],
+            max_messages_per_subject: 1,
+            discard: DiscardPolicy::New,
+            storage: StorageType::File,
+            num_replicas: self.replicas(),
+            allow_rollup: true,
+            allow_direct: true,
+            deny_delete: true,
+            ..Config::default()
+        };
+        let mut response = self.add_stream(ACTION, &config).await?;
+        if response.as_ref().is_err_and(|error| error.error_code() == ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
+            // This account requires a size limit for each stream. A limit of at most `keep` is safe, because
+            // the logs need that size anyway.
+            config.max_bytes = LIST_BYTES.min(self.keep_bytes());
+            response = self.add_stream(ACTION, &config).await?;
+        }
+        response.map_err(|error| explain(ACTION, &error))
+    }
+
+    async fn add_stream(
+        &self,
+        action: &'static str,
+        config: &Config,
+    ) -> Result<Result<(), async_nats::jetstream::Error>, Error> {
+        let subject = format!("STREAM.CREATE.{}", config.name);
+        Ok(match self.call_api::<IgnoredAny>(action, subject, config).await? {
+            // Another node, with different settings, created it first.
+            Err(error) if error.error_code() == ErrorCode::STREAM_NAME_EXIST => Ok(()),
+            response => response.map(drop),
+        })
+    }
+
+    /// Takes the settings as JSON, to preserve fields that the client doesn't know.
+    async fn update_stream(&self, action: &'static str, name: &str, config: &Value) -> Result<(), Error> {
+        let response = self.call_api::<IgnoredAny>(action, format!("STREAM.UPDATE.{name}"), config).await?;
+        response.map(drop).map_err(|error| explain(action, &error))
+    }
+
+    pub(crate) async fn delete_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        const ACTION: &str = "remove the log";
+        let subject = format!("STREAM.DELETE.{}", log_name(self.settings(), pipeline, id));
+        match self.call_api::<IgnoredAny>(ACTION, subject, &serde_json::json!({})).await? {
+            Err(error) if error.error_code() != ErrorCode::STREAM_NOT_FOUND => Err(explain(ACTION, &error)),
+            _ => Ok(()),
+        }
+    }
+
+    fn keep_bytes(&self) -> i64 {
+        i64::try_from(self.settings().keep).unwrap_or(i64::MAX)
+    }
+}
+
+/// Whether this NATS replica is in contact with the stream's leader. NATS is slow to mark a killed server as
+/// offline, and reports an inactive time of 0 for a server that has never responded.
+fn is_online(replica: &Value) -> bool {
+    let silence = replica["active"].as_u64().unwrap_or(0);
+    replica["offline"] != true && silence < SILENCE_NANOS && (silence > 0 || replica["current"] == true)
+}
+
+/// Returns the name of a pipeline's log in JetStream.
+pub(crate) fn log_name(settings: &Settings, pipeline: &str, id: u64) -> String {
+    format!("disruptor-{}-{pipeline}-{id}", settings.cluster)
+}
+
+/// Returns the subject of its records.
+pub(crate) fn log_subject(settings: &Settings, pipeline: &str, id: u64) -> String {
+    format!("disruptor.{}.{pipeline}.log.{id}", settings.cluster)
+}
+
+/// Returns the name of the stream behind the bucket with the list.
+pub(crate) fn list_name(settings: &Settings) -> String {
+    format!("KV_disruptor-{}", settings.cluster)
+}
+
+/// Returns the subject of a key in that bucket.
+pub(crate) fn list_subject(settings: &Settings, key: &str) -> String {
+    format!("$KV.disruptor-{}.{key}", settings.cluster)
+}

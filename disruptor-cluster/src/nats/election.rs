@@ -1,0 +1,371 @@
+//! Before a node claims leadership in the log, it polls the other replicas for their histories.
+
+use std::cmp::Ordering;
+use std::time::Duration;
+
+use disruptor_engine::Sequence;
+use futures_util::StreamExt;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::rpc::{self, Rpc};
+use super::stamp::Stamp;
+use crate::replication::checkpoint::roster::Roster;
+use crate::replication::checkpoint::term::{Ballot, Divergence, History, MIN_QUORUM_VOTERS, majority};
+
+/// A replica's response to a poll.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Standing {
+    pub(super) node: String,
+    /// The last term that it has accepted.
+    pub(super) ballot: Ballot,
+    pub(super) epoch: u64,
+    pub(super) history: History,
+    /// Whether it could take over.
+    pub(super) can_lead: bool,
+    /// Whether the log continues this replica's history.
+    pub(super) is_attached: bool,
+    /// This and the following fields are encoded as a second value, which earlier versions don't send.
+    #[serde(skip)]
+    pub(super) instance: Option<u64>,
+    /// Its last record, `NatsCheckpoint::record`.
+    #[serde(skip)]
+    pub(super) record: Option<u64>,
+    #[serde(skip)]
+    pub(super) divergence: Option<Divergence>,
+}
+
+impl Standing {
+    fn encode(&self) -> Vec<u8> {
+        rpc::encode(&(self, self.instance, self.record, &self.divergence))
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (standing, rest) = rpc::decode_both(bytes)?;
+        let (instance, record, divergence) = rest.unwrap_or_default();
+        Some(Self { instance, record, divergence, ..standing })
+    }
+
+    pub(super) fn end(&self) -> Sequence {
+        self.history.end
+    }
+
+    fn is_blank(&self) -> bool {
+        self.epoch == 0 && self.history == History::default()
+    }
+}
+
+/// A node that wants to lead.
+#[derive(Debug)]
+pub(super) struct Candidate {
+    pub(super) own: Standing,
+    pub(super) voters: Roster,
+    /// Whether this replica is in the middle of a snapshot, and so has events without the notes between them.
+    pub(super) needs_snapshot: bool,
+    /// A node whose process has exited. The poll doesn't wait for that node's response.
+    pub(super) exited: Option<String>,
+    pub(super) is_quorum: bool,
+    /// Whether this node still lets a replica with more events take over first. It stops doing so after a
+    /// while, because that replica may never succeed.
+    pub(super) is_patient: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Stand,
+    /// Another replica has more events, and will stand for election.
+    Defer,
+    /// Without these nodes, an acknowledged event might be lost.
+    Missing(Vec<String>),
+}
+
+impl Candidate {
+    /// Whether every acknowledged event is on the disks of a majority.
+    pub(super) fn has_quorum(&self) -> bool {
+        self.is_quorum && self.voters.len() >= MIN_QUORUM_VOTERS
+    }
+
+    /// Collects responses from the other replicas until the result of the poll is certain or `timeout` has
+    /// passed.
+    pub(super) async fn poll(&self, rpc: &Rpc, timeout: Duration) -> Vec<Standing> {
+        let mut responses: Vec<Standing> = Vec::new();
+        let collect = async {
+            let mut inbox = rpc.poll().await?;
+            while !self.is_decided(&responses) {
+                // NATS itself responds, with a status, if nobody listens.
+                let message = inbox.next().await.filter(|message| message.status.is_none())?;
+                responses.extend(Standing::decode(&message.payload).filter(|it| it.node != self.own.node));
+            }
+            Some(())
+        };
+        // Replicas that haven't responded by the timeout count as absent.
+        let _ = tokio::time::timeout(timeout, collect).await;
+        responses
+    }
+
+    fn is_decided(&self, responses: &[Standing]) -> bool {
+        let is_settled = |node: &String| {
+            *node == self.own.node
+                || self.exited.as_ref() == Some(node)
+                || responses.iter().any(|it| it.node == *node)
+        };
+        // A replica that is empty or detached from the log may have an outdated list of voters, so it can't
+        // end the poll early.
+        let is_informed = self.own.is_attached && !self.own.is_blank();
+        is_informed
+            && (self.voters.names.iter().all(is_settled)
+                || self.has_quorum() && self.judge(responses) == Verdict::Stand)
+    }
+
+    pub(super) fn judge(&self, responses: &[Standing]) -> Verdict {
+        let own = &self.own;
+        let is_better = |it: &Standing| self.compare(it).then(it.is_attached.cmp(&own.is_attached)).is_gt();
+        let has_better = responses.iter().any(|it| it.can_lead && is_better(it));
+        let is_overruled = responses.iter().any(|it| it.ballot.generation > own.ballot.generation);
+        if is_overruled
+            || has_better && self.is_patient
+            || own.is_blank() && responses.iter().any(|it| it.end() > 0)
+        {
+            return Verdict::Defer;
+        }
+        let needed = match (self.has_quorum(), own.is_attached) {
+            (true, _) => majority(self.voters.len()),
+            // A candidate that becomes the third voter needs one of the others to establish its term.
+            (false, true) if self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS => 1,
+            (false, true) => 0,
+            (false, false) => self.voters.len(),
+        };
+        let missing = self.missing(responses);
+        // A replica with a new name may be a stale clone of a voter that is down. Its vote therefore counts
+        // only if the log vouches for the candidate, or no voter is missing.
+        let is_doubtful = |voter: &&String| {
+            !own.is_attached
+                && !missing.is_empty()
+                && self.holder(voter, responses).is_some_and(|it| it.node != **voter)
+        };
+        let votes = self.voters.names.iter().filter(|voter| !missing.contains(voter) && !is_doubtful(voter));
+        if votes.count() >= needed {
+            Verdict::Stand
+        } else if has_better {
+            Verdict::Defer
+        } else {
+            Verdict::Missing(missing)
+        }
+    }
+
+    /// Compares what another replica has with what the candidate has.
+    fn compare(&self, other: &Standing) -> Ordering {
+        let records =
+            other.record.zip(self.own.record).map_or(Ordering::Equal, |(theirs, own)| theirs.cmp(&own));
+        other.history.cmp(&self.own.history).then(records)
+    }
+
+    /// Returns the response of the replica that has this voter's vote.
+    fn holder<'a>(&'a self, voter: &str, responses: &'a [Standing]) -> Option<&'a Standing> {
+        let all = || responses.iter().chain([&self.own]);
+        let named = all().find(|it| it.node == voter && self.voters.has(voter, it.instance));
+        named.or_else(|| all().find(|it| self.voters.former_name(&it.node, it.instance) == Some(voter)))
+    }
+
+    /// Returns the voters that don't confirm that the candidate has all that they have acknowledged.
+    fn missing(&self, responses: &[Standing]) -> Vec<String> {
+        let agrees = |it: &Standing| {
+            // Every voter has caught up once, so a replica without a rank has lost its events since.
+            let has_forgotten = self.has_quorum() && it.history.ballot == Ballot::default();
+            let has_later_notes = self.needs_snapshot
+                && it.history.ballot == self.own.history.ballot
+                && it.record > self.own.record;
+            self.compare(it).is_le() && !has_forgotten && !has_later_notes
+        };
+        let is_missing = |voter: &&String| !self.holder(voter, responses).is_some_and(agrees);
+        self.voters.names.iter().filter(is_missing).cloned().collect()
+    }
+
+    /// Whether the log's last record shows that the stream has continued without the replicas in this poll.
+    /// `is_unread` says that the record comes after the candidate's last record.
+    pub(super) fn is_outrun(&self, responses: &[Standing], last: &Stamp, is_unread: bool) -> bool {
+        match last.generation.cmp(&self.own.ballot.generation) {
+            // An operator has resolved the stream in favor of another replica, so this replica's list of
+            // voters is obsolete.
+            Ordering::Greater => true,
+            Ordering::Less => false,
+            Ordering::Equal if last.commit.is_some_and(|commit| commit.next > self.own.end()) => true,
+            // With fewer than three voters, the others may have continued without a majority.
+            Ordering::Equal if self.voters.len() < MIN_QUORUM_VOTERS => is_unread,
+            // A voter whose disk was restored denies records that it has confirmed. Only the word of all
+            // voters proves that the unread records were never acknowledged.
+            Ordering::Equal => {
+                is_unread
+                    && last.commit.is_some_and(|it| it.has_majority)
+                    && !self.missing(responses).is_empty()
+            }
+        }
+    }
+
+    /// Returns the voters of the new term, under their current names. With fewer than three voters, no quorum
+    /// is required, and voters that didn't respond to the poll are dropped.
+    pub(super) fn next_voters(&self, responses: &[Standing]) -> Roster {
+        let is_few = self.voters.len() < MIN_QUORUM_VOTERS;
+        let present = |voter: &str| self.holder(voter, responses).filter(|it| it.is_attached || !is_few);
+        let absent = self.voters.names.iter().filter(|voter| is_few && present(voter).is_none());
+        let kept = absent.fold(self.voters.clone(), |kept, voter| kept.without(voter));
+        let next = kept.renamed(|voter| Some(&present(voter)?.node));
+        assert!(is_few || next.len() == self.voters.len(), "an election must not change the majority");
+        if is_few { next.with(&self.own.node, self.own.instance) } else { next }
+    }
+}
+
+/// Responds to polls, even while the node's own thread is waiting for a poll or for its disk.
+pub(super) async fn respond(rpc: Rpc, mut standing: watch::Receiver<Standing>) -> Option<()> {
+    // A replica subscribes to polls only once it has a history. A poll for a new pipeline therefore has no
+    // subscribers, and the leader is elected without waiting for a timeout.
+    standing.wait_for(|standing| !standing.is_blank()).await.ok()?;
+    let mut polls = rpc.subscribe_polls().await.ok()?;
+    loop {
+        if let Some(to) = polls.next().await?.reply {
+            let response = standing.borrow().encode();
+            rpc.respond(to, response.into()).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nats::stamp::Commit;
+    use crate::replication::checkpoint::roster::of_letters;
+
+    fn standing(node: &str, epoch: u64, end: Sequence) -> Standing {
+        let ballot = Ballot { generation: 0, epoch };
+        let history = History { ballot, end };
+        let (instance, record) = (node.chars().next().map(u64::from), Some(20));
+        let (node, divergence) = (node.into(), None);
+        Standing {
+            node,
+            ballot,
+            epoch,
+            history,
+            can_lead: true,
+            is_attached: true,
+            instance,
+            record,
+            divergence,
+        }
+    }
+
+    fn candidate(own: Standing, voters: &[&str]) -> Candidate {
+        let voters = of_letters(&voters.concat());
+        Candidate { own, voters, needs_snapshot: false, exited: None, is_quorum: true, is_patient: false }
+    }
+
+    #[test]
+    fn three_voters_need_a_majority_that_has_no_more_than_the_candidate() {
+        let b = candidate(standing("b", 2, 10), &["a", "b", "c"]);
+        assert_eq!(b.judge(&[]), Verdict::Missing(vec!["a".into(), "c".into()]));
+        assert_eq!(b.judge(&[standing("d", 2, 10)]), Verdict::Missing(vec!["a".into(), "c".into()]));
+        assert_eq!(b.judge(&[standing("c", 2, 10)]), Verdict::Stand);
+        assert_eq!(b.judge(&[standing("c", 1, 99)]), Verdict::Stand, "a later term outranks more events");
+        assert_eq!(b.judge(&[standing("c", 2, 11)]), Verdict::Defer);
+        let both = [standing("a", 2, 11), standing("c", 2, 10)];
+        assert_eq!(b.judge(&both), Verdict::Stand);
+        assert_eq!(Candidate { is_patient: true, ..b }.judge(&both), Verdict::Defer);
+    }
+
+    #[test]
+    fn a_poll_does_not_wait_for_an_exited_leader_and_does_not_count_it() {
+        let (b, ahead) = (candidate(standing("b", 2, 10), &["a", "b", "c"]), [standing("c", 2, 11)]);
+        assert!(!b.is_decided(&ahead));
+        let b = Candidate { exited: Some("a".into()), ..b };
+        assert_eq!((b.is_decided(&ahead), b.judge(&ahead)), (true, Verdict::Defer));
+        assert_eq!(
+            (b.is_decided(&[]), b.judge(&[])),
+            (false, Verdict::Missing(vec!["a".into(), "c".into()]))
+        );
+    }
+
+    #[test]
+    fn one_of_two_voters_goes_on_alone_only_while_the_log_vouches_for_it() {
+        let b = candidate(standing("b", 2, 10), &["a", "b"]);
+        assert_eq!((b.judge(&[]), b.next_voters(&[])), (Verdict::Stand, of_letters("b")));
+        let b = candidate(Standing { is_attached: false, ..b.own }, &["a", "b"]);
+        assert_eq!(b.judge(&[]), Verdict::Missing(vec!["a".into()]));
+        assert_eq!(b.judge(&[standing("a", 2, 9)]), Verdict::Stand);
+    }
+
+    #[test]
+    fn a_candidate_that_would_be_the_third_voter_needs_one_of_the_others() {
+        let c = candidate(standing("c", 0, 10), &["a", "b"]);
+        assert_eq!(c.judge(&[standing("a", 2, 10), standing("b", 2, 10)]), Verdict::Defer);
+        assert_eq!(c.judge(&[standing("a", 2, 10)]), Verdict::Stand, "two voters admit any term");
+        let c = candidate(standing("c", 2, 10), &["a", "b"]);
+        assert_eq!(c.judge(&[standing("a", 2, 11), standing("b", 2, 10)]), Verdict::Stand);
+    }
+
+    #[test]
+    fn a_later_note_or_change_of_voters_outranks_the_same_events() {
+        let later = Standing { record: Some(21), ..standing("c", 2, 10) };
+        let d = candidate(standing("d", 2, 10), &["a", "b", "c", "d", "e"]);
+        assert_eq!(d.judge(&[standing("e", 2, 10), later.clone()]), Verdict::Defer);
+        let b = candidate(standing("b", 2, 11), &["a", "b", "c"]);
+        assert_eq!(b.judge(std::slice::from_ref(&later)), Verdict::Stand, "its last event follows the note");
+        let b = Candidate { needs_snapshot: true, ..b };
+        assert_eq!(b.judge(&[later]), Verdict::Missing(vec!["a".into(), "c".into()]));
+    }
+
+    #[test]
+    fn a_vote_stays_with_its_disk() {
+        let (b, missing) = (candidate(standing("b", 2, 10), &["a", "b", "c"]), vec!["a".into(), "c".into()]);
+        for emptied in [Standing { instance: Some(1), ..standing("c", 2, 10) }, standing("c", 0, 0)] {
+            assert_eq!(b.judge(&[emptied]), Verdict::Missing(missing.clone()));
+        }
+        let renamed = [Standing { node: "new".into(), ..standing("c", 2, 10) }];
+        assert_eq!(b.judge(&renamed), Verdict::Stand);
+        assert_eq!(b.next_voters(&renamed), of_letters("ab").with("new", Some('c'.into())));
+        let b = candidate(Standing { is_attached: false, ..b.own }, &["a", "b", "c"]);
+        let [renamed, a] =
+            [renamed[0].clone(), standing("a", 2, 10)].map(|it| Standing { is_attached: false, ..it });
+        assert_eq!(b.judge(std::slice::from_ref(&renamed)), Verdict::Missing(vec!["a".into()]));
+        assert_eq!(b.judge(&[renamed, a]), Verdict::Stand);
+    }
+
+    #[test]
+    fn disks_keep_their_votes_under_each_others_names() {
+        let named = |node: &str, disk| Standing { node: node.into(), ..standing(disk, 2, 10) };
+        let b = candidate(named("b", "a"), &["a", "b", "c"]);
+        for responses in [&[named("c", "b"), named("a", "c")][..], &[named("c", "b")]] {
+            assert_eq!(b.judge(responses), Verdict::Stand);
+            let next = b.next_voters(responses);
+            assert!(
+                [("b", 'a'), ("c", 'b'), ("a", 'c')].iter().all(|it| next.records(it.0, Some(it.1.into())))
+            );
+        }
+        assert_ne!(b.judge(&[named("c", "a")]), Verdict::Stand, "a clone has no second vote");
+    }
+
+    #[test]
+    fn unread_records_stop_a_majority_unless_nothing_in_them_can_be_acknowledged() {
+        let b = candidate(standing("b", 2, 10), &["a", "b", "c"]);
+        let all = [standing("a", 2, 10), standing("c", 2, 10)];
+        let last = |next, has_majority| Stamp::default().with_commit(Some(Commit { next, has_majority }));
+        assert!(b.is_outrun(&all, &last(11, false), true));
+        assert!(b.is_outrun(&all[1..], &last(10, true), true));
+        assert!(!b.is_outrun(&all, &last(10, true), true));
+        assert!(!b.is_outrun(&all[1..], &last(10, false), true));
+        assert!(!b.is_outrun(&all[1..], &last(10, true), false));
+    }
+
+    #[test]
+    fn a_response_of_an_earlier_version_votes_by_name() {
+        let c = standing("c", 2, 10);
+        assert_eq!(Standing::decode(&c.encode()), Some(c.clone()));
+        let earlier = Standing::decode(&rpc::encode(&c)).expect("it is whole");
+        assert_eq!((earlier.instance, earlier.record), (None, None));
+        assert_eq!(candidate(standing("b", 2, 10), &["a", "b", "c"]).judge(&[earlier]), Verdict::Stand);
+    }
+
+    #[test]
+    fn an_empty_replica_never_begins_a_history_beside_one_with_events() {
+        let stuck = Standing { can_lead: false, ..standing("a", 1, 5) };
+        assert_eq!(candidate(standing("d", 0, 0), &[]).judge(&[stuck]), Verdict::Defer);
+    }
+}

@@ -1,0 +1,190 @@
+//! Catches a replica up directly from the leader. This is needed if the replica is too far behind for the
+//! log, or if the log was rebuilt.
+//!
+//! The replica compares its events with the leader's, discards those that differ, and fetches the rest.
+
+use std::ops::Range;
+
+use disruptor_engine::Sequence;
+use disruptor_engine::replica::{Batch, Progress, SavedState};
+
+use super::copy::{StreamCopy, Taken};
+use super::node::Next;
+use super::record::{Record, fill};
+use super::rpc::{Ask, Rpc};
+use super::snapshot::{Letters, Snapshot, download};
+use crate::Error;
+use crate::replication::checkpoint::term::{Divergence, MIN_QUORUM_VOTERS};
+
+/// How many events are compared at each step of the search for the first difference.
+const PROBE_EVENTS: Sequence = 16;
+
+/// The result of a step.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// There is more to fetch.
+    More,
+    Joined,
+    /// The stream's files must be modified first.
+    After(Next),
+    /// The events of the leader of the term with this id differ from the acknowledged events on this replica.
+    Diverged(u64, Divergence),
+}
+
+impl StreamCopy<'_> {
+    fn gap(&self) -> Error {
+        Error::Gap { next: self.checkpoint.next }
+    }
+
+    /// Takes one step of catching up with the leader.
+    pub(super) async fn join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
+        let Some(mut snapshot) = self.snapshot.take() else { return self.begin_join(rpc, own_name).await };
+        let from = self.checkpoint.next;
+        if from == snapshot.next {
+            if let Some((from, term)) = snapshot.next_letter.zip(snapshot.term.as_mut()) {
+                term.dead_letters.iter().try_for_each(|letter| self.add_dead_letter(letter))?;
+                let page = download(rpc, &Ask::DeadLetters { term: term.term.id, from }).await;
+                let page: Letters =
+                    page.and_then(|it| postcard::from_bytes(&it).ok()).ok_or_else(|| self.gap())?;
+                snapshot.next_letter = page.has_more.then_some(from + page.stored.len() as Sequence);
+                term.dead_letters = page.stored;
+                self.snapshot = Some(snapshot);
+                return Ok(Step::More);
+            }
+            return self.finish_join(snapshot).map(|()| Step::Joined);
+        }
+        let (first, lengths, bytes) = self.fetch(rpc, &snapshot, from..snapshot.next).await?;
+        if first > from && first <= snapshot.next {
+            return Ok(Step::After(Next::Reset(first)));
+        }
+        if first != from || lengths.is_empty() {
+            return Err(self.gap());
+        }
+        match self.take_events(first, &lengths, &bytes)? {
+            Taken::Yes => self.checkpoint.next = first + lengths.len() as Sequence,
+            Taken::Foreign => return Err(self.gap()),
+            Taken::After(next) => return Ok(Step::After(next)),
+        }
+        self.snapshot = Some(snapshot);
+        Ok(Step::More)
+    }
+
+    async fn begin_join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
+        let snapshot =
+            Snapshot::fetch(rpc).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
+        let (end, term) = (self.replica.next_sequence(), snapshot.term.as_ref().map(|it| &it.term));
+        let common = self.common_end(rpc, &snapshot).await?;
+        let is_adopted = self.checkpoint.leader.is_none() && end > 0;
+        if common < end && is_adopted {
+            return Ok(Step::After(Next::Reset(0)));
+        }
+        if common < self.promised() {
+            // The histories have diverged. Only an operator's resolve lets this replica give up its events.
+            let nodes = [own_name.to_owned(), snapshot.leader.map(|leader| leader.node).unwrap_or_default()];
+            let divergence = Divergence { nodes, from: common, ballot: self.checkpoint.ballot() };
+            let is_resolved = term.is_some_and(|it| divergence.is_resolved_by(it.ballot));
+            let diverged = Step::Diverged(term.map_or(0, |term| term.id), divergence);
+            return Ok(if is_resolved { Step::After(Next::Reset(0)) } else { diverged });
+        }
+        // With fewer than three voters, a former leader may have acknowledged events that no other replica
+        // has. After a crash, it doesn't know which ones. Move its stream aside instead of truncating it.
+        let may_be_acknowledged = self.is_quorum
+            && self.checkpoint.is_leader()
+            && self.checkpoint.voters().len() < MIN_QUORUM_VOTERS;
+        if common < end && may_be_acknowledged {
+            return Ok(Step::After(Next::Reset(0)));
+        }
+        (self.checkpoint.next, self.checkpoint.needs_snapshot) = (common.min(snapshot.next), true);
+        if common < end {
+            return Ok(Step::After(Next::Cut(common)));
+        }
+        self.replica.add_timers(&snapshot.timers)?;
+        self.checkpoint.accept(snapshot.leader.clone(), term.cloned());
+        self.snapshot = Some(snapshot);
+        Ok(Step::More)
+    }
+
+    /// Whether the snapshot comes from a leader that this replica may follow. A former leader may still
+    /// respond.
+    fn may_follow(&self, snapshot: &Snapshot) -> bool {
+        let Some(theirs) = &snapshot.term else {
+            let epoch = snapshot.leader.as_ref().map_or(0, |leader| leader.epoch);
+            return epoch >= self.checkpoint.epoch() && snapshot.next >= self.checkpoint.next;
+        };
+        theirs.term.id == self.checkpoint.term_id()
+            || theirs.term.ballot > self.checkpoint.ballot()
+                && (theirs.is_established || self.is_admitted_by(&theirs.term))
+    }
+
+    /// Returns the sequence up to which this replica has the same events as the leader. Each event includes
+    /// its publication time, so histories that have diverged never match again.
+    async fn common_end(&mut self, rpc: &Rpc, snapshot: &Snapshot) -> Result<Sequence, Error> {
+        let theirs = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
+        let mut high = self.replica.next_sequence().min(theirs);
+        let mut low = self.stream.first_sequence()?.min(high);
+        // Invariant: the events below `low` match, and the event at `high` differs or is missing.
+        let (mut end, mut batch) = (high, Batch::default());
+        while low < high {
+            let mut from = low.max(end - PROBE_EVENTS);
+            let mut difference = None;
+            while from < end && difference.is_none() {
+                let (first, lengths, bytes) = self.fetch(rpc, snapshot, from..end).await?;
+                fill(&mut batch, first, &lengths, &bytes, first);
+                difference = self.first_difference(&batch)?;
+                // Events that the leader's retention has removed can't be compared.
+                from = if lengths.is_empty() { end } else { batch.end() };
+            }
+            match difference {
+                Some(sequence) => high = sequence,
+                None => low = end,
+            }
+            end = low + (high - low + 1) / 2;
+        }
+        Ok(high)
+    }
+
+    /// Fetches the leader's first events in this range. Returns their first sequence, their lengths and their
+    /// bytes.
+    async fn fetch(
+        &self,
+        rpc: &Rpc,
+        snapshot: &Snapshot,
+        Range { start: from, end: to }: Range<Sequence>,
+    ) -> Result<(Sequence, Vec<u32>, bytes::Bytes), Error> {
+        let response = match &snapshot.term {
+            Some(it) => download(rpc, &Ask::Stored { term: it.term.id, from, to }).await.map(Into::into),
+            None => rpc.ask(&Ask::Events { from }).await,
+        };
+        let Record::Events { first, mut lengths, bytes } =
+            Record::decode(&response.ok_or_else(|| self.gap())?)?
+        else {
+            return Err(self.gap());
+        };
+        lengths.truncate((to - first).max(0) as usize);
+        Ok((first, lengths, bytes))
+    }
+
+    /// Applies the rest of a snapshot once its events are stored.
+    fn finish_join(&mut self, snapshot: Snapshot) -> Result<(), Error> {
+        let progress: Vec<Progress> = snapshot.progress.into_iter().map(Into::into).collect();
+        let positions = progress.iter().map(|it| (it.consumer.clone(), it.position)).collect();
+        let before = std::mem::replace(&mut self.checkpoint.positions, positions);
+        for removed in before.keys().filter(|consumer| !self.checkpoint.positions.contains_key(*consumer)) {
+            self.replica.remove_consumer(removed)?;
+        }
+        for (consumer, next, bytes) in snapshot.states {
+            self.replica.save_state(&SavedState { consumer, next, bytes })?;
+        }
+        for letter in snapshot.term.iter().flat_map(|it| &it.dead_letters) {
+            self.add_dead_letter(letter)?;
+        }
+        for progress in &progress {
+            self.replica.apply(progress)?;
+        }
+        self.checkpoint.log = snapshot.log;
+        self.checkpoint.checksum = snapshot.term.and_then(|it| it.checksum);
+        self.checkpoint.is_interrupted = snapshot.is_interrupted;
+        self.checkpoint.needs_snapshot = false;
+        Ok(())
+    }
+}

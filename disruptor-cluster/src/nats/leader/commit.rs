@@ -1,0 +1,232 @@
+//! When a leader commits events, and when it must stop accepting them.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Leading;
+use crate::Error;
+use crate::nats::rpc::{Ack, Beat, TermBeat};
+use crate::replication::Role;
+use crate::replication::checkpoint::roster::Roster;
+use crate::replication::checkpoint::term::{Divergence, MIN_QUORUM_VOTERS};
+
+/// The minimum time that a leader keeps accepting events after it loses contact with NATS or with a majority.
+const MIN_ISOLATION: Duration = Duration::from_secs(2);
+
+/// How long a voter may fail to keep up before the leader warns. A restart takes less time.
+const MAX_VOTER_LAPSE: Duration = Duration::from_secs(10);
+
+impl Leading<'_> {
+    /// Returns how long the leader continues without hearing from NATS or from a majority.
+    pub(super) fn isolation_timeout(&self) -> Duration {
+        MIN_ISOLATION.max(self.node.lease() * 2)
+    }
+
+    /// Handles a standby's ack. Returns false if the ack reveals a later term.
+    pub(super) fn handle_ack(&mut self, ack: Ack) -> bool {
+        let is_current = ack.term == self.term.id || ack.ballot < self.term.ballot;
+        // Earlier versions report only the sequence of a divergence.
+        let nodes = || [ack.node.clone(), self.node.own_name().to_owned()];
+        let reported = ack.diverges_at.map(|from| Divergence { nodes: nodes(), from, ballot: ack.ballot });
+        self.must_store |= self.checkpoint.remember(ack.divergence.as_ref().or(reported.as_ref()));
+        self.voters.handle_ack(ack, (self.checkpoint.next, self.checkpoint.log), Instant::now());
+        is_current
+    }
+
+    /// Commits the events that are in the log and on a majority of the voters. The leader starts serving once
+    /// all events from earlier leaders are committed.
+    pub(super) async fn commit(&mut self) -> Result<(), Error> {
+        if self.must_store {
+            self.store().await?;
+        }
+        let (voters, is_quorum) = (&self.term.voters, self.node.is_quorum());
+        if self.checkpoint.divergence.is_some() {
+            return Ok(());
+        }
+        if !self.checkpoint.is_ranked() {
+            if is_quorum && !self.voters.is_established(voters) {
+                return Ok(());
+            }
+            self.checkpoint.set_ranked();
+            self.store().await?;
+            self.beat().await;
+        }
+        let voters = &self.term.voters;
+        let synced = if is_quorum {
+            self.voters.synced(voters, self.checkpoint.next)
+        } else {
+            Some(self.checkpoint.next)
+        };
+        if let Some(synced) = synced {
+            self.has_majority = true;
+            self.source.confirm(if is_quorum { synced.max(self.stream.committed()) } else { synced })?;
+        }
+        self.commit_notes();
+        if !self.has_begun && self.end.is_none() && self.stream.committed() >= self.term.basis.end {
+            assert!(
+                self.checkpoint.is_ranked() && self.checkpoint.is_leader(),
+                "only an established term serves"
+            );
+            self.has_begun = true;
+            self.stream.lead();
+            self.node.host.lead();
+            self.publish_status();
+            self.node.end_resolving();
+            self.beat().await;
+        }
+        Ok(())
+    }
+
+    /// Confirms the notes in the log, once every majority of the voters has a replica that would elect no
+    /// leader without them.
+    fn commit_notes(&mut self) {
+        let Some((count, number)) = self.logged_notes else { return };
+        let (voters, is_quorum) = (&self.term.voters, self.node.is_quorum());
+        // After a crash, an election sees only the stored checkpoint.
+        let own = if is_quorum && voters.len() >= MIN_QUORUM_VOTERS { self.stored_log } else { number };
+        if !is_quorum || self.voters.has_record(voters, own, number) {
+            self.notes.confirm(count);
+            self.logged_notes = None;
+        } else if own < number {
+            self.begin_storing();
+        }
+    }
+
+    /// Refuses events while they would have to be stored in the [reserve](crate::nats::room) of a
+    /// voter. Acks go on, so that retention can make room.
+    pub(super) fn refuse_events_without_room(&mut self) {
+        let (voters, own) = (&self.term.voters, self.node.room.uses_reserve);
+        let full = match self.node.is_quorum() && voters.len() >= MIN_QUORUM_VOTERS {
+            true => self.voters.needed_full(voters, own, self.isolation_timeout(), Instant::now()),
+            false => Vec::new(),
+        };
+        if full != self.full_voters {
+            self.full_voters = full;
+            self.source.refuse_events(self.full_disks());
+        }
+    }
+
+    fn full_disks(&self) -> Option<String> {
+        (!self.full_voters.is_empty()).then(|| {
+            format!(
+                "the disk is full on {}, so no events are accepted; let lagging groups and stages catch up, \
+                 lower the retention, or free some space",
+                self.full_voters.join(", ")
+            )
+        })
+    }
+
+    /// Whether JetStream has been unresponsive for so long that another node may have taken over.
+    pub(super) fn is_isolated(&self) -> bool {
+        self.contact.elapsed() > self.isolation_timeout()
+    }
+
+    /// Returns why no events can be acknowledged now.
+    pub(super) fn obstacle(&self) -> Option<String> {
+        let (timeout, now) = (self.isolation_timeout(), Instant::now());
+        if self.is_isolated() {
+            let silent = || Error::nats("reach the log", "JetStream doesn't respond").to_string();
+            return Some(self.last_error.clone().unwrap_or_else(silent));
+        }
+        if let Some(divergence) = &self.checkpoint.divergence {
+            return Some(divergence.error(&self.node.name).to_string());
+        }
+        let missing =
+            self.voters.missing(&self.term.voters, timeout, now).filter(|_| self.node.is_quorum())?;
+        Some(Error::NoQuorum { pipeline: self.node.name.clone(), missing }.to_string())
+    }
+
+    /// Hands over leadership if this node's disk has failed or its host isn't ready, provided that another
+    /// node can take over.
+    pub(super) fn check_fitness(&mut self) {
+        let not_ready = self.node.readiness().reason();
+        if not_ready.is_none() {
+            self.was_ready = Instant::now();
+        }
+        // Wait a little before handing over. The application may be about to fail on the standbys for the
+        // same reason, and they need time to report that.
+        let not_ready = not_ready.filter(|_| self.was_ready.elapsed() >= self.node.lease() * 2 / 3);
+        if self.end.is_none()
+            && let Some(reason) = self.stream.unavailable().or_else(|| self.node.host.problem()).or(not_ready)
+            && let Some(successor) = self.voters.successor(self.node.lease(), Instant::now())
+        {
+            self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));
+            self.node.set_unfit();
+            // Otherwise, full replicas would keep handing over to each other.
+            self.node.room.uses_reserve |= self.stream.unavailable().is_some();
+            self.node.check_room();
+            self.begin_end(Some(successor), self.node.lease() * 4, super::Next::Open);
+        }
+    }
+
+    /// Schedules adding or removing a voter, once a majority has stored the previous voter change.
+    pub(super) fn check_voters(&mut self) {
+        let (voters, now) = (&self.term.voters, Instant::now());
+        self.notes.save_whole_groups(self.voters.has_earlier_version(voters, self.node.lease(), now));
+        self.voters_record.take_if(|number| self.voters.has_record(voters, self.stored_log, *number));
+        // With two voters, don't wait for a majority. That would need the ack of the other voter, which could
+        // then never be removed after it fails.
+        let is_settled = voters.len() == 2 || self.voters_record.is_none();
+        // Normally the voters change only after a majority has accepted the term. With two voters, however,
+        // the other voter may fail between the poll and accepting the term. This node could have won the
+        // election alone, so it may also remove that voter and continue alone.
+        let may_continue_alone = |next: &Roster| next.len() == 1 && !self.term.is_rebuild;
+        if is_settled && self.end.is_none() && !self.is_lost {
+            let next = self.voters.change(voters, self.recent.1, self.node.lease(), now);
+            self.next_voters = next.filter(|next| self.checkpoint.is_ranked() || may_continue_alone(next));
+        }
+        if now - self.recent.0 >= self.node.lease() / 5 {
+            self.recent = (now, self.checkpoint.next);
+        }
+    }
+
+    pub(super) async fn beat(&mut self) {
+        self.beat_at(self.checkpoint.log, self.checkpoint.checksum).await;
+    }
+
+    /// Sends a heartbeat that announces this record.
+    pub(super) async fn beat_at(&mut self, log: u64, checksum: Option<u32>) {
+        // Send no heartbeats while cut off from JetStream. They would keep the standbys from taking over,
+        // although this leader can't write.
+        if !self.is_isolated() {
+            let term = TermBeat {
+                ballot: self.term.ballot,
+                term: self.term.id,
+                checksum,
+                is_established: self.checkpoint.is_ranked(),
+                is_serving: self.is_serving,
+                committed: self.stream.committed(),
+            };
+            let beat = Beat { epoch: self.checkpoint.epoch(), log, next: self.checkpoint.next };
+            self.node.rpc.beat(beat, term, self.checkpoint.divergence.as_ref()).await;
+        }
+    }
+
+    /// Publishes the status. A leader that can't acknowledge events reports itself as a standby, so that
+    /// clients fail fast.
+    pub(super) fn publish_status(&mut self) {
+        let obstacle = self.obstacle();
+        self.is_serving = self.has_begun && obstacle.is_none() && !self.has_handed_over;
+        let too_large = self.backlog.problem().map(|problem| problem.to_string());
+        let lapsed = self.voters.lapsed(&self.term.voters, MAX_VOTER_LAPSE, Instant::now());
+        let lapsed = (self.is_serving && !lapsed.is_empty()).then(|| {
+            format!(
+                "the replicas on {} don't keep up; check these servers and their disks",
+                lapsed.join(", ")
+            )
+        });
+        let full = self.full_disks();
+        self.node.warnings = full.iter().chain(&too_large).cloned().chain(lapsed).collect();
+        let problem = obstacle.or_else(|| self.last_error.clone()).or(full).or(too_large);
+        let leader = self.checkpoint.leader.as_ref().filter(|_| self.is_serving);
+        let next = if self.node.is_quorum() { self.stream.committed() } else { self.checkpoint.next };
+        self.node.show(self.checkpoint, self.source.limit(), true);
+        self.node.publish_status(self.is_serving, |status| {
+            status.role = if leader.is_some() { Role::Leader } else { Role::Standby };
+            (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
+            (status.epoch, status.next, status.lag, status.problem) =
+                (self.checkpoint.epoch(), next, 0, problem);
+        });
+    }
+}

@@ -1,0 +1,42 @@
+//! How a leader steps down gracefully.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Content, End, Leading, Next};
+use crate::nats::record::Record;
+
+impl Leading<'_> {
+    /// Stops accepting events, and lets the pending ones reach the log.
+    pub(super) fn begin_end(&mut self, to: Option<String>, limit: Duration, then: Next) {
+        let end = self.end.get_or_insert(End { to, until: Instant::now() + limit, then });
+        if then == Next::Stop {
+            end.then = then;
+        }
+        self.stream.clone().close();
+    }
+
+    /// Returns what this node does after stepping down.
+    pub(super) fn after_end(&self) -> Next {
+        self.end.as_ref().map_or(Next::Open, |end| end.then)
+    }
+
+    /// Writes the handover once everything is committed. Returns true if the leader should stop without a
+    /// handover.
+    pub(super) async fn hand_over(&mut self) -> bool {
+        let Some(End { to, until, .. }) = &self.end else { return false };
+        let is_committed = self.stream.committed() >= self.checkpoint.next;
+        let is_sent = self.has_all && self.flights.is_empty() && self.backlog.is_empty() && !self.is_lost;
+        if !(is_sent && is_committed) {
+            return Instant::now() >= *until || self.obstacle().is_some();
+        }
+        let message = self.encoder.record(&Record::Handover { to: to.clone() });
+        // Stop reporting this node as the leader before sending the handover, because the next leader may
+        // start before this node has closed its files.
+        self.has_handed_over = true;
+        self.publish_status();
+        self.send(message, Content::Handover, None).await;
+        false
+    }
+}

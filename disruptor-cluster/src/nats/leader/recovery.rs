@@ -1,0 +1,116 @@
+//! How a leader recovers from records lost in flight, and how it detects a lost log while idle.
+
+use futures_util::future::LocalBoxFuture;
+use tokio::time::Instant;
+
+use super::{Content, Leading};
+use crate::Error;
+use crate::nats::log::{Entry, leaderless};
+use crate::nats::node::RETRY_DELAY;
+use crate::nats::record::{Leader, Record};
+use crate::replication::checkpoint::term::Term;
+
+impl Leading<'_> {
+    /// Reads the log after a record was lost, and begins a new epoch. Returns whether this node still leads.
+    pub(super) async fn recover(&mut self) -> Result<bool, Error> {
+        self.publish_status();
+        match self.read_back().await {
+            Ok(true) => {
+                // While the NATS servers are electing the log's leader, they reject every request
+                // immediately.
+                tokio::time::sleep(self.backoff.next_delay()).await;
+                self.voters.restart_timeouts(Instant::now());
+                self.next_voters = None;
+                self.begin_epoch().await;
+            }
+            Ok(false) => return Ok(false),
+            Err(error @ Error::Nats { .. }) => {
+                self.mark_lost(&error);
+                self.publish_status();
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(true)
+    }
+
+    /// Reads back which in-flight records reached the log, and prepares to resend the others. Returns whether
+    /// this node still leads.
+    async fn read_back(&mut self) -> Result<bool, Error> {
+        let end = self.log.check(self.checkpoint).await?.ok_or_else(leaderless)?;
+        if !end.is_intact {
+            return Err(Error::Log);
+        }
+        loop {
+            let stored = match self.log.get_surely(self.checkpoint.log + 1).await? {
+                Entry::Record(stored) => stored,
+                Entry::Next => break,
+                // Retention has already removed the record. The log can only have grown that much if another
+                // node has taken over.
+                Entry::Removed => return Ok(false),
+            };
+            let (record, stamp) = (stored.decode()?, &stored.stamp);
+            if stamp.epoch > Some(self.checkpoint.epoch())
+                && stamp.term().is_none_or(|it| it.id != self.term.id)
+            {
+                return Ok(false);
+            }
+            match record {
+                _ if !self.checkpoint.counts(&record, stamp) => self.checkpoint.skip(),
+                Record::Handover { .. } => return Ok(false),
+                Record::Leader(_) if stamp.term().is_none_or(|it| it.id != self.term.id) => return Ok(false),
+                _ if !self.checkpoint.is_continued_by(stamp) => return Err(Error::Log),
+                _ => {
+                    self.advance_past(&record, stamp);
+                    self.flights.retain(|flight| flight.number != self.checkpoint.log);
+                }
+            }
+        }
+        let size = self.record_size();
+        for flight in self.flights.drain(..).rev() {
+            if let Content::Consumers(record) = flight.content {
+                self.backlog.put_back(record, size);
+            }
+        }
+        (self.bytes, self.is_lost, self.has_all) = (0, false, false);
+        self.sent = (self.checkpoint.log, self.checkpoint.checksum);
+        self.event_parts.clear();
+        self.source.seek(self.checkpoint.next);
+        Ok(true)
+    }
+
+    /// Begins a new epoch, either to change the voters or to invalidate lost records that may still arrive.
+    pub(super) async fn begin_epoch(&mut self) {
+        let last = self.checkpoint.leader.clone().expect("the log names this node");
+        let record = Record::Leader(Leader { epoch: last.epoch + 1, next: self.checkpoint.next, ..last });
+        let voters = self.next_voters.take().unwrap_or_else(|| self.term.voters.clone());
+        let term = Term { voters, is_rebuild: false, ..self.term.clone() };
+        let message = self.encoder.record(&record);
+        self.send(message, Content::Epoch(record), Some(&term)).await;
+    }
+
+    /// Handles the response to a probe, which shows whether the log has lost records.
+    pub(super) fn take_probe(&mut self, is_intact: Result<bool, Error>) {
+        self.probe = None;
+        match is_intact {
+            Ok(true) if self.flights.is_empty() && !self.is_lost => {
+                if self.is_isolated() {
+                    self.voters.restart_timeouts(Instant::now());
+                }
+                (self.contact, self.last_error) = (Instant::now(), None);
+            }
+            Ok(is_intact) => self.is_lost |= !is_intact,
+            Err(error) => self.last_error = Some(error.to_string()),
+        }
+    }
+}
+
+/// Waits for the response to a probe. Returns whether the log still has the expected record.
+pub(super) async fn probed(
+    probe: &mut Option<(LocalBoxFuture<'_, Result<u64, Error>>, u64)>,
+) -> Result<bool, Error> {
+    match probe {
+        Some((last, known)) => Ok(last.await? >= *known),
+        None => std::future::pending().await,
+    }
+}

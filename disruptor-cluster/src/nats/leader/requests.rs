@@ -1,0 +1,61 @@
+//! Responds to requests from standbys.
+
+use bytes::Bytes;
+use disruptor_engine::replica::Batch;
+use tokio::time::Instant;
+
+use super::{Leading, Next};
+use crate::Error;
+use crate::nats::heal::damage_of;
+use crate::nats::rpc::{self, Ask};
+use crate::nats::snapshot::{Letters, Snapshot};
+
+impl Leading<'_> {
+    /// If a request meets damage, the leader goes on until it has handed over. Without a successor, it closes its
+    /// stream now and then, because the replica that asks may be able to fill the gap.
+    pub(super) async fn respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
+        let result = self.read_and_respond(request).await;
+        let Some(damage) = result.as_ref().err().and_then(damage_of) else { return result };
+        self.stream.report_damage(damage);
+        let has_successor = self.voters.successor(self.node.lease(), Instant::now()).is_some();
+        if !has_successor && self.node.healing.is_due_on_leader() { result } else { Ok(()) }
+    }
+
+    async fn read_and_respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
+        let Some((ask, wants_pages)) =
+            rpc::decode_both(&request.payload).filter(|_| self.node.rpc.is_own(&request))
+        else {
+            return Ok(());
+        };
+        let (size, mut batch) = (self.record_size(), Batch::default());
+        let response = match ask {
+            Ask::Events { from } => {
+                // Serve only events that are already in the log. Later events may be discarded, because
+                // another node may have taken over without this node knowing.
+                self.source.read_stored(from..self.checkpoint.next, &mut batch, size)?;
+                Some(self.encoder.events(&batch))
+            }
+            Ask::Stored { term, from, to } if term == self.term.id => {
+                self.source.read_stored_whole(from..to, &mut batch, size)?;
+                self.downloads.begin(self.encoder.events(&batch).into(), size).map(Bytes::from)
+            }
+            Ask::Snapshot => {
+                let snapshot = Snapshot::take(self.source, self.checkpoint, wants_pages == Some(true))?;
+                self.downloads.begin(snapshot, size).map(Bytes::from)
+            }
+            Ask::DeadLetters { term, from } if term == self.term.id => {
+                self.downloads.begin(rpc::encode(&Letters::read(self.source, from)?), size).map(Bytes::from)
+            }
+            Ask::Part { id, offset } => self.downloads.part(id, offset, size).map(Bytes::from),
+            Ask::Handover { to } if to != self.node.own_name() && self.has_begun => {
+                self.begin_end(Some(to), self.node.lease() * 4, Next::Open);
+                None
+            }
+            Ask::Handover { .. } | Ask::Stored { .. } | Ask::DeadLetters { .. } | Ask::Progress => None,
+        };
+        if let Some((to, response)) = request.reply.zip(response) {
+            self.node.rpc.respond(to, response).await;
+        }
+        Ok(())
+    }
+}

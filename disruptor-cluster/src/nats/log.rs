@@ -1,0 +1,286 @@
+//! The log of a replicated stream: a JetStream stream that only one node at a time can write to.
+//!
+//! Each record carries the number of the previous record (`Nats-Expected-Last-Sequence`). JetStream rejects
+//! the record if another node has written in between. This fences off a former leader, however long it was
+//! disconnected.
+//!
+//! This check alone isn't enough, because a former leader may have several records in flight. The new
+//! leader's first record takes the number of the first of them, which is rejected. The former leader's second
+//! record then has the expected number, and JetStream accepts it. Each record therefore also carries its
+//! leader's epoch, and `NatsCheckpoint::counts` tells readers which records to skip.
+//! For the same reason, a leader never sends two records with the same number in one epoch.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::jetstream::context::{PublishError, PublishErrorKind, RequestErrorKind};
+use async_nats::jetstream::message::{PublishMessage, StreamMessage};
+use async_nats::jetstream::publish::PublishAck;
+use async_nats::jetstream::stream::{self, DirectGetErrorKind, PeerInfo, RawMessageErrorKind, Stream};
+use async_nats::{HeaderMap, Subscriber};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use super::connection::Nats;
+use super::connection::provision::log_subject;
+use super::record::Record;
+use super::stamp::Stamp;
+use crate::Error;
+use crate::replication::checkpoint::NatsCheckpoint;
+use crate::replication::checkpoint::term::majority;
+
+/// The timeout for JetStream requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The timeout after which a request is retried, in case the server that received it is down.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a server may be silent before it is suspected. Servers send a heartbeat every second.
+const MAX_SILENCE: Duration = Duration::from_secs(2);
+
+/// The delay before a server is asked again for a record that it should have.
+const REFETCH_DELAY: Duration = Duration::from_millis(5);
+
+/// How many times a record is requested from any server before falling back to the log's leader, which is
+/// more expensive.
+const MAX_MISSES: u32 = 10;
+
+/// JetStream's pending response to a record.
+pub(crate) type PendingAck = Pin<Box<dyn Future<Output = Result<PublishAck, PublishError>> + Send>>;
+
+/// The log of one replicated stream.
+#[derive(Clone, Debug)]
+pub(crate) struct Log {
+    cluster: Arc<Nats>,
+    pipeline: String,
+    id: u64,
+    stream: Stream,
+    subject: String,
+}
+
+/// A record that isn't decoded yet, which keeps the read-ahead buffer small.
+#[derive(Debug)]
+pub(crate) struct Stored {
+    message: Bytes,
+    pub(crate) stamp: Stamp,
+}
+
+impl Stored {
+    pub(crate) fn new(message: Bytes, headers: &HeaderMap) -> Self {
+        Self { message, stamp: Stamp::read(headers) }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.message.len()
+    }
+
+    /// Decodes the record. A record that was corrupted in NATS is treated as lost, because the replicas have
+    /// its content.
+    pub(crate) fn decode(&self) -> Result<Record, Error> {
+        if self.stamp.fits(&self.message) { Record::decode(&self.message) } else { Err(Error::Log) }
+    }
+}
+
+/// The result of reading a record by its number.
+#[derive(Debug)]
+pub(crate) enum Entry {
+    Record(Stored),
+    /// It hasn't been written yet.
+    Next,
+    /// Retention has removed it, or NATS has lost it.
+    Removed,
+}
+
+/// The end of the log, as seen from a replica's checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogEnd {
+    /// The number of the last record.
+    pub(crate) last: u64,
+    /// Whether the log still contains the records that the replica has read.
+    pub(crate) is_intact: bool,
+}
+
+impl Log {
+    /// Opens the log of a pipeline, or creates it.
+    pub(crate) async fn open(cluster: &Arc<Nats>, pipeline: &str, id: u64) -> Result<Self, Error> {
+        let stream = cluster.provision_log(pipeline, id).await?;
+        let subject = log_subject(cluster.settings(), pipeline, id);
+        Ok(Self { cluster: Arc::clone(cluster), pipeline: pipeline.to_owned(), id, stream, subject })
+    }
+
+    /// Subscribes to the records that leaders send from now on, whether or not JetStream accepts them.
+    pub(crate) async fn overhear(&self) -> Result<Subscriber, Error> {
+        let sent = self.cluster.client().subscribe(self.subject.clone()).await;
+        sent.map_err(|error| Error::nats("listen to the leader", error))
+    }
+
+    /// Sends a record. It must follow the one with the number `after`.
+    pub(crate) async fn append(&self, record: Bytes, stamp: &Stamp, after: u64) -> Result<PendingAck, Error> {
+        let message =
+            PublishMessage::build().payload(record).headers(stamp.headers()).expected_last_sequence(after);
+        let disconnect = self.cluster.disconnects().next();
+        let sent = self.cluster.context().send_publish(self.subject.clone(), message).await;
+        let answer = sent.map_err(|error| Error::nats("write to the log", error))?.into_future();
+        Ok(Box::pin(async {
+            tokio::select! {
+                answer = answer => answer,
+                () = disconnect => Err(PublishError::new(PublishErrorKind::BrokenPipe)),
+            }
+        }))
+    }
+
+    /// Returns the record with this number, which is known to be written.
+    pub(crate) async fn get(&self, number: u64) -> Result<Entry, Error> {
+        for _ in 0..MAX_MISSES {
+            match self.ask("read the log", ATTEMPT_TIMEOUT, self.stream.direct_get(number)).await {
+                Ok(Ok(message)) => return Ok(read(message)),
+                // The record exists, so the NATS server that responded must be lagging. Retry after a short
+                // delay.
+                Ok(Err(error)) if matches!(error.kind(), DirectGetErrorKind::NotFound) => {
+                    tokio::time::sleep(REFETCH_DELAY).await;
+                }
+                _ => break,
+            }
+        }
+        self.get_surely(number).await
+    }
+
+    /// Returns the record with this number from the log's leader. The previous record must be known to exist.
+    pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
+        let state = self.state().await?.ok_or_else(leaderless)?;
+        if state.last_sequence + 1 < number {
+            return Err(Error::Log);
+        }
+        if number < state.first_sequence {
+            return Ok(Entry::Removed);
+        }
+        if number > state.last_sequence {
+            return Ok(Entry::Next);
+        }
+        let message = self.ask("read the log", REQUEST_TIMEOUT, self.stream.get_raw_message(number)).await?;
+        match message {
+            Ok(message) => Ok(read(message)),
+            Err(error) if matches!(error.kind(), RawMessageErrorKind::NoMessageFound) => Ok(Entry::Removed),
+            Err(error) => Err(Error::nats("read the log", error)),
+        }
+    }
+
+    /// Compares the log with a replica's checkpoint. Returns `None` if the log's [state](Self::state) is
+    /// unknown.
+    pub(crate) async fn check(&self, checkpoint: &NatsCheckpoint) -> Result<Option<LogEnd>, Error> {
+        let Some(state) = self.state().await? else { return Ok(None) };
+        let last = state.last_sequence;
+        // The checksums can be compared only if the replica has read exactly up to the log's last record. In
+        // all other cases, a mismatch is detected when the replica reads the next valid record.
+        if last == checkpoint.log && checkpoint.checksum.is_some() && !checkpoint.is_interrupted {
+            let entry = self.get_surely(last).await?;
+            let is_intact = matches!(entry, Entry::Record(it) if it.stamp.checksum() == checkpoint.checksum);
+            return Ok(Some(LogEnd { last, is_intact }));
+        }
+        Ok(Some(LogEnd { last, is_intact: last >= checkpoint.log }))
+    }
+
+    /// Moves the log's leadership off this NATS server. Losing the log's leader stops all writes for 4 to 9
+    /// seconds, and no setting of nats-server shortens that.
+    pub(crate) async fn keep_away_from(&self, server: &str) -> Result<(), Error> {
+        let Some(cluster) = self.info().await?.cluster else { return Ok(()) };
+        let is_there =
+            |replica: &&PeerInfo| replica.current && !replica.offline && replica.active < MAX_SILENCE;
+        let other = cluster.replicas.iter().find(is_there);
+        let Some(other) = other.filter(|_| cluster.leader.as_deref() == Some(server)) else { return Ok(()) };
+        let subject = format!("STREAM.LEADER.STEPDOWN.{}", self.stream.cached_info().config.name);
+        let wish = serde_json::json!({"placement": {"preferred": other.name}});
+        let answer: Result<serde_json::Value, _> = self.cluster.context().request(subject, &wish).await;
+        answer.map_err(|error| Error::nats("move the log's leader", error))?;
+        // Wait for the new leader's election, because records sent before then would be lost.
+        while self.info().await.ok().and_then(|info| info.cluster?.leader).is_none_or(|now| now == server) {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the server that leads the log, in a cluster of servers.
+    pub(crate) async fn leader(&self) -> Result<Option<String>, Error> {
+        Ok(self.info().await?.cluster.and_then(|cluster| cluster.leader))
+    }
+
+    /// Returns the number of the last record.
+    pub(crate) async fn last(&self) -> Result<u64, Error> {
+        Ok(self.state().await?.ok_or_else(leaderless)?.last_sequence)
+    }
+
+    /// Like [`last`](Self::last), but fails if the log isn't writable. A read alone can't tell, because the
+    /// log's leader keeps responding for about ten seconds after it has lost its peers.
+    pub(crate) async fn probe(&self) -> Result<u64, Error> {
+        let info = self.info().await?;
+        // While the log has no leader, any NATS server may respond. Trust the list of replicas only if the
+        // response names a leader.
+        let led = info.cluster.filter(|cluster| cluster.leader.is_some());
+        let others = led.map(|cluster| cluster.replicas).unwrap_or_default();
+        let heard = others.iter().filter(|other| !other.offline && other.active < MAX_SILENCE).count();
+        if 1 + heard < majority(info.config.num_replicas) {
+            return Err(Error::nats("write to the log", "most of its NATS servers don't respond"));
+        }
+        Ok(info.state.last_sequence)
+    }
+
+    /// Returns the log's state, or `None` if the response came from a NATS server that knows no leader of the
+    /// log. Such a server reports its own replica, which may be far behind. It does so even while the other
+    /// servers have a leader, and JetStream passes on only the first response.
+    async fn state(&self) -> Result<Option<stream::State>, Error> {
+        let info = self.info().await?;
+        let is_led = info.cluster.is_none_or(|cluster| cluster.leader.is_some());
+        Ok(is_led.then_some(info.state))
+    }
+
+    async fn info(&self) -> Result<stream::Info, Error> {
+        let ask_again = async {
+            let mut requests = FuturesUnordered::new();
+            loop {
+                requests.push(self.stream.get_info());
+                // Requests get no response while the servers elect a new leader for the log.
+                if let Ok(Some(info)) = tokio::time::timeout(ATTEMPT_TIMEOUT, requests.next()).await {
+                    return info;
+                }
+            }
+        };
+        let info = self.ask("inspect the log", REQUEST_TIMEOUT, ask_again).await?;
+        match info {
+            // JetStream responded that the log doesn't exist, so it has lost the log.
+            Err(error) if error.kind() == RequestErrorKind::Other => {
+                Ok(self.cluster.provision_log(&self.pipeline, self.id).await?.cached_info().clone())
+            }
+            info => info.map_err(|error| Error::nats("inspect the log", error)),
+        }
+    }
+
+    /// Waits for a response until the timeout, or until the connection is lost.
+    async fn ask<T>(
+        &self,
+        what: &'static str,
+        limit: Duration,
+        answer: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        let disconnect = self.cluster.disconnects().next();
+        tokio::select! {
+            answer = tokio::time::timeout(limit, answer) => answer.map_err(|late| Error::nats(what, late)),
+            () = disconnect => Err(Error::nats(what, "the connection was lost")),
+        }
+    }
+}
+
+/// The error for a log whose [state](Log::state) is unknown.
+pub(crate) fn leaderless() -> Error {
+    Error::nats("inspect the log", "a NATS server knows no leader of it")
+}
+
+fn read(message: StreamMessage) -> Entry {
+    Entry::Record(Stored::new(message.payload, &message.headers))
+}
+
+/// Whether the write failed because another record was written first.
+pub(crate) fn is_overtaken(error: &PublishError) -> bool {
+    error.kind() == PublishErrorKind::WrongLastSequence
+}

@@ -1,0 +1,95 @@
+//! The latest records, as the leader sent them. A standby that keeps up doesn't have to fetch them from
+//! JetStream, which saves a round trip before each ack.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use disruptor_engine::memory::{Account, Reservation, Use};
+use futures_util::StreamExt;
+
+use super::log::{Log, Stored};
+use crate::Error;
+use crate::replication::Task;
+
+const MAX_RECORDS: usize = 256;
+const MAX_BYTES: usize = 32 << 20;
+
+/// Records that were sent to the log. JetStream may have rejected any of them.
+#[derive(Debug)]
+pub(super) struct Recent {
+    cache: Arc<Mutex<Cache>>,
+    _listener: Task,
+}
+
+#[derive(Debug)]
+struct Cache {
+    records: VecDeque<Stored>,
+    memory: Reservation,
+}
+
+impl Cache {
+    /// Evicts the oldest records until the rest fit into the limits and into the memory budget.
+    fn fit(&mut self) {
+        loop {
+            let bytes = self.records.iter().map(Stored::len).sum();
+            if self.records.len() <= MAX_RECORDS && bytes <= MAX_BYTES && self.memory.try_resize(bytes) {
+                return;
+            }
+            self.records.pop_front();
+        }
+    }
+}
+
+impl Recent {
+    pub(super) async fn listen(log: &Log, account: &Account) -> Result<Self, Error> {
+        let mut sent = log.overhear().await?;
+        let cache =
+            Arc::new(Mutex::new(Cache { records: VecDeque::new(), memory: account.empty(Use::Replication) }));
+        let shared = Arc::clone(&cache);
+        // Receive on a separate task that drops the oldest records. Otherwise messages would pile up without
+        // limit while the standby waits for its disk.
+        let listener = tokio::spawn(async move {
+            while let Some(message) = sent.next().await {
+                let mut cache = shared.lock().unwrap_or_else(PoisonError::into_inner);
+                cache.records.push_back(Stored::new(message.payload, &message.headers.unwrap_or_default()));
+                cache.fit();
+            }
+        });
+        Ok(Self { cache, _listener: Task(listener) })
+    }
+
+    /// Removes the `count` records between the two checksums, if all of them are cached. The leader announces
+    /// only checksums of records that JetStream has accepted, and each checksum also covers all earlier
+    /// records.
+    pub(super) fn take(&self, from: u32, to: u32, count: u64) -> Option<Vec<Stored>> {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = cache.records.iter().rposition(|it| it.stamp.checksum() == Some(to))?;
+        let (mut chain, mut wanted) = (Vec::new(), to);
+        for record in cache.records.drain(..=last).rev() {
+            if let Some(link) = record.stamp.link.filter(|link| link.own == wanted && wanted != from) {
+                wanted = link.previous;
+                chain.push(record);
+            }
+        }
+        cache.fit();
+        chain.reverse();
+        (wanted == from && chain.len() as u64 == count).then_some(chain)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use disruptor_engine::memory::Budget;
+
+    use super::*;
+
+    #[test]
+    fn the_cache_stays_within_the_memory_budget() {
+        let account = Budget::new(16 << 20).account("orders");
+        let record = || Stored::new(vec![0; 512 << 10].into(), &async_nats::HeaderMap::new());
+        let records = std::iter::repeat_with(record).take(20).collect();
+        let mut cache = Cache { records, memory: account.empty(Use::Replication) };
+        cache.fit();
+        assert_eq!((cache.records.len(), account.used(Use::Replication)), (4, 2 << 20));
+    }
+}

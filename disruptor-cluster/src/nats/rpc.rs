@@ -1,0 +1,251 @@
+//! Messages between nodes outside the log. Any of them can be lost, and is then resent.
+//!
+//! Messages are encoded with `postcard`. Earlier versions ignore trailing bytes, so newer fields are appended
+//! as a second value.
+
+use async_nats::{HeaderMap, Message, Subscriber};
+use bytes::Bytes;
+use disruptor_engine::Sequence;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::connection::Nats;
+use crate::Error;
+use crate::replication::checkpoint::term::{Ballot, Divergence};
+
+/// The header with the id of the log. It keeps two pipelines with the same name apart on shared subjects.
+const LOG_ID: &str = "Disruptor-Log";
+
+/// The leader's heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Beat {
+    pub(super) epoch: u64,
+    /// The number of its last record.
+    pub(super) log: u64,
+    /// The sequence after the last event in the log.
+    pub(super) next: Sequence,
+}
+
+/// The fields that newer versions append to a heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TermBeat {
+    pub(super) ballot: Ballot,
+    pub(super) term: u64,
+    /// The checksum of the leader's last record.
+    pub(super) checksum: Option<u32>,
+    /// Whether a majority has accepted the term.
+    pub(super) is_established: bool,
+    /// Whether the leader accepts events.
+    pub(super) is_serving: bool,
+    /// The sequence after the last acknowledged event.
+    pub(super) committed: Sequence,
+}
+
+/// What a standby has synced to disk. The standby sends this after every heartbeat that changes its progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Ack {
+    pub(super) node: String,
+    /// The last term that it has accepted, and that term's id.
+    pub(super) ballot: Ballot,
+    pub(super) term: u64,
+    /// The number of its last record.
+    pub(super) log: u64,
+    /// The sequence after the standby's last event. Set once the standby has all the events that the leader
+    /// had when elected.
+    pub(super) next: Option<Sequence>,
+    pub(super) can_lead: bool,
+    pub(super) is_leaving: bool,
+    /// The first acknowledged event that differs from the leader's.
+    pub(super) diverges_at: Option<Sequence>,
+    /// This and the following fields are encoded as a second value, which earlier versions don't send.
+    #[serde(skip)]
+    pub(super) instance: Option<u64>,
+    /// Whether its host isn't [complete](super::Host::is_complete).
+    #[serde(skip)]
+    pub(super) is_incomplete: bool,
+    #[serde(skip)]
+    pub(super) divergence: Option<Divergence>,
+    /// Whether its disk is full, apart from the [reserve](super::room).
+    #[serde(skip)]
+    pub(super) uses_reserve: bool,
+}
+
+impl Ack {
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (ack, rest) = decode_both(bytes)?;
+        let (instance, is_incomplete, divergence, uses_reserve) = rest.unwrap_or_default();
+        Some(Self { instance, is_incomplete, divergence, uses_reserve, ..ack })
+    }
+}
+
+/// A standby's request to the leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Ask {
+    /// The predecessor of [`Stored`](Self::Stored), sent by earlier versions. The response is a record of
+    /// events.
+    Events { from: Sequence },
+    /// The predecessor of `Snapshot`, sent by earlier versions. It gets no response. The variant is kept so
+    /// that the other variants keep their discriminants.
+    Progress,
+    /// Hand over to this node. The only response is the handover itself.
+    Handover { to: String },
+    /// The first part of a new snapshot.
+    Snapshot,
+    /// A later part of a snapshot, or of stored events.
+    Part { id: u64, offset: usize },
+    /// Asks this term's leader for the events in this range. The response is the first chunk of a record that
+    /// contains them.
+    Stored { term: u64, from: Sequence, to: Sequence },
+    /// Asks this term's leader for the page of dead letters that starts with this number.
+    DeadLetters { term: u64, from: Sequence },
+}
+
+/// The subjects of one pipeline.
+#[derive(Clone, Debug)]
+pub(super) struct Rpc {
+    client: async_nats::Client,
+    prefix: String,
+    id: String,
+    /// The node that gets the requests in place of the leader.
+    node: Option<String>,
+}
+
+impl Rpc {
+    pub(super) fn new(cluster: &Nats, pipeline: &str, id: u64) -> Self {
+        let prefix = format!("disruptor.{}.{pipeline}", cluster.settings().cluster);
+        Self { client: cluster.client().clone(), prefix, id: id.to_string(), node: None }
+    }
+
+    /// Returns the subjects on which requests go to this node, whatever its role. Earlier versions don't listen
+    /// there.
+    pub(super) fn to_node(&self, node: &str) -> Self {
+        Self { node: Some(node.to_owned()), ..self.clone() }
+    }
+
+    fn requests(&self) -> String {
+        match &self.node {
+            Some(node) => format!("{}.{node}", self.own("salvage")),
+            None => self.shared("ask"),
+        }
+    }
+
+    /// Returns a subject that earlier versions use, too. It doesn't name the log.
+    fn shared(&self, kind: &str) -> String {
+        format!("{}.{kind}", self.prefix)
+    }
+
+    fn own(&self, kind: &str) -> String {
+        format!("{}.{kind}.{}", self.prefix, self.id)
+    }
+
+    fn headers(&self) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        headers.insert(LOG_ID, self.id.as_str());
+        headers
+    }
+
+    /// Whether a message belongs to this pipeline, rather than to another with the same name.
+    pub(super) fn is_own(&self, message: &Message) -> bool {
+        let id = message.headers.as_ref().and_then(|headers| headers.get(LOG_ID));
+        id.is_none_or(|id| id.as_str() == self.id)
+    }
+
+    async fn subscribe(&self, subject: String) -> Result<Subscriber, Error> {
+        self.client.subscribe(subject).await.map_err(|error| Error::nats("listen to other replicas", error))
+    }
+
+    pub(super) async fn subscribe_beats(&self) -> Result<Subscriber, Error> {
+        self.subscribe(self.shared("beat")).await
+    }
+
+    pub(super) async fn subscribe_asks(&self) -> Result<Subscriber, Error> {
+        self.subscribe(self.requests()).await
+    }
+
+    pub(super) async fn subscribe_acks(&self) -> Result<Subscriber, Error> {
+        self.subscribe(self.own("ack")).await
+    }
+
+    pub(super) async fn subscribe_polls(&self) -> Result<Subscriber, Error> {
+        self.subscribe(self.own("poll")).await
+    }
+
+    /// Sends a message, unless NATS is down. While disconnected, the client would queue the message, and
+    /// block once its queue is full.
+    async fn send(&self, subject: String, message: &impl Serialize) {
+        if self.client.connection_state() == async_nats::connection::State::Connected {
+            // A lost message is resent later.
+            let _ = self.client.publish_with_headers(subject, self.headers(), encode(message).into()).await;
+        }
+    }
+
+    pub(super) async fn beat(&self, beat: Beat, term: TermBeat, divergence: Option<&Divergence>) {
+        self.send(self.shared("beat"), &(beat, term, divergence)).await;
+    }
+
+    /// Reads a heartbeat of this pipeline.
+    pub(super) fn read_beat(
+        &self,
+        message: &Message,
+    ) -> Option<(Beat, Option<TermBeat>, Option<Divergence>)> {
+        let (beat, rest) =
+            postcard::take_from_bytes(&message.payload).ok().filter(|_| self.is_own(message))?;
+        let (term, divergence) = decode_both(rest).unzip();
+        Some((beat, term, divergence.flatten().flatten()))
+    }
+
+    pub(super) async fn ack(&self, ack: &Ack) {
+        self.send(
+            self.own("ack"),
+            &(ack, ack.instance, ack.is_incomplete, &ack.divergence, ack.uses_reserve),
+        )
+        .await;
+    }
+
+    /// Polls all replicas for their histories. Returns the inbox for their responses.
+    pub(super) async fn poll(&self) -> Option<Subscriber> {
+        self.ask_all("poll").await
+    }
+
+    /// Asks all nodes that have a replica, open or not, for their names.
+    pub(super) async fn call_roll(&self) -> Option<Subscriber> {
+        self.ask_all("salvage").await
+    }
+
+    pub(super) async fn subscribe_roll_calls(&self) -> Result<Subscriber, Error> {
+        self.subscribe(self.own("salvage")).await
+    }
+
+    async fn ask_all(&self, kind: &str) -> Option<Subscriber> {
+        let inbox = self.client.new_inbox();
+        let responses = self.client.subscribe(inbox.clone()).await.ok()?;
+        self.client.publish_with_reply(self.own(kind), inbox, Bytes::new()).await.ok()?;
+        Some(responses)
+    }
+
+    /// Sends a request, and returns its response, if any.
+    pub(super) async fn ask(&self, ask: &(impl Serialize + Sync)) -> Option<Bytes> {
+        let response = self.client.request_with_headers(self.requests(), self.headers(), encode(ask).into());
+        Some(response.await.ok()?.payload)
+    }
+
+    /// Sends a request that has no response.
+    pub(super) async fn notify(&self, ask: &Ask) {
+        self.send(self.shared("ask"), ask).await;
+    }
+
+    pub(super) async fn respond(&self, to: async_nats::Subject, response: Bytes) {
+        // If the response is lost, the other node retries.
+        let _ = self.client.publish(to, response).await;
+    }
+}
+
+pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
+    postcard::to_allocvec(message).expect("memory is the only limit")
+}
+
+/// Decodes a value, and the optional second value that only newer versions append.
+pub(super) fn decode_both<A: DeserializeOwned, B: DeserializeOwned>(bytes: &[u8]) -> Option<(A, Option<B>)> {
+    let (first, rest) = postcard::take_from_bytes(bytes).ok()?;
+    Some((first, postcard::from_bytes(rest).ok()))
+}

@@ -1,0 +1,61 @@
+//! Sends a journal's intact events to a damaged replica. This needs no leader, and the journal may be damaged
+//! elsewhere, and open or closed.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+
+use super::connection::Nats;
+use super::record::Encoder;
+use super::rpc::{self, Ask, Rpc};
+use super::snapshot::Downloads;
+use crate::blocking::unblock;
+use crate::replication::repair::salvage_events;
+
+/// How long the nodes get to respond to a roll call. One that is late is asked at the next attempt.
+const ROLL_CALL_TIME: Duration = Duration::from_millis(300);
+
+/// Returns the subjects of the other nodes that have a replica. It needn't vote.
+pub(super) async fn find_others(rpc: &Rpc, own_name: &str) -> Vec<Rpc> {
+    let Some(responses) = rpc.call_roll().await else { return Vec::new() };
+    let responses: Vec<_> = responses.take_until(tokio::time::sleep(ROLL_CALL_TIME)).collect().await;
+    let names = responses.iter().filter_map(|response| str::from_utf8(&response.payload).ok());
+    names.filter(|name| !name.is_empty() && *name != own_name).map(|name| rpc.to_node(name)).collect()
+}
+
+/// Responds to the requests for this node's events. The term in a request is ignored, because the damaged
+/// replica checks by itself that the events belong to its history.
+pub(super) async fn respond(cluster: Arc<Nats>, rpc: Rpc, journal: PathBuf) -> Option<()> {
+    let name = &cluster.settings().node;
+    let mut requests = rpc.to_node(name).subscribe_asks().await.ok()?;
+    let mut roll_calls = rpc.subscribe_roll_calls().await.ok()?;
+    let mut downloads = Downloads::default();
+    loop {
+        let request = tokio::select! {
+            request = requests.next() => request?,
+            call = roll_calls.next() => {
+                if let Some(to) = call?.reply {
+                    rpc.respond(to, name.clone().into()).await;
+                }
+                continue;
+            }
+        };
+        let part_bytes = cluster.client().max_payload() / 2;
+        downloads.forget_old();
+        let response = match rpc::decode_both::<Ask, ()>(&request.payload) {
+            Some((Ask::Stored { from, .. }, _)) => {
+                let journal = journal.clone();
+                // An empty response lets the other replica ask the next node at once.
+                let events = unblock(move || salvage_events(&journal, from)).await.unwrap_or_default();
+                downloads.begin(Encoder::default().events(&events).into(), part_bytes)
+            }
+            Some((Ask::Part { id, offset }, _)) => downloads.part(id, offset, part_bytes),
+            _ => None,
+        };
+        if let Some((to, response)) = request.reply.zip(response) {
+            rpc.respond(to, response.into()).await;
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The snapshot that lets a replica start in the middle of the log, and how the leader serves it.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use disruptor_engine::Sequence;
+use disruptor_engine::replica::Source;
+use serde::{Deserialize, Serialize};
+
+use super::record::{ConsumerProgress, Leader};
+use super::rpc::{self, Ask, Rpc};
+use crate::Error;
+use crate::replication::checkpoint::NatsCheckpoint;
+use crate::replication::checkpoint::term::Term;
+
+/// How long the leader keeps an idle download.
+const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many bytes of dead letters are read into memory at once. Clients can cause any number of dead letters.
+const LETTERS_PAGE_BYTES: usize = 1 << 20;
+
+/// The second value of a request for a snapshot. Leaders of earlier versions ignore that value.
+const WANTS_PAGES: bool = true;
+
+/// The state of the log up to a record, without the events.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Snapshot {
+    /// The number of the record.
+    pub(super) log: u64,
+    /// The sequence after the last event up to that record.
+    pub(super) next: Sequence,
+    pub(super) leader: Option<Leader>,
+    pub(super) is_interrupted: bool,
+    pub(super) progress: Vec<ConsumerProgress>,
+    /// The consumer, the sequence and the bytes of each saved state.
+    pub(super) states: Vec<(String, Sequence, Vec<u8>)>,
+    pub(super) timers: Vec<(Sequence, Vec<u8>)>,
+    /// Encoded as a second value after the other fields. Leaders of earlier versions don't send it.
+    #[serde(skip)]
+    pub(super) term: Option<TermSnapshot>,
+    /// The number of the first dead letter that the snapshot lacks, if it lacks any. Encoded as a third
+    /// value, and only for a standby that has asked for pages.
+    #[serde(skip)]
+    pub(super) next_letter: Option<Sequence>,
+}
+
+/// A page of dead letters in their stored format.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Letters {
+    pub(crate) stored: Vec<Vec<u8>>,
+    pub(crate) has_more: bool,
+}
+
+impl Letters {
+    pub(crate) fn read(source: &Source, from: Sequence) -> Result<Self, Error> {
+        let stored = source.dead_letters(from, LETTERS_PAGE_BYTES)?;
+        let next = from + stored.len() as Sequence;
+        Ok(Self { has_more: next > from && !source.dead_letters(next, 1)?.is_empty(), stored })
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct TermSnapshot {
+    /// The whole term follows the snapshot as a fourth value, in JSON.
+    #[serde(with = "crate::replication::checkpoint::term::first_fields")]
+    pub(super) term: Term,
+    pub(super) is_established: bool,
+    /// The checksum of the record.
+    pub(super) checksum: Option<u32>,
+    /// The sequence after the last event on the leader's disk.
+    pub(super) end: Sequence,
+    pub(super) dead_letters: Vec<Vec<u8>>,
+}
+
+/// As much of a download as fits into a message.
+#[derive(Debug, Serialize, Deserialize)]
+struct Part<'a> {
+    id: u64,
+    is_last: bool,
+    bytes: &'a [u8],
+}
+
+impl Snapshot {
+    /// Takes a snapshot of the leader's stream, and encodes it. If `is_paged`, the snapshot has only the
+    /// first page of dead letters.
+    pub(super) fn take(
+        source: &Source,
+        checkpoint: &NatsCheckpoint,
+        is_paged: bool,
+    ) -> Result<Vec<u8>, Error> {
+        // Omit states that are ahead of the snapshot's last event. They reach the replica later, through the
+        // log.
+        let states = source.all_states()?.into_iter().filter(|state| state.next <= checkpoint.next);
+        let snapshot = Self {
+            log: checkpoint.log,
+            next: checkpoint.next,
+            leader: checkpoint.leader.clone(),
+            is_interrupted: checkpoint.is_interrupted,
+            progress: source.all_progress(checkpoint.next).into_iter().map(Into::into).collect(),
+            states: states.map(|state| (state.consumer, state.next, state.bytes)).collect(),
+            timers: source.old_timers()?,
+            term: None,
+            next_letter: None,
+        };
+        let Letters { stored, has_more } = match is_paged {
+            true => Letters::read(source, 0)?,
+            false => Letters { stored: source.dead_letters(0, usize::MAX)?, has_more: false },
+        };
+        let next_letter = has_more.then_some(stored.len() as Sequence);
+        let term = TermSnapshot {
+            term: checkpoint.term.clone().expect("this node leads"),
+            is_established: checkpoint.is_ranked(),
+            checksum: checkpoint.checksum,
+            end: source.limit(),
+            dead_letters: stored,
+        };
+        let whole_term = serde_json::to_string(&term.term).expect("it is plain data");
+        Ok(rpc::encode(&(snapshot, term, next_letter, whole_term)))
+    }
+
+    /// Asks the leader for a snapshot. Returns `None` if no leader responds.
+    pub(super) async fn fetch(rpc: &Rpc) -> Option<Self> {
+        let bytes = download(rpc, &(Ask::Snapshot, WANTS_PAGES)).await?;
+        let (snapshot, rest) = postcard::take_from_bytes(&bytes).ok()?;
+        let Ok((mut term, rest)) = postcard::take_from_bytes::<TermSnapshot>(rest) else {
+            return Some(snapshot);
+        };
+        let (next_letter, whole_term) = rpc::decode_both::<_, String>(rest).unwrap_or_default();
+        if let Some(json) = whole_term {
+            term.term = serde_json::from_str(&json).ok()?;
+        }
+        Some(Self { term: Some(term), next_letter, ..snapshot })
+    }
+}
+
+/// Fetches all parts of the leader's response to `ask`.
+pub(super) async fn download(rpc: &Rpc, ask: &(impl Serialize + Sync)) -> Option<Vec<u8>> {
+    let (mut bytes, mut response) = (Vec::new(), rpc.ask(ask).await?);
+    loop {
+        let part: Part<'_> = postcard::from_bytes(&response).ok()?;
+        bytes.extend_from_slice(part.bytes);
+        if part.is_last {
+            return Some(bytes);
+        }
+        response = rpc.ask(&Ask::Part { id: part.id, offset: bytes.len() }).await?;
+    }
+}
+
+/// The downloads in progress, each with the time of its last request.
+#[derive(Debug, Default)]
+pub(super) struct Downloads(HashMap<u64, (Vec<u8>, Instant)>);
+
+impl Downloads {
+    /// Caches a response, and returns its first chunk. The id is random so that it can't collide with a
+    /// download that a former leader is still serving.
+    pub(super) fn begin(&mut self, bytes: Vec<u8>, size: usize) -> Option<Vec<u8>> {
+        let id = fastrand::u64(..);
+        self.0.insert(id, (bytes, Instant::now()));
+        self.part(id, 0, size)
+    }
+
+    /// Returns a message with up to `size` bytes of a response, if this node has it.
+    pub(super) fn part(&mut self, id: u64, offset: usize, size: usize) -> Option<Vec<u8>> {
+        let (bytes, asked) = self.0.get_mut(&id)?;
+        *asked = Instant::now();
+        let rest = bytes.get(offset..)?;
+        let is_last = rest.len() <= size;
+        let message = rpc::encode(&Part { id, is_last, bytes: &rest[..rest.len().min(size)] });
+        if is_last {
+            self.0.remove(&id);
+        }
+        Some(message)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.0.values().map(|(bytes, _)| bytes.len()).sum()
+    }
+
+    pub(super) fn forget_old(&mut self) {
+        self.0.retain(|_, (_, asked)| asked.elapsed() < DOWNLOAD_IDLE_TIMEOUT);
+    }
+}

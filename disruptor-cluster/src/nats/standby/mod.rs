@@ -1,0 +1,430 @@
+//! A standby copies the log into its local stream, and reports to the leader what it has synced to disk.
+
+mod read;
+mod takeover;
+
+use std::time::Duration;
+
+use async_nats::Subscriber;
+use disruptor_engine::replica::Source;
+use disruptor_engine::{Sequence, Stream};
+use futures_util::{FutureExt, StreamExt};
+use tokio::time::Instant;
+
+use super::connection::presence::ExitWatch;
+use super::copy::StreamCopy;
+use super::log::Log;
+use super::node::{Next, Node, RETRY_DELAY};
+use super::recent::Recent;
+use super::rpc::{Ack, Ask, TermBeat};
+use crate::Error;
+use crate::replication::checkpoint::NatsCheckpoint;
+use crate::replication::checkpoint::term::{Ballot, majority};
+use read::READ_AHEAD;
+use takeover::Takeover;
+
+/// How often the checkpoint is stored.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A standby whose messages are later than this, and than the lease, doesn't know its lag.
+const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(1);
+
+/// A standby's state.
+struct Standby<'a> {
+    node: &'a mut Node,
+    log: &'a Log,
+    copy: StreamCopy<'a>,
+    takeover: Takeover,
+    /// Watches the process of the node that the log names as the leader.
+    leader_exit: Option<ExitWatch>,
+    /// Records received directly from the leader. The standby subscribes only while it is caught up, because
+    /// on a slow link these records would delay the older records that it needs.
+    recent: Option<Recent>,
+    /// Whether to ask JetStream for the log's last record. This is needed when there may be records that no
+    /// heartbeat has announced.
+    must_check_log: bool,
+    /// Whether the log doesn't continue this replica's history. If so, the replica can only catch up directly
+    /// from a leader.
+    is_detached: bool,
+    /// Whether to catch up from the leader now, and when that last failed.
+    joins: bool,
+    join_failed: Option<Instant>,
+    /// Whether the replica has caught up from the leader since it last checked the log.
+    has_just_joined: bool,
+    /// The id of a term whose acknowledged events differ from this replica's, and the first sequence that
+    /// differs.
+    diverged: Option<(u64, Sequence)>,
+    /// How many records to request at once. After an error, this restarts at one, because the link may be
+    /// slow.
+    read_ahead: usize,
+    /// The number of the last record that is known to be written, with its checksum if a leader has announced
+    /// it.
+    announced: (u64, Option<u32>),
+    /// The arrival time and content of the last heartbeat from a leader that this replica may follow.
+    beat: Option<(Instant, Option<TermBeat>)>,
+    /// The sequence after the last event that the leader has announced.
+    end: Sequence,
+    /// Whether a heartbeat has arrived since the last ack, and that ack's time and content.
+    owes_ack: bool,
+    acked: (Instant, Ack),
+    problem: Option<String>,
+    opened: Instant,
+    /// When the checkpoint was stored, and the checkpoint's epoch, term and rank.
+    stored: (Instant, (u64, u64, Ballot)),
+    /// Whether records have arrived since the checkpoint was stored.
+    is_unsaved: bool,
+    /// Whether the checkpoint must be stored before the next ack. An election compares checkpoints, so they
+    /// must cover every note that the replica has confirmed.
+    must_store: bool,
+}
+
+/// Returns the checkpoint fields that must be synced to disk before they are reported to the leader.
+fn promises(checkpoint: &NatsCheckpoint) -> (u64, u64, Ballot) {
+    (checkpoint.epoch(), checkpoint.term_id(), checkpoint.rank())
+}
+
+async fn exit_changed(watch: &mut Option<ExitWatch>) {
+    match watch {
+        Some(watch) => watch.changed().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Node {
+    /// Follows the log until this node leads, or until the stream's files must be changed.
+    pub(super) async fn follow(
+        &mut self,
+        log: &Log,
+        stream: &Stream,
+        source: &mut Source,
+        checkpoint: &mut NatsCheckpoint,
+    ) -> Result<Next, Error> {
+        let now = Instant::now();
+        let copy = StreamCopy::new(stream, source, checkpoint, self.is_quorum())?;
+        let mut standby = Standby {
+            takeover: Takeover::new(copy.checkpoint, self.own_name()),
+            leader_exit: None,
+            node: self,
+            log,
+            recent: None,
+            must_check_log: true,
+            is_detached: copy.checkpoint.needs_snapshot,
+            joins: true,
+            join_failed: None,
+            has_just_joined: false,
+            diverged: None,
+            read_ahead: READ_AHEAD,
+            announced: (0, None),
+            beat: None,
+            end: 0,
+            owes_ack: false,
+            acked: (now, Ack::default()),
+            problem: None,
+            opened: now,
+            stored: (now, promises(copy.checkpoint)),
+            is_unsaved: false,
+            must_store: false,
+            copy,
+        };
+        let result = standby.run().await;
+        let stored = standby.store();
+        // When stopping, ignore a failure to store the checkpoint. Otherwise a full disk would prevent the
+        // node from stopping.
+        result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) })
+    }
+}
+
+impl Standby<'_> {
+    async fn run(&mut self) -> Result<Next, Error> {
+        let mut beats = self.node.rpc.subscribe_beats().await?;
+        self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !self.is_detached);
+        loop {
+            self.handle_beats(&mut beats).await;
+            if self.is_behind() {
+                // The last status compared with the heartbeat from before its sync, and the next one is a sync away.
+                // On a slow disk, both would show no lag.
+                self.publish_status();
+                match self.read_next().await {
+                    Ok(None) => {}
+                    Ok(Some(next)) => return Ok(next),
+                    Err(Error::Log) => self.detach(),
+                    Err(error @ Error::Nats { .. }) => {
+                        if self.pause(&error).await {
+                            return Ok(Next::Stop);
+                        }
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            self.watch_leader();
+            self.settle().await?;
+            if let Some(next) = self.is_done()? {
+                return Ok(next);
+            }
+            // Only reopening the stream makes it leave the reserve free again.
+            let has_all = !self.is_behind() && self.term_beat().is_some_and(|beat| beat.is_serving);
+            if has_all && (self.node.check_room() || self.node.should_heal()) {
+                return Ok(Next::Open);
+            }
+            let (due, check) = (self.due(), Instant::now() + self.node.lease() / 5);
+            tokio::select! {
+                // Check commands first, because heartbeats from a busy leader arrive constantly and would
+                // starve them. Check heartbeats before the election timeout, so that a heartbeat that was
+                // read late doesn't trigger an election.
+                biased;
+                command = self.node.commands.recv() => {
+                    if self.node.handle_command(command) {
+                        return Ok(Next::Stop);
+                    }
+                    self.ask_to_lead().await;
+                }
+                beat = beats.next() => match beat {
+                    Some(beat) => self.handle_beat(&beat).await,
+                    None => beats = self.node.rpc.subscribe_beats().await?,
+                },
+                // The leader's process may have exited before announcing its last records, so check the log.
+                () = exit_changed(&mut self.leader_exit) => self.must_check_log = true,
+                () = std::future::ready(()), if self.is_behind() => {}
+                () = tokio::time::sleep_until(due) => match self.take_over().await {
+                    Ok(true) => return Ok(Next::Lead),
+                    Ok(false) => {}
+                    Err(error @ (Error::Nats { .. } | Error::Log)) => {
+                        if self.pause(&error).await {
+                            return Ok(Next::Stop);
+                        }
+                    }
+                    Err(error) => return Err(error),
+                },
+                () = tokio::time::sleep_until(check) => {}
+            }
+        }
+    }
+
+    /// Watches the current leader's process, for a fast failover when it exits. This is done only with
+    /// `quorum` consistency. With `async`, a false alarm would lose acknowledged events, so the standby
+    /// always waits for the lease to expire.
+    fn watch_leader(&mut self) {
+        let leader = self.copy.checkpoint.leader.as_ref().map(|leader| leader.node.as_str());
+        let leader = leader.filter(|node| self.copy.is_quorum && *node != self.node.own_name());
+        if self.leader_exit.as_ref().map(|watch| watch.node.as_str()) != leader {
+            self.leader_exit = leader.map(|node| self.node.cluster.presence.watch(node));
+        }
+    }
+
+    /// Returns the leader's name if its process has exited.
+    fn exited_leader(&self) -> Option<&str> {
+        self.leader_exit.as_ref().filter(|watch| watch.has_exited()).map(|watch| watch.node.as_str())
+    }
+
+    /// Returns `Next::Stop` once a leaving node is no longer needed as a voter. Returns an error if the host
+    /// still reports a problem, so that the stream is reopened and offered to the host again.
+    fn is_done(&self) -> Result<Option<Next>, Error> {
+        if let Some(until) = self.node.leaves_until {
+            let voters = self.copy.checkpoint.voters();
+            let is_needed = voters.len() > 1 && voters.has_name(self.node.own_name());
+            return Ok((!is_needed || Instant::now() >= until).then_some(Next::Stop));
+        }
+        match self.node.host.problem() {
+            Some(reason) if self.opened.elapsed() >= self.node.lease() * 2 => Err(Error::Unfit { reason }),
+            _ => Ok(None),
+        }
+    }
+
+    /// Handles all pending heartbeats at once, so that they don't pile up while this replica is reading the
+    /// log.
+    async fn handle_beats(&mut self, beats: &mut Subscriber) {
+        while let Some(Some(beat)) = beats.next().now_or_never() {
+            self.handle_beat(&beat).await;
+        }
+    }
+
+    async fn handle_beat(&mut self, message: &async_nats::Message) {
+        let Some((beat, term, divergence)) = self.node.rpc.read_beat(message) else { return };
+        self.must_store |= self.copy.checkpoint.remember(divergence.as_ref());
+        // Acknowledge every heartbeat, even one from a former leader. The ack tells that node that a later
+        // term has begun.
+        self.owes_ack = true;
+        let checkpoint = &self.copy.checkpoint;
+        let is_current = |it: TermBeat| it.term == checkpoint.term_id() || it.ballot > checkpoint.ballot();
+        if !term.map_or(beat.epoch >= checkpoint.epoch(), is_current) {
+            return;
+        }
+        let has_diverged = self.diverged.is_some_and(|(id, _)| id == term.map_or(0, |it| it.term));
+        if !has_diverged {
+            self.diverged = None;
+            self.joins |= self.join_failed.is_none_or(|time| time.elapsed() >= RETRY_DELAY);
+        }
+        // A detached replica may still have to reject a new leader. That leader's heartbeats reset the
+        // election timeout only once a majority, or this replica, has accepted its term.
+        if !self.is_detached || term.is_none_or(|it| it.is_established || it.term == checkpoint.term_id()) {
+            self.takeover.wait_for_leader();
+        }
+        if beat.log >= self.announced.0 {
+            self.announced = (beat.log, term.and_then(|it| it.checksum));
+        }
+        // If the heartbeat has a later epoch but a lower record number than this replica, the log may have
+        // been rebuilt.
+        self.must_check_log |=
+            !self.is_detached && beat.log < checkpoint.log && beat.epoch > checkpoint.epoch();
+        (self.beat, self.end) = (Some((Instant::now(), term)), beat.next);
+        if !self.is_detached {
+            self.problem = None;
+        }
+        self.ask_to_lead().await;
+    }
+
+    fn is_behind(&self) -> bool {
+        self.must_check_log
+            || if self.is_detached { self.joins } else { self.announced.0 > self.copy.checkpoint.log }
+    }
+
+    fn detach(&mut self) {
+        (self.is_detached, self.must_check_log, self.recent) = (true, false, None);
+        self.joins = self.diverged.is_none();
+        self.takeover.has_won = false;
+    }
+
+    /// Returns the last heartbeat of the term that this replica has accepted.
+    fn term_beat(&self) -> Option<TermBeat> {
+        self.beat?.1.filter(|beat| beat.term == self.copy.checkpoint.term_id())
+    }
+
+    /// Waits for the disk, and then reports this replica's progress to the leader, readers and operators.
+    async fn settle(&mut self) -> Result<(), Error> {
+        self.copy.sync()?;
+        let is_established = self.term_beat().is_some_and(|beat| beat.is_established);
+        let checkpoint = &mut *self.copy.checkpoint;
+        if is_established
+            && !self.is_detached
+            && checkpoint.term.as_ref().is_some_and(|it| checkpoint.next >= it.basis.end)
+        {
+            checkpoint.set_ranked();
+        }
+        if self.must_store || promises(checkpoint) != self.stored.1 {
+            self.store()?;
+        }
+        let standing =
+            self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !self.is_detached);
+        self.confirm()?;
+        if !self.is_detached && !self.is_behind() && self.copy.checkpoint.leader.is_some() {
+            self.node.set_restored();
+        }
+        self.acknowledge(standing.can_lead).await;
+        self.publish_status();
+        if self.is_unsaved && self.stored.0.elapsed() >= CHECKPOINT_INTERVAL {
+            self.store()?;
+        }
+        Ok(())
+    }
+
+    async fn acknowledge(&mut self, can_lead: bool) {
+        let checkpoint = &self.copy.checkpoint;
+        let ack = Ack {
+            node: self.node.own_name().to_owned(),
+            ballot: checkpoint.ballot(),
+            term: checkpoint.term_id(),
+            log: checkpoint.log,
+            next: (checkpoint.is_ranked() && !self.is_detached).then_some(checkpoint.next),
+            can_lead,
+            is_leaving: self.node.leaves_until.is_some(),
+            diverges_at: self.diverged.map(|(_, from)| from),
+            instance: Some(checkpoint.instance),
+            is_incomplete: !self.node.host.is_complete(),
+            divergence: checkpoint.divergence.clone(),
+            uses_reserve: self.node.room.uses_reserve,
+        };
+        let is_repeated = self.owes_ack && self.acked.0.elapsed() >= self.node.lease() / 10;
+        if ack != self.acked.1 || is_repeated {
+            self.node.rpc.ack(&ack).await;
+            (self.acked, self.owes_ack) = ((Instant::now(), ack), false);
+        }
+    }
+
+    /// Releases to readers the events that no failover can lose.
+    fn confirm(&mut self) -> Result<(), Error> {
+        let checkpoint = &self.copy.checkpoint;
+        let committed = match &checkpoint.term {
+            _ if self.is_detached => return Ok(()),
+            Some(term) if self.copy.is_quorum => {
+                let votes = |node: &str, instance| term.voters.has(node, Some(instance));
+                let leader_votes = checkpoint.leader.as_ref().is_some_and(|it| votes(&it.node, it.instance));
+                // If this replica and the leader together form a majority, the events on this replica are
+                // already committed. There is no need to wait for the leader to announce that.
+                let is_majority = majority(term.voters.len()) <= 2
+                    && leader_votes
+                    && votes(self.node.own_name(), checkpoint.instance);
+                if is_majority && checkpoint.is_ranked() && !checkpoint.is_leader() {
+                    checkpoint.next
+                } else {
+                    self.term_beat().map_or(0, |beat| beat.committed).min(checkpoint.next)
+                }
+            }
+            _ => checkpoint.next,
+        };
+        Ok(self.copy.source.confirm(committed.max(self.copy.promised()))?)
+    }
+
+    /// Asks the leader to hand over to this node, if a promotion was requested. The request is repeated with
+    /// each heartbeat, because messages can be lost.
+    async fn ask_to_lead(&mut self) {
+        if !self.is_detached && self.node.wants_to_lead() {
+            self.node.rpc.notify(&Ask::Handover { to: self.node.own_name().to_owned() }).await;
+        }
+    }
+
+    /// Waits before retrying after a problem. Returns whether the node should stop.
+    async fn pause(&mut self, problem: &Error) -> bool {
+        (self.must_check_log, self.read_ahead, self.recent) = (true, 1, None);
+        self.node.pause(problem).await
+    }
+
+    fn store(&mut self) -> Result<(), Error> {
+        // Sync the events first. Otherwise, a crash could lose events that the stored checkpoint covers.
+        self.copy.sync()?;
+        self.copy.replica.store()?;
+        self.copy.checkpoint.write(self.node.directory())?;
+        (self.stored, self.is_unsaved) = ((Instant::now(), promises(self.copy.checkpoint)), false);
+        self.must_store = false;
+        Ok(())
+    }
+
+    fn publish_status(&mut self) {
+        let checkpoint = &self.copy.checkpoint;
+        let next =
+            if self.copy.is_quorum { self.copy.promised().min(checkpoint.next) } else { checkpoint.next };
+        let lag = (self.end - checkpoint.next).max(0) as u64;
+        let unfit = self.node.host.problem().map(|reason| Error::Unfit { reason }.to_string());
+        let diverged = || Some(checkpoint.divergence.as_ref()?.error(&self.node.name).to_string());
+        // A rolling restart must wait for this, or it could leave no majority.
+        let awaits_vote = self.copy.is_quorum
+            && checkpoint
+                .term
+                .as_ref()
+                .is_some_and(|it| it.voters.is_lost(self.node.own_name(), checkpoint.instance));
+        let awaits_vote = || awaits_vote.then(|| "this new replica isn't a voter yet".to_owned());
+        let problem = unfit.or_else(diverged).or_else(|| self.problem.clone()).or_else(awaits_vote);
+        let is_served = self.beat.is_some_and(|(time, term)| {
+            time.elapsed() <= self.node.lease()
+                && term.is_none_or(|it| it.is_serving && it.term == checkpoint.term_id())
+        });
+        let is_late = is_served && self.node.cluster.echo.delay() > MAX_MESSAGE_DELAY.max(self.node.lease());
+        let late = "messages from NATS arrive late, so this replica may be further behind than its lag says; check \
+                    this server's link to NATS";
+        let problem = problem.or_else(|| is_late.then(|| late.to_owned()));
+        if let Some((time, _)) = self.beat.filter(|_| is_served) {
+            self.node.status_publisher.details.send_modify(|it| it.leader_heard_at = Some(time.into_std()));
+        }
+        // After a former leader restarts, the log still names it as the leader. Don't report that while this
+        // node is a standby.
+        let leader = checkpoint.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
+        // It also goes on naming a leader that is gone, until another one is elected.
+        let leader = leader.filter(|_| !self.is_leader_gone());
+        let has_leader = leader.is_some() && self.exited_leader().is_none();
+        self.node.publish_status(is_served && has_leader && problem.is_none(), |status| {
+            (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
+            (status.epoch, status.next, status.lag, status.problem) =
+                (checkpoint.epoch(), next, lag, problem);
+        });
+    }
+}

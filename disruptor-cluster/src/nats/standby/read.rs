@@ -1,0 +1,147 @@
+//! How a standby gets its records: from the log, from those that it has overheard, or from the leader.
+
+use futures_util::{StreamExt, stream};
+use tokio::time::Instant;
+
+use super::Standby;
+use crate::Error;
+use crate::nats::copy::Taken;
+use crate::nats::join::Step;
+use crate::nats::log::{Entry, LogEnd, Stored, leaderless};
+use crate::nats::node::Next;
+use crate::nats::recent::Recent;
+
+/// How many records a standby requests at once. Fetching one record at a time couldn't keep up with the
+/// leader.
+pub(super) const READ_AHEAD: usize = 8;
+
+/// How many records a standby applies before it checks for commands and heartbeats again.
+const RECORDS_PER_ROUND: u64 = 64;
+
+impl Standby<'_> {
+    /// Applies the next records, or takes the next step of catching up with the leader. [`Error::Log`] means
+    /// that the log doesn't continue this replica's history.
+    pub(super) async fn read_next(&mut self) -> Result<Option<Next>, Error> {
+        if self.must_check_log {
+            self.check_log().await?;
+        }
+        if self.is_detached {
+            return if self.joins { self.join().await } else { Ok(None) };
+        }
+        if let Some(next) = self.read_records().await? {
+            return Ok(Some(next));
+        }
+        if self.is_behind() {
+            return Ok(None);
+        }
+        let checkpoint = &self.copy.checkpoint;
+        let is_forked = self.announced.0 == checkpoint.log
+            && self.announced.1.zip(checkpoint.checksum).is_some_and(|(theirs, own)| theirs != own);
+        let known_end = checkpoint.term.as_ref().map_or(0, |term| term.basis.end).max(checkpoint.next);
+        if is_forked || self.copy.promised() > known_end {
+            return Err(Error::Log);
+        }
+        if self.recent.is_none() && self.copy.is_quorum {
+            self.recent = Some(Recent::listen(self.log, self.copy.stream.memory()).await?);
+        }
+        Ok(self.takeover.has_won.then_some(Next::Lead))
+    }
+
+    /// Finds the end of the log. [`Error::Log`] means that the replica must catch up from the leader.
+    async fn check_log(&mut self) -> Result<(), Error> {
+        let has_just_joined = std::mem::take(&mut self.has_just_joined);
+        let hears_leader = self.beat.is_some_and(|(time, _)| time.elapsed() <= self.node.lease());
+        let end = match self.log.check(self.copy.checkpoint).await? {
+            Some(end) => end,
+            // A stalled NATS server can hide the log's end for good, while the others accept records. Joining
+            // the leader then takes the place of the check.
+            None if hears_leader => LogEnd { last: self.copy.checkpoint.log, is_intact: has_just_joined },
+            None => return Err(leaderless()),
+        };
+        self.announced = (end.last, None);
+        self.must_check_log = false;
+        if !end.is_intact && !self.is_detached {
+            return Err(Error::Log);
+        }
+        self.problem = self.problem.take().filter(|_| self.takeover.is_blocked);
+        Ok(())
+    }
+
+    async fn read_records(&mut self) -> Result<Option<Next>, Error> {
+        let (log, last) = (self.log, self.copy.checkpoint.log);
+        let count = self.announced.0.saturating_sub(last);
+        let link = self.copy.checkpoint.checksum.zip(self.announced.1).filter(|_| count > 0);
+        let overheard = link.and_then(|(from, to)| self.recent.as_ref()?.take(from, to, count));
+        let mut entries = if let Some(records) = overheard {
+            stream::iter(records).map(|stored| Ok(Entry::Record(stored))).left_stream()
+        } else {
+            self.recent = self.recent.take().filter(|_| count <= RECORDS_PER_ROUND);
+            let numbers = stream::iter(last + 1..=last + count.min(RECORDS_PER_ROUND));
+            numbers.map(|number| log.get(number)).buffered(self.read_ahead).right_stream()
+        };
+        self.read_ahead = READ_AHEAD.min(self.read_ahead + 1);
+        while let Some(entry) = entries.next().await {
+            match entry {
+                Ok(Entry::Record(stored)) => match self.take(&stored)? {
+                    Taken::Yes => {}
+                    Taken::Foreign => return Err(Error::Log),
+                    Taken::After(next) => return Ok(Some(next)),
+                },
+                Ok(Entry::Removed) => return Err(Error::Log),
+                // A heartbeat announced this record, but the log doesn't have it. The log may have been
+                // rolled back since, so check it.
+                Ok(Entry::Next) | Err(Error::Log) => {
+                    self.must_check_log = true;
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    fn take(&mut self, stored: &Stored) -> Result<Taken, Error> {
+        let record = stored.decode()?;
+        self.is_unsaved = true;
+        if !self.copy.checkpoint.counts(&record, &stored.stamp) {
+            // An invalid record from an earlier epoch just arrived late, and is skipped. A record from a
+            // later epoch means that this replica has missed the start of that epoch.
+            if stored.stamp.epoch > Some(self.copy.checkpoint.epoch()) {
+                return Ok(Taken::Foreign);
+            }
+            self.copy.checkpoint.skip();
+            return Ok(Taken::Yes);
+        }
+        let taken = self.copy.take(&record, &stored.stamp)?;
+        if taken == Taken::Yes {
+            self.must_store |= self.copy.is_quorum && record.is_awaited();
+            self.takeover.note(&record, self.copy.checkpoint, self.node.own_name());
+        }
+        Ok(taken)
+    }
+
+    async fn join(&mut self) -> Result<Option<Next>, Error> {
+        self.is_unsaved = true;
+        match self.copy.join(&self.node.rpc, self.node.own_name()).await {
+            Ok(Step::More) => self.problem = None,
+            Ok(Step::Joined) => {
+                (self.is_detached, self.must_check_log, self.problem) = (false, true, None);
+                self.must_store = true;
+                self.has_just_joined = true;
+                self.takeover.note_snapshot();
+            }
+            Ok(Step::After(next)) => return Ok(Some(next)),
+            Ok(Step::Diverged(term, divergence)) => {
+                self.must_store |= self.copy.checkpoint.remember(Some(&divergence));
+                (self.diverged, self.joins) = (Some((term, divergence.from)), false);
+            }
+            Err(Error::Gap { .. }) => {
+                (self.joins, self.join_failed) = (false, Some(Instant::now()));
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        }
+        self.takeover.wait_for_leader();
+        Ok(None)
+    }
+}

@@ -1,0 +1,309 @@
+//! The leader's view of the other replicas: how far each has synced, and which are voters.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use disruptor_engine::Sequence;
+use tokio::time::Instant;
+
+use super::rpc::Ack;
+use crate::replication::checkpoint::roster::Roster;
+use crate::replication::checkpoint::term::{MIN_QUORUM_VOTERS, majority};
+
+/// The number of lease periods after which a lagging voter is removed, provided that three other voters
+/// remain.
+const SURPLUS_LEASES: u32 = 2;
+
+#[derive(Debug)]
+struct Peer {
+    ack: Ack,
+    heard: Instant,
+    /// When this replica was first heard under its node's name, and the log's last record at that time.
+    appeared: (Instant, u64),
+    /// When the replica was last caught up, or last made progress.
+    kept_up: Instant,
+    /// The most that it has acknowledged. A replica that fails and reopens gets there again and again.
+    furthest: Option<Sequence>,
+}
+
+/// The replicas of one term.
+#[derive(Debug)]
+pub(super) struct Voters {
+    own: String,
+    instance: u64,
+    term: u64,
+    peers: BTreeMap<String, Peer>,
+    /// The earliest time from which a replica's timeout is measured.
+    since: Instant,
+}
+
+impl Voters {
+    pub(super) fn new(own: String, instance: u64, term: u64, now: Instant) -> Self {
+        Self { own, instance, term, peers: BTreeMap::new(), since: now }
+    }
+
+    /// Handles an ack. The log has the events below `next`, and ends with the record `log`.
+    pub(super) fn handle_ack(&mut self, ack: Ack, (next, log): (Sequence, u64), now: Instant) {
+        let before = self.peers.get(&ack.node).filter(|peer| peer.ack.instance == ack.instance);
+        let furthest = before.and_then(|peer| peer.furthest);
+        let has_moved = ack.next > furthest || ack.next >= Some(next);
+        let kept_up = if ack.term == self.term && has_moved {
+            now
+        } else {
+            before.map_or(self.since, |peer| peer.kept_up)
+        };
+        let appeared = before.map_or((now, log), |peer| peer.appeared);
+        let furthest = furthest.max(ack.next);
+        self.peers.insert(ack.node.clone(), Peer { ack, heard: now, appeared, kept_up, furthest });
+    }
+
+    /// Restarts every replica's timeout after an outage during which no replica was reachable.
+    pub(super) fn restart_timeouts(&mut self, now: Instant) {
+        self.since = now;
+    }
+
+    /// Returns the other replica that has this voter's vote.
+    fn holder(&self, voters: &Roster, node: &str) -> Option<&Peer> {
+        self.peers.get(node).filter(|peer| node != self.own && voters.has(node, peer.ack.instance))
+    }
+
+    /// Returns the greatest value that a majority of the voters has reached in this term.
+    fn reached<T: Ord>(&self, voters: &Roster, own: T, of: impl Fn(&Ack) -> Option<T>) -> Option<T> {
+        let peers = voters.names.iter().filter_map(|node| self.holder(voters, node));
+        let acks = peers.map(|peer| &peer.ack).filter(|ack| ack.term == self.term);
+        let own = voters.has(&self.own, Some(self.instance)).then_some(own);
+        let mut values: Vec<T> = acks.filter_map(of).chain(own).collect();
+        values.sort_unstable();
+        values.into_iter().rev().nth(majority(voters.len()) - 1)
+    }
+
+    /// Whether a majority has accepted this term. After that, leaders of earlier terms can't acknowledge any
+    /// more events.
+    pub(super) fn is_established(&self, voters: &Roster) -> bool {
+        self.reached(voters, (), |_| Some(())).is_some()
+    }
+
+    /// Returns the sequence below which a majority has all events on disk. `next` is the sequence after the
+    /// last event in the log.
+    pub(super) fn synced(&self, voters: &Roster, next: Sequence) -> Option<Sequence> {
+        self.reached(voters, next, |ack| Some(ack.next?.min(next)))
+    }
+
+    /// Whether a majority has applied the record with this number. `own` is the leader's last record.
+    pub(super) fn has_record(&self, voters: &Roster, own: u64, number: u64) -> bool {
+        self.reached(voters, own, |ack| ack.next.map(|_| ack.log)) >= Some(number)
+    }
+
+    /// Whether this voter hasn't kept up for longer than `timeout`.
+    fn has_lapsed(&self, voters: &Roster, node: &str, timeout: Duration, now: Instant) -> bool {
+        let kept_up = self.holder(voters, node).map_or(self.since, |peer| peer.kept_up.max(self.since));
+        node != self.own && now - kept_up > timeout
+    }
+
+    /// Returns the voters that haven't kept up for longer than `timeout`.
+    pub(super) fn lapsed(&self, voters: &Roster, timeout: Duration, now: Instant) -> Vec<String> {
+        voters.names.iter().filter(|node| self.has_lapsed(voters, node, timeout, now)).cloned().collect()
+    }
+
+    /// Returns the lagging voters, if the other voters don't form a majority.
+    pub(super) fn missing(&self, voters: &Roster, timeout: Duration, now: Instant) -> Option<Vec<String>> {
+        let lapsed = self.lapsed(voters, timeout, now);
+        (voters.len() - lapsed.len() < majority(voters.len())).then_some(lapsed)
+    }
+
+    /// Returns the voters that use their disk's reserve, if the other voters that keep up don't form a
+    /// majority. `own` says whether the leader uses its reserve.
+    pub(super) fn needed_full(
+        &self,
+        voters: &Roster,
+        own: bool,
+        timeout: Duration,
+        now: Instant,
+    ) -> Vec<String> {
+        let is_full = |node: &&String| match self.holder(voters, node) {
+            Some(peer) => peer.ack.uses_reserve,
+            None => own && **node == self.own,
+        };
+        let able =
+            voters.names.iter().filter(|it| !is_full(it) && !self.has_lapsed(voters, it, timeout, now));
+        let is_needed = able.count() < majority(voters.len());
+        voters.names.iter().filter(|node| is_needed && is_full(node)).cloned().collect()
+    }
+
+    fn present(&self, timeout: Duration, now: Instant) -> impl Iterator<Item = &Ack> {
+        let is_present = move |peer: &&Peer| peer.ack.node != self.own && now - peer.heard <= timeout;
+        self.peers.values().filter(is_present).map(|peer| &peer.ack)
+    }
+
+    /// Whether a voter or another running replica is of an earlier version.
+    pub(super) fn has_earlier_version(&self, voters: &Roster, lease: Duration, now: Instant) -> bool {
+        voters.has_earlier_version() || self.present(lease, now).any(|ack| ack.instance.is_none())
+    }
+
+    /// Returns the replica that could take over soonest.
+    pub(super) fn successor(&self, lease: Duration, now: Instant) -> Option<String> {
+        let able = self.present(lease, now).filter(|ack| ack.term == self.term && ack.can_lead);
+        able.filter(|ack| ack.next.is_some()).max_by_key(|ack| ack.next).map(|ack| ack.node.clone())
+    }
+
+    /// Returns the voters after one pending change. Changing one voter at a time ensures that the old and new
+    /// majorities overlap. A replica that has the events below `recent` counts as caught up.
+    pub(super) fn change(
+        &self,
+        voters: &Roster,
+        recent: Sequence,
+        lease: Duration,
+        now: Instant,
+    ) -> Option<Roster> {
+        let is_leaving = |node: &str| self.present(lease, now).any(|ack| ack.node == node && ack.is_leaving);
+        let timeout = match voters.len() {
+            ..MIN_QUORUM_VOTERS => Some(lease),
+            MIN_QUORUM_VOTERS => None,
+            _ => Some(lease * SURPLUS_LEASES),
+        };
+        let is_gone = |node: &&String| {
+            is_leaving(node) || timeout.is_some_and(|timeout| self.has_lapsed(voters, node, timeout, now))
+        };
+        let is_new = |ack: &&Ack| {
+            ack.term == self.term
+                && ack.next >= Some(recent)
+                && !ack.is_leaving
+                && !voters.records(&ack.node, ack.instance)
+        };
+        if let Some(gone) = voters.names.iter().find(is_gone) {
+            return Some(voters.clone().without(gone));
+        }
+        if !voters.records(&self.own, Some(self.instance)) {
+            return Some(voters.clone().with(&self.own, Some(self.instance)));
+        }
+        self.present(lease, now).filter(is_new).find_map(|ack| self.admit(voters, ack, lease, now))
+    }
+
+    /// Returns the voters with a replica that has caught up, or `None` if that replica must wait.
+    fn admit(&self, voters: &Roster, ack: &Ack, lease: Duration, now: Instant) -> Option<Roster> {
+        let (node, (appeared, log)) = (ack.node.as_str(), self.peers[&ack.node].appeared);
+        // A replica that takes over another's vote must have all that the other can have confirmed. The
+        // delay keeps two running nodes with one name from taking turns.
+        let may_inherit = ack.log >= log && now - appeared >= lease / 2;
+        let is_running = |voter: &str| {
+            voter == self.own || self.holder(voters, voter).is_some_and(|peer| peer.heard > appeared)
+        };
+        let was_replaced_by = |voter: &str| {
+            self.peers.get(voter).is_some_and(|successor| successor.appeared.0 >= self.peers[node].heard)
+        };
+        // A replica with another voter's name inherits that vote, so that only one vote changes.
+        let others = match voters.former_name(node, ack.instance).filter(|_| !voters.has_name(node)) {
+            _ if voters.has(node, ack.instance) => voters.clone(),
+            _ if ack.is_incomplete => return None,
+            // This is the voter itself, as it was last heard under its former name.
+            Some(voter) if was_replaced_by(voter) => return None,
+            // If the voter runs beside this replica, this is a clone, and gets a vote of its own.
+            Some(voter) if !is_running(voter) => may_inherit.then(|| voters.clone().without(voter))?,
+            _ if voters.has_name(node) && !may_inherit => return None,
+            _ => voters.clone(),
+        };
+        Some(others.with(node, ack.instance))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replication::checkpoint::roster::of_letters as names;
+
+    const LEASE: Duration = Duration::from_secs(1);
+
+    /// The end of the log: the sequence after its last event, and its last record.
+    const END: (Sequence, u64) = (10, 20);
+
+    fn leader(now: Instant) -> Voters {
+        Voters::new("a".into(), 'a'.into(), 7, now)
+    }
+
+    fn ack(node: &str, term: u64, next: Option<Sequence>) -> Ack {
+        let instance = node.chars().next().map(u64::from);
+        Ack { node: node.into(), term, next, instance, log: END.1, ..Ack::default() }
+    }
+
+    #[test]
+    fn only_voters_of_this_term_that_have_caught_up_count() {
+        let (now, all) = (Instant::now(), names("abc"));
+        let mut voters = leader(now);
+        for other in [ack("b", 6, Some(10)), ack("d", 7, Some(10)), ack("a", 7, Some(10))] {
+            voters.handle_ack(other, END, now);
+        }
+        assert!(!voters.is_established(&all));
+        voters.handle_ack(ack("b", 7, None), END, now);
+        assert_eq!((voters.is_established(&all), voters.synced(&all, 10)), (true, None));
+        voters.handle_ack(ack("b", 7, Some(4)), END, now);
+        voters.handle_ack(ack("c", 7, Some(6)), END, now);
+        assert_eq!((voters.synced(&all, 10), voters.synced(&names("abcd"), 10)), (Some(6), Some(6)));
+    }
+
+    #[test]
+    fn silent_voters_are_dropped_but_never_from_three() {
+        let start = Instant::now();
+        let (mut voters, later) = (leader(start), start + LEASE * 60);
+        assert_eq!(voters.change(&names("ab"), 0, LEASE, start), None);
+        assert_eq!(voters.change(&names("ab"), 0, LEASE, later), Some(names("a")));
+        assert_eq!(voters.change(&names("abc"), 0, LEASE, later), None);
+        assert_eq!(voters.missing(&names("abc"), LEASE, later), Some(names("bc").names));
+        voters.handle_ack(ack("b", 7, Some(10)), END, later);
+        voters.handle_ack(ack("d", 7, Some(9)), END, later);
+        assert_eq!(voters.change(&names("abc"), 10, LEASE, later), None);
+        assert_eq!(voters.change(&names("abc"), 9, LEASE, later), Some(names("abcd")));
+        assert_eq!(voters.change(&names("abcd"), 9, LEASE, later), Some(names("abd")));
+        voters.handle_ack(Ack { is_leaving: true, ..ack("d", 7, Some(10)) }, END, later);
+        assert_eq!(voters.change(&names("abd"), 9, LEASE, later), Some(names("ab")));
+    }
+
+    #[test]
+    fn a_voter_that_keeps_reopening_without_progress_lapses() {
+        let start = Instant::now();
+        let mut voters = leader(start);
+        for leases in 0..3 {
+            for next in [None, Some(4), Some(9)] {
+                voters.handle_ack(ack("b", 7, next), END, start + LEASE * leases);
+            }
+        }
+        assert_eq!(voters.lapsed(&names("ab"), LEASE, start + LEASE * 2), ["b"]);
+    }
+
+    #[test]
+    fn an_emptied_replica_inherits_the_vote_of_its_name_once_it_has_everything() {
+        let (start, all) = (Instant::now(), names("abc"));
+        let (mut voters, later) = (leader(start), start + LEASE);
+        let emptied = Ack { instance: Some(1), ..ack("b", 7, Some(10)) };
+        voters.handle_ack(emptied.clone(), END, start);
+        assert!(!voters.is_established(&all));
+        for unfit in [Ack { log: 19, ..emptied.clone() }, Ack { is_incomplete: true, ..emptied.clone() }] {
+            voters.handle_ack(unfit, END, later);
+            assert_eq!(voters.change(&all, 10, LEASE, later), None);
+        }
+        voters.handle_ack(emptied, END, later);
+        assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("abc").with("b", Some(1))));
+    }
+
+    #[test]
+    fn the_last_ack_under_a_former_name_gets_no_vote() {
+        let start = Instant::now();
+        let (mut voters, renamed) = (leader(start), Ack { node: "new".into(), ..ack("c", 7, Some(10)) });
+        voters.handle_ack(ack("c", 7, Some(10)), END, start);
+        voters.handle_ack(renamed.clone(), END, start + LEASE / 10);
+        let roster = names("ab").with("new", renamed.instance);
+        assert_eq!(voters.change(&roster, 10, LEASE, start + LEASE), None);
+    }
+
+    #[test]
+    fn a_renamed_replica_keeps_its_vote_and_a_clone_gets_its_own() {
+        let (start, all) = (Instant::now(), names("abc"));
+        let (mut voters, later) = (leader(start), start + LEASE);
+        let copy = Ack { node: "new".into(), ..ack("c", 7, Some(10)) };
+        voters.handle_ack(copy.clone(), END, start);
+        assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("ab").with("new", copy.instance)));
+        voters.handle_ack(ack("c", 7, Some(10)), END, later);
+        let later = later + LEASE / 10;
+        voters.handle_ack(copy.clone(), END, later);
+        assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("abc").with("new", copy.instance)));
+    }
+}

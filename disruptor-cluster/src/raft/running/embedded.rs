@@ -1,0 +1,229 @@
+//! A node on a thread of its own, with blocking methods.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::{Duration, Instant};
+
+use disruptor_engine::{Options, Scrub, Sequence};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::node::{Node, Relay};
+use super::recovery::{Recovered, RecoveryPlan};
+use crate::blocking::outside_runtime;
+use crate::listing::{List, Listing, Slot};
+use crate::lock::lock;
+use crate::raft::formats::message::{Call, Reply, Request};
+use crate::raft::formats::types::Key;
+use crate::raft::settings::RaftSettings;
+use crate::raft::transport::link::unexpected;
+use crate::raft::world::Os;
+use crate::raft::world::tls::Tls;
+use crate::replication::{Details, Host, Replication};
+use crate::{Error, Settings};
+
+/// The most jobs that wait for the disk at once.
+const MAX_JOB_THREADS: usize = 128;
+const JOB_THREAD_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a node that is dropped waits for its replicas to close their files.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct Embedded {
+    settings: Settings,
+    runtime: Handle,
+    /// `None` only while this is dropped.
+    node: Option<Arc<Node>>,
+    list: Mutex<Option<Replication>>,
+    /// Dropping the sender stops the thread, which then drops the other sender.
+    thread: Mutex<Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>>,
+}
+
+impl std::fmt::Debug for Embedded {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Raft").field(&self.settings.node).finish()
+    }
+}
+
+fn unavailable(action: &'static str) -> impl Fn(io::Error) -> Error {
+    move |error| Error::Unavailable { action, reason: error.to_string() }
+}
+
+impl Embedded {
+    pub(crate) fn start(settings: RaftSettings) -> Result<Self, Error> {
+        settings.check()?;
+        let address = settings.bind.map_or_else(|| settings.address(), Ok)?;
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().thread_name("raft-disk").max_blocking_threads(MAX_JOB_THREADS);
+        let runtime = builder.thread_keep_alive(JOB_THREAD_TIMEOUT).build().map_err(Error::Thread)?;
+        let listener =
+            runtime.block_on(tokio::net::TcpListener::bind(address)).map_err(|error| Error::Unavailable {
+                action: "listen for the other servers",
+                reason: format!("{address}: {error}; check this server's address in `peers`"),
+            })?;
+        let (handle, common, directory) =
+            (runtime.handle().clone(), settings.common(), settings.directory.clone());
+        let world = Os::new(listener, Tls::new(&settings.secrets), handle.clone());
+        let (node, list) =
+            Node::start(settings, Arc::new(world), handle.clone()).map_err(|error| Error::Unavailable {
+                action: "open the cluster's directory",
+                reason: format!("{}: {error}", directory.display()),
+            })?;
+        let ((stop, stopped), (running, has_ended), this) =
+            (oneshot::channel(), mpsc::channel(), Arc::clone(&node));
+        let run = move || {
+            runtime.block_on(async {
+                let _ = stopped.await;
+                this.close(CLOSE_TIMEOUT).await;
+            });
+            runtime.shutdown_timeout(Duration::from_secs(1));
+            drop((this, running));
+        };
+        std::thread::Builder::new().name("raft".to_owned()).spawn(run).map_err(Error::Thread)?;
+        let (list, thread) = (Mutex::new(Some(list)), Mutex::new(Some((stop, has_ended))));
+        Ok(Self { settings: common, runtime: handle, node: Some(node), list, thread })
+    }
+
+    fn node(&self) -> &Arc<Node> {
+        self.node.as_ref().expect("it ends with this value")
+    }
+
+    fn block_on<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+        outside_runtime(|| self.runtime.block_on(future))
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    pub(crate) fn replicate(
+        &self,
+        key: Key,
+        directory: &Path,
+        options: Options,
+        host: Box<dyn Host>,
+    ) -> Replication {
+        self.node().replicate(key, directory, options, host)
+    }
+
+    pub(crate) fn refresh_list(&self, action: &'static str) -> Result<(), Error> {
+        self.block_on(self.node().refresh_list()).map_err(unavailable(action))
+    }
+
+    pub(crate) fn list(&self, only: Option<&str>) -> Result<List, Error> {
+        self.block_on(self.node().list(only)).map_err(unavailable("read the list of pipelines"))
+    }
+
+    pub(crate) fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
+        self.block_on(self.node().put_listing(name, listing, slot))
+            .map_err(unavailable("declare the pipeline"))
+    }
+
+    pub(crate) fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
+        self.block_on(self.node().put_tombstone(name, id)).map_err(unavailable("delete the pipeline"))
+    }
+
+    pub(crate) fn wait_for_list(&self, limit: Duration) -> bool {
+        self.block_on(async { timeout(limit, self.node().wait_for_list()).await.is_ok() })
+    }
+
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let list = self.node().replica(&Key::REGISTRY).ok();
+        let rival = list.and_then(|list| lock(&list.rival).clone()).map(|rival| rival.alert);
+        rival.into_iter().chain(self.node().world.obstacle()).chain(self.node().peers.refusals()).collect()
+    }
+
+    pub(crate) fn list_details(&self) -> Option<Details> {
+        lock(&self.list).as_ref().map(Replication::details)
+    }
+
+    pub(crate) fn scrub_list(&self) -> Option<Scrub> {
+        lock(&self.list).iter().for_each(Replication::scrub);
+        self.node().registry.scrub()
+    }
+
+    pub(crate) fn check_leave(&self) -> Result<(), Error> {
+        self.block_on(self.node().check_leave()).map_err(unavailable("leave the cluster"))
+    }
+
+    pub(crate) fn begin_leave(&self) -> Result<(), Error> {
+        self.block_on(self.node().begin_leave()).map_err(unavailable("leave the cluster"))
+    }
+
+    pub(crate) fn remove_voter(&self, node: &str) -> Result<bool, Error> {
+        self.block_on(self.node().remove_voter(node)).map_err(unavailable("remove the server"))
+    }
+
+    pub(crate) fn confirm_lead(&self, key: &Key) -> Result<Instant, Error> {
+        let confirmed = self.node().replica(key).and_then(|replica| self.block_on(replica.confirm_lead()));
+        confirmed.map(Into::into).map_err(unavailable("act as the leader"))
+    }
+
+    pub(crate) fn serve(&self, relay: Relay) {
+        *lock(&self.node().relay) = Some(relay);
+    }
+
+    pub(crate) fn is_connected(&self, node: &str) -> bool {
+        self.node().peers.named(node).is_some()
+    }
+
+    pub(crate) fn connected_nodes(&self) -> Vec<String> {
+        self.node().peers.all().iter().map(|peer| peer.member.name.clone()).collect()
+    }
+
+    pub(crate) fn request(
+        &self,
+        node: &str,
+        request: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let Some(peer) = self.node().peers.named(node) else { return Ok(None) };
+        let call = async {
+            match timeout(limit, peer.link.call(&Request::Relay(request.into()))).await?? {
+                Reply::Relayed(response) => Ok(Some(response.into())),
+                Reply::Done => Ok(None),
+                _ => Err(unexpected()),
+            }
+        };
+        self.block_on(call).map_err(unavailable("reach another node"))
+    }
+
+    pub(crate) fn read_index(
+        &self,
+        key: Key,
+    ) -> impl Future<Output = Result<Sequence, Error>> + Send + use<> {
+        let node = Arc::clone(self.node());
+        let reading = self.runtime.spawn(async move { node.call_leader(&key, || Call::ReadIndex).await });
+        async move {
+            reading.await.unwrap_or_else(|error| Err(error.into())).map_err(unavailable("confirm the leader"))
+        }
+    }
+
+    pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Error> {
+        self.block_on(self.node().plan_recovery(lost)).map_err(unavailable("recover the cluster"))
+    }
+
+    pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>, Error> {
+        self.block_on(self.node().recover(lost)).map_err(unavailable("recover the cluster"))
+    }
+
+    pub(crate) fn leave(&self, limit: Duration) -> bool {
+        let list = lock(&self.list).take();
+        list.is_none_or(|list| list.leave(limit))
+    }
+}
+
+impl Drop for Embedded {
+    fn drop(&mut self) {
+        let thread = lock(&self.thread).take();
+        drop((lock(&self.list).take(), self.node.take()));
+        // The address and the directory are free afterwards. A job of the node can't wait for its own end.
+        if let Some((stop, has_ended)) = thread.filter(|_| std::thread::current().name() != Some("raft-disk"))
+        {
+            drop(stop);
+            let _ = has_ended.recv_timeout(2 * CLOSE_TIMEOUT);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Whether a node may leave the cluster.
+//!
+//! A node announces that it leaves before it asks the others. So of two nodes that leave at once, at least one
+//! hears of the other, and doesn't count on its vote.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, TryStreamExt};
+use tokio::time::timeout;
+
+use super::node::{LEADER_TIMEOUT, Node};
+use super::replica::Replica;
+use crate::lock::lock;
+use crate::raft::formats::message::Request;
+use crate::raft::formats::types::DiskId;
+use crate::raft::transport::link::decode_reply;
+use crate::raft::transport::peers::Peer;
+
+/// How many groups are surveyed at a time, so that no reply waits behind thousands of others.
+const MAX_SURVEYS: usize = 32;
+
+impl Replica {
+    /// Fails if the group would have no majority without this replica. A server whose replica is closed, new or
+    /// in doubt has no vote, even though it is connected.
+    async fn check_leave(&self, leaving: &BTreeSet<DiskId>) -> io::Result<()> {
+        let members = self.members();
+        let standings = self.survey(false).await;
+        let mut staying = 0;
+        let mut absent = Vec::new();
+        let mut also_leaving = Vec::new();
+        for (id, voter) in members.voting().filter(|(id, _)| *id != self.id) {
+            if !standings.iter().any(|it| it.replica == id && !it.is_in_doubt) {
+                absent.push(voter.name.as_str());
+            } else if leaving.contains(&voter.disk) {
+                also_leaving.push(voter.name.as_str());
+            } else {
+                staying += 1;
+            }
+        }
+        if !members.is_voter(self.id) || staying > absent.len() + also_leaving.len() {
+            return Ok(());
+        }
+        let fix = if !also_leaving.is_empty() {
+            format!("let one server leave at a time (also leaving: {})", also_leaving.join(", "))
+        } else if !absent.is_empty() {
+            format!("first start {}, and wait until `voters` shows them", absent.join(", "))
+        } else {
+            "add a server first".to_owned()
+        };
+        Err(io::Error::other(format!("the other voters of {} have no majority; {fix}", self.key)))
+    }
+}
+
+impl Node {
+    /// Like [`check_leave`](Self::check_leave). Unless it fails, no other node counts on this one from now on.
+    pub(crate) async fn begin_leave(&self) -> io::Result<()> {
+        *lock(&self.leaves) += 1;
+        self.check_leave().await.inspect_err(|_| *lock(&self.leaves) -= 1)
+    }
+
+    /// Fails if a group would have no majority without this node.
+    pub(crate) async fn check_leave(&self) -> io::Result<()> {
+        let leaving = &self.find_leaving().await;
+        let replicas: Vec<_> = lock(&self.replicas).values().cloned().collect();
+        let check = |replica: Arc<Replica>| async move { replica.check_leave(leaving).await };
+        futures_util::stream::iter(replicas).map(Ok).try_for_each_concurrent(MAX_SURVEYS, check).await
+    }
+
+    /// Returns the peers that leave, or may. An earlier release refuses the request, as a node that stays does.
+    async fn find_leaving(&self) -> BTreeSet<DiskId> {
+        // An async closure here crashes rustc 1.95 in incremental builds.
+        let ask = |peer: Arc<Peer>| async move {
+            let reply = timeout(LEADER_TIMEOUT, peer.link.call(&Request::IsLeaving).raw()).await;
+            let stays = matches!(reply, Ok(Ok(reply)) if decode_reply(&reply).is_err());
+            (!stays).then_some(peer.member.disk)
+        };
+        join_all(self.peers.all().into_iter().map(ask)).await.into_iter().flatten().collect()
+    }
+}

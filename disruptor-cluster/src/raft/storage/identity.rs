@@ -1,0 +1,256 @@
+//! Tells a data directory from a copy of it. Raft is safe only if a voter never forgets, so a disk that was
+//! restored or cloned must not vote under its old id.
+//!
+//! | evidence | what the node does |
+//! |---|---|
+//! | a peer has seen a later [`Stamp`] of this disk | it takes a new id, and so do all its replicas |
+//! | the directory's birth time has changed | it is *in doubt*, and doesn't vote until that is settled |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use disruptor_engine::files;
+use rustix::fs::FlockOperation;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::lock::lock;
+use crate::raft::formats::checkpoint::{read_file, write_file};
+use crate::raft::formats::types::DiskId;
+use crate::raft::world::World;
+
+const FILE: &str = "identity";
+
+/// How often the stamp advances. A rollback by less than this can go unnoticed by the peers.
+const STAMP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A server that has just stopped releases the directory only when its last thread ends.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+const MAX_BOOTS: usize = 64;
+
+/// How far the pings of a running process can be ahead of its greeting. A process that was resumed from a
+/// snapshot of its machine is further behind.
+const MAX_OVERTAKING_STAMPS: u64 = 4;
+
+/// A point in a disk's life. It is on the disk before a peer learns of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stamp {
+    /// Random for each start of the node.
+    pub(crate) boot: u64,
+    /// Rises through all boots. It is 0 while the disk is in doubt, so that peers don't take a copy's stamp for
+    /// that of its original.
+    count: u64,
+}
+
+/// A disk, with the last stamp of each of its recent boots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Lineage {
+    pub(crate) disk: DiskId,
+    boots: Vec<Stamp>,
+}
+
+impl Lineage {
+    fn new() -> Self {
+        Self { disk: fastrand::u64(1..), boots: vec![Stamp { boot: fastrand::u64(..), count: 0 }] }
+    }
+
+    pub(crate) fn stamp(&self) -> Stamp {
+        self.boots.last().copied().unwrap_or(Stamp { boot: 0, count: 0 })
+    }
+
+    /// Returns the count after that of all stamps.
+    fn next_count(&self) -> u64 {
+        self.boots.iter().map(|stamp| stamp.count + 1).max().unwrap_or(1)
+    }
+
+    fn reboot(&mut self) {
+        self.boots.push(Stamp { boot: fastrand::u64(..), count: self.next_count() });
+        self.boots.drain(..self.boots.len().saturating_sub(MAX_BOOTS));
+    }
+
+    /// Whether this disk has passed through the stamp.
+    fn includes(&self, seen: Stamp) -> bool {
+        let is_too_old_to_tell = self.boots.len() == MAX_BOOTS && seen.count < self.boots[0].count;
+        seen.boot == self.stamp().boot && seen.count <= self.stamp().count + MAX_OVERTAKING_STAMPS
+            || self.boots.iter().any(|last| last.boot == seen.boot && last.count >= seen.count)
+            || is_too_old_to_tell
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Stored {
+    lineage: Lineage,
+    birth: Option<u64>,
+    /// The latest stamp of each peer.
+    seen: BTreeMap<DiskId, Stamp>,
+}
+
+pub(crate) struct Identity {
+    path: PathBuf,
+    /// The directory's birth time now.
+    pub(crate) birth: Option<u64>,
+    stored: Mutex<Stored>,
+    pub(crate) disk: watch::Sender<DiskId>,
+    /// The peers that have found nothing wrong with this disk.
+    vouchers: Mutex<BTreeSet<DiskId>>,
+    /// Whether an operator has said that the absent peers are lost.
+    pub(crate) has_lost_peers: Mutex<bool>,
+    is_urgent: Notify,
+    /// When the running write began.
+    pub(crate) writing_since: Mutex<Option<Instant>>,
+    _lock: File,
+}
+
+impl Identity {
+    pub(crate) fn open(directory: &Path, world: &dyn World) -> io::Result<Self> {
+        // The list of pipelines can have secrets.
+        directory.parent().map_or(Ok(()), files::create_directories)?;
+        if !directory.is_dir() {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+            files::sync_parent(directory)?;
+        }
+        let _lock = File::open(directory)?;
+        let started = std::time::Instant::now();
+        while rustix::fs::flock(&_lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+            if started.elapsed() >= LOCK_TIMEOUT {
+                return Err(io::Error::other("another process uses it"));
+            }
+            std::thread::sleep(LOCK_POLL_INTERVAL);
+        }
+        let (path, birth) = (directory.join(FILE), world.birth(directory));
+        let known = match read_file::<Stored>(&path) {
+            // A new id is always safe.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            read => read?,
+        };
+        let mut stored =
+            known.clone().unwrap_or(Stored { lineage: Lineage::new(), birth, seen: BTreeMap::new() });
+        stored.lineage.reboot();
+        if stored.birth.zip(birth).is_some_and(|(stored, actual)| stored != actual) {
+            stored.lineage.boots.last_mut().into_iter().for_each(|stamp| stamp.count = 0);
+        }
+        if let Err(error) = write_file(&path, &stored) {
+            // A node with a full disk must start, so that retention can make room. It continues its last boot.
+            stored = known.ok_or(error)?;
+        }
+        let (disk, (vouchers, has_lost_peers, is_urgent, writing_since)) =
+            (watch::Sender::new(stored.lineage.disk), Default::default());
+        Ok(Self {
+            path,
+            birth,
+            stored: Mutex::new(stored),
+            disk,
+            vouchers,
+            has_lost_peers,
+            is_urgent,
+            writing_since,
+            _lock,
+        })
+    }
+
+    pub(crate) fn id(&self) -> DiskId {
+        *self.disk.borrow()
+    }
+
+    pub(crate) fn lineage(&self) -> Lineage {
+        lock(&self.stored).lineage.clone()
+    }
+
+    pub(crate) fn stamp(&self) -> Stamp {
+        lock(&self.stored).lineage.stamp()
+    }
+
+    /// Returns false if a peer's disk has forgotten something that it has told us.
+    pub(crate) fn admit(&self, peer: &Lineage) -> bool {
+        let seen = lock(&self.stored).seen.get(&peer.disk).copied();
+        let is_current = seen.is_none_or(|seen| peer.includes(seen));
+        if is_current {
+            self.note(peer.disk, peer.stamp());
+        }
+        is_current
+    }
+
+    pub(crate) fn note(&self, peer: DiskId, stamp: Stamp) {
+        let seen = &mut lock(&self.stored).seen;
+        if seen.get(&peer).map_or(0, |seen| seen.count) < stamp.count
+            && seen.insert(peer, stamp).is_none_or(|earlier| earlier.boot != stamp.boot)
+        {
+            self.is_urgent.notify_one();
+        }
+    }
+
+    pub(crate) fn add_voucher(&self, peer: DiskId) {
+        lock(&self.vouchers).insert(peer);
+    }
+
+    pub(crate) fn is_vouched_by(&self, disk: DiskId) -> bool {
+        disk == self.id() || lock(&self.vouchers).contains(&disk)
+    }
+
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        lock(&self.stored).birth.zip(self.birth).is_some_and(|(stored, actual)| stored != actual)
+    }
+
+    pub(crate) fn end_doubt(&self) {
+        lock(&self.stored).birth = self.birth;
+        self.is_urgent.notify_one();
+    }
+
+    /// Gives up this id, if the disk still has it. If a crash undoes that, the evidence is found again.
+    pub(crate) fn renew(&self, outdated: DiskId) {
+        if self.id() == outdated {
+            let lineage = Lineage::new();
+            tracing::warn!(outdated, disk = lineage.disk, "this disk is a copy, and takes a new id");
+            lock(&self.stored).lineage = lineage.clone();
+            self.end_doubt();
+            self.disk.send_replace(lineage.disk);
+        }
+    }
+
+    /// Advances the stamp, and stores those of the peers.
+    pub(crate) async fn keep_stamping(&self, world: &Arc<dyn World>) {
+        loop {
+            let _ = tokio::time::timeout(STAMP_INTERVAL, self.is_urgent.notified()).await;
+            let (mut next, path, disk) = (lock(&self.stored).clone(), self.path.clone(), Arc::clone(world));
+            let count = if self.is_in_doubt() { 0 } else { next.lineage.next_count() };
+            next.lineage.boots.last_mut().into_iter().for_each(|stamp| stamp.count = count);
+            let lineage = next.lineage.clone();
+            *lock(&self.writing_since) = Some(Instant::now());
+            let written =
+                world.unblock(move || disk.check_disk().and_then(|()| write_file(&path, &next))).await;
+            *lock(&self.writing_since) = None;
+            if written.is_ok() && lineage.disk == self.id() {
+                lock(&self.stored).lineage = lineage;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_includes_its_own_past_but_not_that_of_its_copies() {
+        let mut disk = Lineage::new();
+        let (mut snapshot, early) = (disk.clone(), disk.stamp());
+        disk.boots[0].count += 5;
+        let (mut clone, late) = (disk.clone(), disk.stamp());
+        assert!(!snapshot.includes(late), "a machine's snapshot has its memory, too");
+        [&mut disk, &mut snapshot, &mut clone].into_iter().for_each(Lineage::reboot);
+        assert!(disk.includes(early) && disk.includes(late) && snapshot.includes(early));
+        assert!(!snapshot.includes(late) && !clone.includes(disk.stamp()));
+        (0..10).for_each(|_| snapshot.reboot());
+        assert!(!snapshot.includes(late), "counting on doesn't make up for what was lost");
+        (0..MAX_BOOTS).for_each(|_| disk.reboot());
+        assert!(disk.includes(late));
+    }
+}

@@ -1,0 +1,370 @@
+//! A group's log as openraft sees it. All entries since the last purge are in memory, and share their batches
+//! with the stream. The [`Wal`] is read only at a start.
+
+use std::collections::VecDeque;
+use std::fmt::Debug;
+use std::io::{self, ErrorKind};
+use std::ops::{Bound, RangeBounds};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use disruptor_engine::Sequence;
+use disruptor_engine::memory::Reservation;
+use disruptor_engine::replica::WriteAhead;
+use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::{EntryPayload, LogIdOptionExt};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+
+use super::wal::{Record, Wal, closed};
+use crate::lock::lock;
+use crate::raft::formats::checkpoint::Checkpoint;
+use crate::raft::formats::types::{
+    Ballot, Change, Content, Entry, History, Id, LogId, StoredEntry, Types, Vote,
+};
+use crate::raft::world::World;
+
+/// The size at which an append request takes no more entries.
+const MAX_APPEND_BYTES: u64 = 1 << 20;
+
+/// The memory of an entry and its batch, apart from the contents.
+const ENTRY_BYTES: u64 = 256;
+
+type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
+
+#[derive(Clone)]
+pub(crate) struct Log(Arc<Shared>);
+
+struct Shared {
+    state: Mutex<State>,
+    wal: Mutex<Wal>,
+    world: Arc<dyn World>,
+    stream: Arc<WriteAhead>,
+    /// One for each of the four tasks that rest while nothing happens.
+    activity: [Notify; 4],
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    /// Each with the size of all entries before it.
+    entries: VecDeque<(Entry, u64)>,
+    /// The size of all entries that were ever appended.
+    pub(crate) total_bytes: u64,
+    pub(crate) purged: Option<Id>,
+    pub(crate) vote: Option<Ballot>,
+    pub(crate) history: Option<History>,
+    pub(crate) committed: Option<Id>,
+    /// Whether the next write records `committed`. It needs no sync of its own.
+    has_new_commit: bool,
+    unwritten: Vec<Record>,
+    callbacks: Vec<Callback>,
+    /// When the running write began.
+    pub(crate) writing_since: Option<Instant>,
+    /// How long the last write took, with its wait for a thread.
+    write_time: Option<Duration>,
+    /// For each write with entries that no checkpoint covers: its first record, and its highest index.
+    writes: VecDeque<(Sequence, u64)>,
+    /// The end of the [`Wal`].
+    pub(crate) end: Sequence,
+    /// Set once a write has failed.
+    is_closed: bool,
+}
+
+impl State {
+    pub(crate) fn last(&self) -> Option<Id> {
+        self.entries.back().map(|(entry, _)| entry.log_id.into()).or(self.purged)
+    }
+
+    /// Returns how long a write takes. The first one counts while it still runs, because after a start all groups
+    /// write at once.
+    pub(crate) fn write_time(&self) -> Duration {
+        self.write_time.or_else(|| Some(self.writing_since?.elapsed())).unwrap_or_default()
+    }
+
+    /// Returns the place of the first entry that has at least this index.
+    fn place(&self, index: u64) -> usize {
+        self.entries.partition_point(|(entry, _)| entry.log_id.index < index)
+    }
+
+    /// Returns the size of the entries from this index on.
+    pub(crate) fn bytes_from(&self, index: u64) -> u64 {
+        self.entries.get(self.place(index)).map_or(0, |(_, before)| self.total_bytes - before)
+    }
+
+    /// Returns the sequence after the last event in the log.
+    pub(crate) fn events_end(&self) -> Option<Sequence> {
+        self.entries.iter().rev().find_map(|(entry, _)| match &entry.payload {
+            EntryPayload::Normal(Change::Events(events)) => Some(events.0.end()),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().map(|(entry, _)| entry)
+    }
+
+    fn push(&mut self, entry: Entry) {
+        self.truncate(entry.log_id.index);
+        let bytes = if let EntryPayload::Normal(change) = &entry.payload { change.bytes() } else { 0 };
+        self.entries.push_back((entry, self.total_bytes));
+        self.total_bytes += bytes as u64 + ENTRY_BYTES;
+    }
+
+    fn truncate(&mut self, index: u64) {
+        if self.entries.back().is_some_and(|(last, _)| last.log_id.index >= index) {
+            self.entries.truncate(self.place(index));
+        }
+    }
+
+    pub(crate) fn purge(&mut self, last: Id) {
+        self.entries.drain(..self.place(last.index + 1));
+        self.purged = Some(last);
+        if self.entries.is_empty() {
+            self.entries = VecDeque::new();
+        }
+    }
+
+    /// Begins another history after this entry. The next checkpoint stores that.
+    pub(crate) fn restart(&mut self, history: History, vote: Ballot, last: Id) {
+        let (history, vote, last) = (Some(history), Some(vote), Some(last));
+        *self = Self { history, vote, purged: last, committed: last, end: self.end, ..Self::default() };
+    }
+
+    fn load(&mut self, place: Sequence, record: Record) {
+        match record {
+            Record::Entry(entry) => {
+                self.writes.push_back((place, entry.id.index));
+                self.push(entry.into());
+            }
+            Record::Vote(vote) => self.vote = self.vote.max(Some(vote)),
+            Record::Truncate(last) => self.truncate(next_index(last)),
+            Record::Committed(id) => self.committed = self.committed.max(Some(id)),
+            Record::History(history) => self.history = Some(history),
+        }
+    }
+
+    /// Returns the first record that a restart needs if the entries up to this one are applied.
+    pub(crate) fn needed(&mut self, applied: Option<Id>) -> Sequence {
+        while self.writes.front().is_some_and(|(_, index)| *index < next_index(applied)) {
+            self.writes.pop_front();
+        }
+        self.writes.front().map_or(self.end, |(place, _)| *place)
+    }
+}
+
+pub(crate) fn next_index(last: Option<Id>) -> u64 {
+    last.map_or(0, |id| id.index + 1)
+}
+
+impl Log {
+    /// Reads the log that follows a checkpoint. Damage is [`ErrorKind::InvalidData`].
+    pub(crate) fn open(
+        directory: &Path,
+        checkpoint: &Checkpoint,
+        open_logs: &Arc<()>,
+        world: Arc<dyn World>,
+        stream: Arc<WriteAhead>,
+    ) -> io::Result<Self> {
+        let (applied, vote, history) = (checkpoint.applied.last, checkpoint.vote, checkpoint.history);
+        let mut state = State { vote, history, committed: applied, ..State::default() };
+        let (wal, end) = Wal::open(directory, checkpoint.log, open_logs, |place, it| state.load(place, it))?;
+        state.end = end;
+        applied.into_iter().for_each(|applied| state.purge(applied));
+        let is_whole = state.entries().zip(next_index(applied)..).all(|(it, index)| it.log_id.index == index);
+        if !is_whole || state.committed > state.last() {
+            return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log lacks entries"));
+        }
+        let (state, wal, activity) = (Mutex::new(state), Mutex::new(wal), Default::default());
+        Ok(Self(Arc::new(Shared { state, wal, world, stream, activity })))
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.0.state)
+    }
+
+    /// Locks the files, which may take as long as a write.
+    pub(crate) fn wal(&self) -> MutexGuard<'_, Wal> {
+        lock(&self.0.wal)
+    }
+
+    pub(crate) fn stream(&self) -> &WriteAhead {
+        &self.0.stream
+    }
+
+    pub(crate) fn activity(&self) -> &[Notify; 4] {
+        &self.0.activity
+    }
+
+    pub(crate) fn charge(&self, memory: &mut Reservation) {
+        memory.resize(self.state().bytes_from(0) as usize);
+    }
+
+    /// Returns the replica's history, which is this one if it had none.
+    pub(crate) fn adopt(&self, history: History) -> History {
+        let mut state = self.state();
+        if let Some(own) = state.history {
+            return own;
+        }
+        state.history = Some(history);
+        state.unwritten.push(Record::History(history));
+        // The records after it fail if it does.
+        self.submit(state, Box::new(drop));
+        history
+    }
+
+    /// Has the unwritten records written. One job at a time does so, which keeps votes and entries in order.
+    fn submit(&self, mut state: MutexGuard<'_, State>, callback: Callback) {
+        state.callbacks.push(callback);
+        if state.writing_since.is_none() {
+            state.writing_since = Some(Instant::now());
+            drop(state);
+            let (log, runtime) = (self.clone(), Handle::current());
+            self.0.world.run(Box::new(move || log.write_all(&runtime)));
+        }
+        self.0.activity.iter().for_each(Notify::notify_one);
+    }
+
+    fn write_all(&self, runtime: &Handle) {
+        let mut state = self.state();
+        while !state.callbacks.is_empty() {
+            let (mut records, callbacks) =
+                (std::mem::take(&mut state.unwritten), std::mem::take(&mut state.callbacks));
+            let has_new_commit = std::mem::take(&mut state.has_new_commit);
+            // It goes last, so that it never survives without its entry.
+            records.extend(state.committed.filter(|_| has_new_commit).map(Record::Committed));
+            let (first, is_closed) = (state.end, state.is_closed);
+            drop(state);
+            let entries =
+                || records.iter().filter_map(|it| if let Record::Entry(it) = it { Some(it) } else { None });
+            let events_end = entries().rev().find_map(|StoredEntry { content, .. }| match content {
+                Content::Change(Change::Events(events)) => Some(events.0.end()),
+                _ => None,
+            });
+            let may_write = if is_closed { Err(closed()) } else { self.0.world.check_disk() };
+            let written = may_write.and_then(|()| self.wal().write(&records, events_end.is_some()));
+            state = self.state();
+            let now = Instant::now();
+            state.write_time = state.writing_since.replace(now).map(|since| now - since);
+            match written {
+                Ok(end) => state.end = end,
+                Err(_) => state.is_closed = true,
+            }
+            state.writes.extend(entries().map(|entry| entry.id.index).max().map(|index| (first, index)));
+            drop(state);
+            let synced = events_end.filter(|_| written.is_ok());
+            // A callback wakes several tasks, and from this thread each would cost a system call. The runtime
+            // has one thread, so the callbacks stay in order.
+            runtime.spawn(async move {
+                for callback in callbacks {
+                    callback(written.as_ref().map(drop).map_err(|error| io::Error::other(error.to_string())));
+                }
+            });
+            synced.into_iter().for_each(|end| self.0.stream.synced(end));
+            state = self.state();
+        }
+        state.writing_since = None;
+    }
+
+    /// Changes the state, and waits until the record of that change is durable.
+    async fn write(&self, change: impl FnOnce(&mut State) -> Record) -> io::Result<()> {
+        let (sender, written) = oneshot::channel();
+        {
+            let mut state = self.state();
+            let record = change(&mut state);
+            state.unwritten.push(record);
+            self.submit(state, Box::new(move |result| drop(sender.send(result))));
+        }
+        written.await.unwrap_or_else(|_| Err(closed()))
+    }
+}
+
+impl RaftLogReader<Types> for Log {
+    async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
+        &mut self,
+        range: R,
+    ) -> io::Result<Vec<Entry>> {
+        let state = self.state();
+        let start = match range.start_bound() {
+            Bound::Included(index) => state.place(*index),
+            Bound::Excluded(index) => state.place(index + 1),
+            Bound::Unbounded => 0,
+        };
+        let entries = state.entries.range(start..).map(|(entry, _)| entry);
+        Ok(entries.take_while(|entry| range.contains(&entry.log_id.index)).cloned().collect())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let state = self.state();
+        let mut entries = state.entries.range(state.place(start)..).peekable();
+        let limit = entries.peek().map_or(0, |(_, before)| before + MAX_APPEND_BYTES);
+        let fitting = entries.take_while(|(entry, before)| entry.log_id.index < end && *before < limit);
+        Ok(fitting.map(|(entry, _)| entry.clone()).collect())
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.state().vote.map(Into::into))
+    }
+}
+
+impl RaftLogStorage<Types> for Log {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        let state = self.state();
+        Ok(LogState {
+            last_purged_log_id: state.purged.map(Into::into),
+            last_log_id: state.last().map(Into::into),
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.write(|state| Record::Vote(*state.vote.insert((*vote).into()))).await
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        let mut state = self.state();
+        (state.committed, state.has_new_commit) = (committed.map(Into::into), true);
+        self.0.activity.iter().for_each(Notify::notify_one);
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.state().committed.map(Into::into))
+    }
+
+    async fn append<I: IntoIterator<Item = Entry> + Send>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<Types>,
+    ) -> io::Result<()> {
+        let mut state = self.state();
+        for entry in entries {
+            assert!(entry.log_id.index >= next_index(state.committed), "a committed entry never changes");
+            state.push(entry.clone());
+            state.unwritten.push(Record::Entry(entry.into()));
+        }
+        self.submit(state, Box::new(move |result| callback.io_completed(result)));
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let truncate = |state: &mut State| {
+            assert!(last.next_index() >= next_index(state.committed), "a committed entry is never removed");
+            state.truncate(last.next_index());
+            Record::Truncate(last.map(Into::into))
+        };
+        self.write(truncate).await
+    }
+
+    /// Only frees memory. On the disk, the checkpoint decides where the log begins.
+    async fn purge(&mut self, last: LogId) -> io::Result<()> {
+        self.state().purge(last.into());
+        Ok(())
+    }
+}

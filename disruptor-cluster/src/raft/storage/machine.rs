@@ -1,0 +1,380 @@
+//! Raft's state machine, which is the stream.
+//!
+//! The stream's files may be ahead of the applied entry: after a crash, after a snapshot, and on a former
+//! leader, whose consumers have written their files before the commit. Applying an entry again is therefore
+//! harmless, and each leader [begins](Change::Begin) by undoing what was never committed.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use disruptor_engine::Sequence;
+use disruptor_engine::replica::{self, Progress, SavedState, Source, WriteAhead};
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias;
+use openraft::{RaftSnapshotBuilder, StoredMembership};
+use tokio::sync::watch;
+
+use super::catch_up::Origin;
+use super::log::Log;
+use super::wal::closed;
+use crate::lock::lock;
+use crate::raft::formats::checkpoint::{Checkpoint, write_file};
+use crate::raft::formats::message::Past;
+use crate::raft::formats::types::{Applied, Ballot, Change, Content, Id, LogId, Part, StoredEntry, Types};
+use crate::raft::world::World;
+use crate::replication::backlog::is_awaited;
+
+/// With more events than this in memory only, the journal gets to catch up first.
+pub(crate) const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
+
+/// A saved state of at least this size is assumed to be unchanged as long as its sequence is the same.
+const LARGE_STATE_BYTES: usize = 256 << 10;
+
+pub(crate) type Snapshot = alias::SnapshotOf<Types, SnapshotData>;
+
+pub(crate) struct SnapshotData {
+    pub(crate) applied: Applied,
+    /// Where the events and the consumers come from, if the snapshot is another replica's.
+    pub(crate) origin: Option<Origin>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Machine(Arc<Shared>);
+
+pub(crate) struct Shared {
+    pub(crate) log: Log,
+    pub(crate) world: Arc<dyn World>,
+    pub(crate) stream: Arc<WriteAhead>,
+    pub(crate) consumers: replica::Replica,
+    /// `None` once the stream is closed.
+    pub(crate) source: Mutex<Option<Source>>,
+    pub(crate) state: Mutex<State>,
+    /// The sequence after the last applied event.
+    pub(crate) next: watch::Sender<Sequence>,
+    /// The checkpoint's file and its last contents. It is locked while the file is written, and `None` once
+    /// the file belongs to the next run.
+    pub(crate) file: (PathBuf, Mutex<Option<Checkpoint>>),
+    /// The file that stores [`State::is_partial`].
+    pub(crate) partial: PathBuf,
+}
+
+impl std::ops::Deref for Machine {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.0
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) applied: Applied,
+    /// The chunks of a value that have arrived so far, and what was applied before the first. A checkpoint
+    /// must not lie between them.
+    partial: Option<(Vec<Part>, Applied)>,
+    /// Set once the stream leads under this ballot. It then has that leader's changes already.
+    pub(crate) leading: Option<Ballot>,
+    snapshot: Option<Applied>,
+    /// The last entry that the checkpoint covers.
+    pub(crate) checkpointed: Option<Id>,
+    /// While a snapshot is being installed: the sequence after the leader's last event.
+    pub(crate) installing: Option<Sequence>,
+    /// Whether a catch-up has begun and not ended. No entry would bring what it has left out, so the replica
+    /// takes none.
+    pub(crate) is_partial: bool,
+    /// Set if the leader's events begin at this sequence, after the end of this stream.
+    pub(crate) restart_at: Option<Sequence>,
+    pub(crate) is_closed: bool,
+}
+
+impl State {
+    pub(crate) fn new(applied: Applied, is_partial: bool) -> Self {
+        let snapshot = applied.last.map(|_| applied.clone());
+        Self { checkpointed: applied.last, snapshot, applied, is_partial, ..Self::default() }
+    }
+
+    /// Returns the latest point at which a checkpoint may lie.
+    pub(crate) fn settled(&self) -> &Applied {
+        self.partial.as_ref().map_or(&self.applied, |(_, before)| before)
+    }
+
+    /// Adds a chunk, and returns all chunks after the last one. A value whose first chunks a snapshot has
+    /// replaced is ignored, because the snapshot has brought that value.
+    fn assemble(&mut self, part: &Part) -> Option<Vec<Part>> {
+        if part.offset == 0 {
+            if part.is_last() {
+                return Some(vec![part.clone()]);
+            }
+            self.partial = Some((Vec::new(), self.applied.clone()));
+        }
+        let (parts, _) = self.partial.as_mut()?;
+        let received = parts.last().map_or(0, |last| last.offset + last.bytes.len());
+        if received == part.offset {
+            parts.push(part.clone());
+        }
+        self.partial.take_if(|_| received == part.offset && part.is_last()).map(|(parts, _)| parts)
+    }
+}
+
+impl Applied {
+    /// Records a change to the consumers.
+    fn note(&mut self, change: &Change, is_own: bool) {
+        match change {
+            Change::Progress(all) => {
+                self.positions.extend(all.iter().map(|it| (it.consumer.clone(), it.position)))
+            }
+            Change::State(part) if part.is_last() => {
+                self.large_states.remove(&part.consumer);
+                if part.total >= LARGE_STATE_BYTES && !is_awaited(&part.consumer) {
+                    self.large_states.insert(part.consumer.clone(), part.next);
+                }
+            }
+            Change::DeadLetter(part) if is_own && part.is_last() => {
+                self.dead_letters = self.dead_letters.max(part.next + 1);
+            }
+            Change::Removed(consumer) => {
+                self.positions.remove(consumer);
+                self.large_states.remove(consumer);
+            }
+            _ => {}
+        }
+    }
+
+    pub(crate) fn into_snapshot(self, origin: Option<Origin>) -> Snapshot {
+        let last_membership = self.stored_members();
+        let meta = openraft::SnapshotMeta { last_log_id: self.last.map(Into::into), last_membership };
+        Snapshot { meta, snapshot: SnapshotData { applied: self, origin } }
+    }
+
+    fn stored_members(&self) -> alias::StoredMembershipOf<Types> {
+        StoredMembership::new(self.members.0.map(Into::into), self.members.1.clone().into())
+    }
+}
+
+fn join(parts: &[Part]) -> Vec<u8> {
+    parts.iter().map(|part| &part.bytes[..]).collect::<Vec<_>>().concat()
+}
+
+impl Shared {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Reads the stream, which may wait for the disk.
+    pub(crate) fn read<T, E: Into<Box<dyn std::error::Error + Send + Sync>>>(
+        &self,
+        read: impl FnOnce(&mut Source) -> Result<T, E>,
+    ) -> io::Result<T> {
+        read(lock(&self.source).as_mut().ok_or_else(closed)?).map_err(io::Error::other)
+    }
+
+    /// Removes the groups and notes that the leader lacks. A former leader may have created them in vain.
+    pub(crate) fn keep_only(&self, names: &[String]) -> io::Result<()> {
+        let own = self.read(|source| Ok::<_, io::Error>(source.consumers()))?;
+        let mut foreign = own.iter().filter(|name| is_awaited(name) && !names.contains(name));
+        foreign.try_for_each(|name| self.consumers.remove_consumer(name)).map_err(io::Error::other)
+    }
+
+    pub(crate) fn add_dead_letter(&self, stored: &[u8]) -> io::Result<()> {
+        let number = self.consumers.add_dead_letter(stored).map_err(io::Error::other)?;
+        // If this replica becomes the leader, it sends all dead letters beyond the count.
+        let count = &mut self.state().applied.dead_letters;
+        *count += Sequence::from(number == *count);
+        Ok(())
+    }
+
+    /// Writes a leader's change to the files of the consumers.
+    fn write(&self, change: &Change, parts: &[Part]) -> io::Result<()> {
+        let written = match change {
+            Change::Begin(names) => {
+                self.keep_only(names)?;
+                let positions = self.state().applied.positions.clone();
+                let reset = |(consumer, position)| Progress {
+                    consumer,
+                    from: position,
+                    position,
+                    outcomes: Vec::new(),
+                };
+                positions.into_iter().map(reset).try_for_each(|progress| self.consumers.apply(&progress))
+            }
+            Change::Progress(all) => all.iter().try_for_each(|it| self.consumers.apply(&it.clone().into())),
+            Change::State(Part { consumer, next, .. }) => self.consumers.save_state(&SavedState {
+                consumer: consumer.clone(),
+                next: *next,
+                bytes: join(parts),
+            }),
+            Change::DeadLetter(_) => return self.add_dead_letter(&join(parts)),
+            Change::Removed(consumer) => self.consumers.remove_consumer(consumer),
+            Change::Events(_) => unreachable!("events don't wait for the disk"),
+        };
+        written.map_err(io::Error::other)
+    }
+
+    /// Makes the applied entries durable in the stream's files, so that the log can drop them.
+    pub(crate) fn checkpoint(&self) -> io::Result<()> {
+        let mut file = lock(&self.file.1);
+        let stored = file.as_mut().ok_or_else(closed)?;
+        let applied = self.state().settled().clone();
+        self.world.check_disk()?;
+        // The positions come first, because they may let retention make room for the events.
+        self.stream.store_positions().map_err(io::Error::other)?;
+        if !self.stream.flush(applied.next) {
+            return Err(io::Error::other("the journal doesn't take the events"));
+        }
+        let mut log = self.log.state();
+        let (history, vote, range) = (log.history, log.vote, (log.needed(applied.last), log.end));
+        drop(log);
+        let past = history.map_or(stored.past, Past::Raft);
+        let new = Checkpoint { history, past, vote, applied, log: range, ..*stored };
+        write_file(&self.file.0, &new)?;
+        self.state().checkpointed = new.applied.last;
+        *stored = new;
+        let mut wal = self.log.wal();
+        wal.release(range.0);
+        self.stream.retention_age().map_or(Ok(()), |age| wal.erase(range.0, age))
+    }
+}
+
+impl Machine {
+    pub(crate) fn new(shared: Shared) -> Self {
+        Self(Arc::new(shared))
+    }
+
+    /// Runs a job that waits for the disk.
+    pub(crate) fn unblock<T: Send + 'static, F: FnOnce(&Shared) -> T + Send + 'static>(
+        &self,
+        job: F,
+    ) -> impl Future<Output = T> + Send + use<T, F> {
+        let machine = self.clone();
+        self.world.unblock(move || job(&machine))
+    }
+
+    /// Waits while the journal is far behind and makes progress.
+    pub(crate) async fn wait_for_journal(&self) {
+        if self.stream.unwritten_bytes() > MAX_UNWRITTEN_BYTES {
+            let next = *self.next.borrow();
+            let _ = self.unblock(move |machine| machine.stream.flush(next)).await;
+        }
+    }
+
+    pub(crate) async fn apply_entry(&self, StoredEntry { id, content }: StoredEntry) -> io::Result<()> {
+        let (is_own, next) = {
+            let state = self.state();
+            assert!(
+                Some(id.index) > state.applied.last.map(|last| last.index),
+                "entries are applied in order"
+            );
+            // The stream of a former leader has uncommitted events, so it must be opened again first.
+            if state.is_closed
+                || state.leading.is_some_and(|own| (own.term, own.leader) != (id.term, id.leader))
+            {
+                return Err(io::Error::other("another server has become the leader"));
+            }
+            (state.leading.is_some(), state.applied.next)
+        };
+        let mut end = next;
+        match &content {
+            // A leader steps down when openraft rejects one of its batches, but the next may have got through.
+            Content::Change(Change::Events(events)) if events.0.first() != next => {
+                tracing::warn!(
+                    ?events,
+                    next,
+                    "unacknowledged events are void, because earlier ones were rejected"
+                );
+            }
+            Content::Change(Change::Events(events)) => {
+                if !is_own {
+                    self.wait_for_journal().await;
+                }
+                self.stream.commit(&events.0).map_err(io::Error::other)?;
+                end = events.0.end();
+            }
+            Content::Change(change) if !is_own => {
+                let parts = match change {
+                    Change::State(part) | Change::DeadLetter(part) => self.state().assemble(part),
+                    _ => Some(Vec::new()),
+                };
+                if let Some((change, parts)) = Some(change.clone()).zip(parts) {
+                    self.unblock(move |machine| machine.write(&change, &parts)).await?;
+                }
+            }
+            Content::Change(_) | Content::Blank | Content::Members(_) => {}
+        }
+        let mut state = self.state();
+        match content {
+            Content::Blank => state.partial = None,
+            Content::Change(change) => state.applied.note(&change, is_own),
+            Content::Members(members) => state.applied.members = (Some(id), members),
+        }
+        (state.applied.last, state.applied.next) = (Some(id), end);
+        drop(state);
+        self.next.send_replace(end);
+        Ok(())
+    }
+}
+
+impl RaftSnapshotBuilder<Types> for Machine {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let mut state = self.state();
+        state.snapshot = Some(state.applied.clone());
+        Ok(state.applied.clone().into_snapshot(None))
+    }
+}
+
+impl RaftStateMachine<Types> for Machine {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Self;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, alias::StoredMembershipOf<Types>)> {
+        let applied = &self.state().applied;
+        Ok((applied.last.map(Into::into), applied.stored_members()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            self.apply_entry(entry.into()).await?;
+            responder.into_iter().for_each(|responder| responder.send(()));
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        _: &alias::SnapshotMetaOf<Types>,
+        data: SnapshotData,
+    ) -> io::Result<()> {
+        let SnapshotData { applied, origin } = data;
+        if self.state().leading.is_some() {
+            return Err(io::Error::other("another server has become the leader"));
+        }
+        self.state().installing = Some(applied.next);
+        if let Some(origin) = origin {
+            origin.copy_to(self).await?;
+        }
+        {
+            let mut state = self.state();
+            let applied = Applied { dead_letters: state.applied.dead_letters, ..applied };
+            self.next.send_replace(applied.next);
+            (state.partial, state.snapshot, state.applied) = (None, Some(applied.clone()), applied);
+        }
+        // The log has a gap before its next entry, which only a checkpoint closes.
+        self.unblock(Shared::end_catch_up).await?;
+        self.state().installing = None;
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        Ok(self.state().snapshot.clone().map(|applied| applied.into_snapshot(None)))
+    }
+}

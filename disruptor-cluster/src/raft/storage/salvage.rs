@@ -1,0 +1,112 @@
+//! Reads what is intact in a replica's files, for another replica or for a recovery. The replica may be
+//! damaged, and open or closed. Everything here waits for the disk.
+
+use std::sync::Arc;
+use std::{fs, io};
+
+use disruptor_engine::Sequence;
+use disruptor_engine::replica::{Batch, ConsumerFiles};
+
+use super::store::{Site, log_name};
+use super::wal::{self, Record};
+use crate::raft::formats::message::{Reply, Wanted};
+use crate::raft::formats::types::{Change, Content, Events, History, Id, ReplicaId, StoredEntry};
+use crate::replication::repair;
+
+/// The events in a former log that continue a stream. Any of them may have been acknowledged.
+#[derive(Debug)]
+pub(crate) struct Salvaged {
+    pub(crate) batches: Vec<Arc<Batch>>,
+    pub(crate) end: SalvagedEnd,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SalvagedEnd {
+    /// The entry with the last event.
+    pub(crate) last: Id,
+    pub(crate) next: Sequence,
+}
+
+impl Site {
+    /// Responds to a damaged replica. A journal has only committed events, so any intact one will do.
+    pub(crate) fn salvage(&self, history: History, wanted: Wanted) -> io::Result<Reply> {
+        let checkpoint = self.checkpoint()?;
+        if checkpoint.lineage() != Some(history) {
+            return Err(io::Error::other("the replica has another history"));
+        }
+        let (part, from) = match wanted {
+            Wanted::Events(from) => (repair::Part::Events, from),
+            Wanted::DeadLetters(from) => (repair::Part::DeadLetters, from),
+            // The files have at least what the checkpoint covers.
+            Wanted::Consumer(_, needed) if checkpoint.applied.last < Some(needed) || self.is_partial() => {
+                return Err(io::Error::other("the replica is behind"));
+            }
+            Wanted::Consumer(name, _) => {
+                let files = ConsumerFiles::read(&self.directory, &name).map_err(io::Error::other)?;
+                return Ok(Reply::Files(files.into_files().map(|(name, it)| (name, it.into())).collect()));
+            }
+        };
+        let journal = part.journal(&self.directory).expect("both parts have one");
+        Ok(Reply::Events(Events(Arc::new(repair::salvage_events(&journal, from)?)), from))
+    }
+
+    /// Returns the events from `next` on in the logs of the ids that the replica had before.
+    pub(crate) fn salvage_logs(&self, replica: ReplicaId, next: Sequence) -> Option<Salvaged> {
+        let is_old = |entry: &fs::DirEntry| {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            name.starts_with("log-") && name != log_name(replica)
+        };
+        let logs = fs::read_dir(self.raft()).ok()?.flatten().filter(is_old);
+        logs.filter_map(|log| continuation(wal::salvage(&log.path()), next)).max_by_key(|it| it.end)
+    }
+}
+
+/// Returns the events that follow on from `next` in these records, between which others may be lost.
+fn continuation(records: Vec<Record>, mut next: Sequence) -> Option<Salvaged> {
+    let mut entries: Vec<StoredEntry> = Vec::new();
+    for record in records {
+        match record {
+            Record::Entry(entry) => {
+                entries.truncate(entries.partition_point(|it| it.id.index < entry.id.index));
+                entries.push(entry);
+            }
+            Record::Truncate(last) => {
+                entries.truncate(
+                    entries.partition_point(|it| last.is_some_and(|last| it.id.index <= last.index)),
+                );
+            }
+            Record::Vote(_) | Record::Committed(_) | Record::History(_) => {}
+        }
+    }
+    let (mut batches, mut end) = (Vec::new(), None);
+    for StoredEntry { id, content } in entries {
+        if let Content::Change(Change::Events(Events(batch))) = content
+            && (batch.first()..batch.end()).contains(&next)
+        {
+            next = batch.end();
+            end = Some(SalvagedEnd { last: id, next });
+            batches.push(batch);
+        }
+    }
+    end.map(|end| Salvaged { batches, end })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(term: u64, index: u64, first: Sequence) -> Record {
+        let batch = Batch::from_lengths(first, &[1, 1], b"ab").expect("the lengths are right");
+        let content = Content::Change(Change::Events(Events(Arc::new(batch))));
+        Record::Entry(StoredEntry { id: Id { term, leader: 1, index }, content })
+    }
+
+    #[test]
+    fn a_former_log_counts_up_to_its_first_lost_or_replaced_event() {
+        let end = |records, next| continuation(records, next).map(|it| (it.end.last.term, it.end.next));
+        assert_eq!(end(vec![entry(1, 1, 0), entry(1, 2, 2), entry(1, 4, 6)], 1), Some((1, 4)));
+        assert_eq!(end(vec![entry(1, 1, 0), entry(1, 2, 2), entry(2, 1, 0)], 0), Some((2, 2)));
+        assert_eq!(end(vec![entry(1, 1, 0), Record::Truncate(None)], 0), None);
+        assert_eq!(end(vec![entry(1, 2, 2)], 0), None);
+    }
+}

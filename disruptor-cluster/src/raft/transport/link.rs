@@ -1,0 +1,212 @@
+//! Calls and replies on one connection.
+//!
+//! A frame is its body's length and its call's number, both `u64` and little-endian, and then the body. The
+//! dialling node calls, and the other replies in any order. Both send pings, which have the number 0.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::Pin;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use serde::Serialize;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{Notify, oneshot};
+
+use crate::lock::lock;
+use crate::raft::formats::message::{Reply, Request};
+use crate::raft::formats::types::encode;
+use crate::raft::world::Socket;
+
+pub(crate) const PING: u64 = 0;
+
+const HEAD_BYTES: usize = 16;
+
+/// How much is read at a time. A larger frame gets a buffer of its own.
+const READ_BYTES: usize = 64 << 10;
+
+/// The buffer for a frame grows by at most this much, so that a wrong length can't allocate the memory.
+const MAX_GROWTH_BYTES: usize = 64 << 20;
+
+/// A connection is dead when this many of our pings in a row have passed without a byte from the peer.
+/// Counting pings instead of time keeps a node that was paused from blaming its peers.
+const MAX_SILENT_PINGS: u32 = 4;
+
+#[derive(Default)]
+pub(crate) struct Link {
+    state: Mutex<State>,
+    has_output: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    output: Vec<Vec<u8>>,
+    calls: BTreeMap<u64, oneshot::Sender<Bytes>>,
+    last_call: u64,
+    is_closed: bool,
+}
+
+/// Appends a frame.
+pub(crate) fn frame(number: u64, body: &impl Serialize, mut into: Vec<u8>) -> Vec<u8> {
+    let start = into.len();
+    into.extend([[0; 8], number.to_le_bytes()].as_flattened());
+    let mut into = encode(body, into);
+    let length = (into.len() - start - HEAD_BYTES) as u64;
+    into[start..start + 8].copy_from_slice(&length.to_le_bytes());
+    into
+}
+
+impl Link {
+    pub(crate) fn send(&self, number: u64, body: &impl Serialize) {
+        let mut state = lock(&self.state);
+        if !state.is_closed {
+            let last = state.output.pop_if(|last| last.len() < READ_BYTES).unwrap_or_default();
+            state.output.push(frame(number, body, last));
+            self.has_output.notify_one();
+        }
+    }
+
+    /// Sends a large [frame], which another thread has encoded.
+    pub(crate) fn send_frame(&self, frame: Vec<u8>) {
+        lock(&self.state).output.push(frame);
+        self.has_output.notify_one();
+    }
+
+    /// Sends a request at once, so calls arrive in their order.
+    pub(crate) fn call(&self, request: &Request) -> Pending {
+        let (sender, reply) = oneshot::channel();
+        let mut state = lock(&self.state);
+        state.last_call += 1;
+        let number = state.last_call;
+        if !state.is_closed {
+            state.calls.insert(number, sender);
+        }
+        drop(state);
+        self.send(number, request);
+        Pending(reply)
+    }
+
+    /// Passes a reply to its caller.
+    pub(crate) fn settle(&self, number: u64, reply: Bytes) {
+        if let Some(caller) = lock(&self.state).calls.remove(&number) {
+            // The caller may have lost interest.
+            let _ = caller.send(reply);
+        }
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        lock(&self.state).is_closed
+    }
+
+    /// Runs the connection until it fails, or is silent for `timeout`. Then all its calls fail.
+    pub(crate) async fn run<P: Serialize>(
+        &self,
+        socket: Socket,
+        timeout: Duration,
+        ping: impl Fn() -> P,
+        receive: impl FnMut(u64, Bytes),
+    ) -> io::Error {
+        struct Closing<'a>(&'a Link);
+
+        impl Drop for Closing<'_> {
+            fn drop(&mut self) {
+                *lock(&self.0.state) = State { is_closed: true, ..State::default() };
+            }
+        }
+
+        let _closing = Closing(self);
+        // Relaxed: only this task uses the counter.
+        let ((reader, writer), silent_pings) = (tokio::io::split(socket), AtomicU32::new(0));
+        let watch = async {
+            while silent_pings.fetch_add(1, Ordering::Relaxed) < MAX_SILENT_PINGS {
+                self.send(PING, &ping());
+                tokio::time::sleep(timeout / MAX_SILENT_PINGS).await;
+            }
+            io::Error::new(io::ErrorKind::TimedOut, "it doesn't respond")
+        };
+        tokio::select! {
+            biased;
+            Err(error) = read(reader, || silent_pings.store(0, Ordering::Relaxed), receive) => error,
+            Err(error) = self.write(writer) => error,
+            error = watch => error,
+        }
+    }
+
+    async fn write(&self, mut socket: impl AsyncWrite + Unpin) -> io::Result<()> {
+        let mut output = Vec::new();
+        loop {
+            self.has_output.notified().await;
+            std::mem::swap(&mut output, &mut lock(&self.state).output);
+            for frames in output.drain(..) {
+                socket.write_all(&frames).await?;
+            }
+            socket.flush().await?;
+        }
+    }
+}
+
+async fn read(
+    mut socket: impl AsyncRead + Unpin,
+    heard: impl Fn(),
+    mut receive: impl FnMut(u64, Bytes),
+) -> io::Result<()> {
+    let mut buffer = BytesMut::new();
+    loop {
+        let mut wanted = HEAD_BYTES;
+        while let Some(mut head) = buffer.get(..HEAD_BYTES) {
+            let (length, number) = (head.get_u64_le() as usize, head.get_u64_le());
+            wanted = length.saturating_add(HEAD_BYTES);
+            if buffer.len() < wanted {
+                break;
+            }
+            receive(number, buffer.split_to(wanted).freeze().slice(HEAD_BYTES..));
+            if std::mem::replace(&mut wanted, HEAD_BYTES) > 16 * READ_BYTES {
+                buffer = BytesMut::from(&buffer[..]);
+            }
+        }
+        let missing = (wanted - buffer.len()).min(MAX_GROWTH_BYTES);
+        if buffer.capacity() - buffer.len() < missing.clamp(READ_BYTES / 16, READ_BYTES) {
+            buffer.reserve(missing.max(READ_BYTES));
+        }
+        if socket.read_buf(&mut buffer).await? == 0 {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it has closed the connection"));
+        }
+        heard();
+    }
+}
+
+/// A call whose reply is due. A refusal is an error.
+pub(crate) struct Pending(oneshot::Receiver<Bytes>);
+
+impl Pending {
+    /// Waits for the reply, and leaves its decoding to the caller.
+    pub(crate) async fn raw(self) -> io::Result<Bytes> {
+        self.0.await.map_err(|_| lost())
+    }
+}
+
+impl Future for Pending {
+    type Output = io::Result<Reply>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(context).map(|reply| decode_reply(&reply.map_err(|_| lost())?))
+    }
+}
+
+pub(crate) fn decode_reply(bytes: &[u8]) -> io::Result<Reply> {
+    match postcard::from_bytes(bytes).map_err(|_| unexpected())? {
+        Reply::Refused(reason) => Err(io::Error::other(reason)),
+        reply => Ok(reply),
+    }
+}
+
+pub(crate) fn lost() -> io::Error {
+    io::Error::new(io::ErrorKind::NotConnected, "the other server can't be reached")
+}
+
+pub(crate) fn unexpected() -> io::Error {
+    io::Error::other("the other server's reply is unknown; run the same version on all servers")
+}

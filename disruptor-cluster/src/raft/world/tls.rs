@@ -1,0 +1,147 @@
+//! TLS 1.3 between nodes that share a secret, without certificates.
+//!
+//! Each secret yields an Ed25519 key. A node presents the key of its first secret as a raw public key (RFC
+//! 7250), and accepts the key of any of its secrets. So secrets can be rotated like those of gossip.
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature_with_raw_key};
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::server::AlwaysResolvesServerRawPublicKeys;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::sign::CertifiedKey;
+use rustls::version::TLS13;
+use rustls::{ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use super::Socket;
+use crate::membership::Secret;
+
+/// What precedes an Ed25519 seed in PKCS #8: RFC 8410, section 7.
+const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+
+pub(crate) struct Tls {
+    connector: TlsConnector,
+    acceptor: TlsAcceptor,
+}
+
+impl Tls {
+    /// Returns `None` if there is no secret.
+    #[expect(deprecated, reason = "the other provider needs cmake on some systems")]
+    pub(crate) fn new(secrets: &[Secret]) -> Option<Self> {
+        let (own, provider) = (Arc::new(key(secrets.first()?)), Arc::new(ring::default_provider()));
+        let keys = secrets.iter().flat_map(|secret| key(secret).cert).collect();
+        let verifier = Arc::new(Verifier { keys, algorithms: provider.signature_verification_algorithms });
+        let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&[&TLS13])
+            .expect("ring has TLS 1.3")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::<Verifier>::clone(&verifier))
+            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(Arc::clone(&own))));
+        let mut server = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])
+            .expect("ring has TLS 1.3")
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(own)));
+        (client.resumption, server.send_tls13_tickets) = (Resumption::disabled(), 0);
+        Some(Self { connector: Arc::new(client).into(), acceptor: Arc::new(server).into() })
+    }
+
+    pub(crate) async fn connect(&self, socket: TcpStream) -> io::Result<Socket> {
+        let name = ServerName::from(socket.peer_addr()?.ip());
+        Ok(Box::new(self.connector.connect(name, socket).await?))
+    }
+
+    pub(crate) async fn accept(&self, socket: TcpStream) -> io::Result<Socket> {
+        Ok(Box::new(self.acceptor.accept(socket).await?))
+    }
+}
+
+fn key(secret: &Secret) -> CertifiedKey {
+    let der =
+        PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], &secret.derive(b"disruptor-cluster raft")].concat());
+    let key = ring::sign::any_eddsa_type(&der).expect("any 32 bytes are a seed");
+    let public = key.public_key().expect("ring knows the public key").to_vec();
+    CertifiedKey::new(vec![public.into()], key)
+}
+
+#[derive(Debug)]
+struct Verifier {
+    keys: Vec<CertificateDer<'static>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Verifier {
+    fn check(&self, key: &CertificateDer<'_>) -> Result<(), Error> {
+        let is_known = self.keys.iter().any(|known| known.as_ref() == key.as_ref());
+        is_known.then_some(()).ok_or_else(|| Error::General("its first secret isn't one of ours".to_owned()))
+    }
+}
+
+/// The methods that both verifiers share.
+macro_rules! signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            Err(Error::General("TLS 1.2 isn't offered".to_owned()))
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            key: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let key = SubjectPublicKeyInfoDer::from(key.as_ref());
+            verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            vec![SignatureScheme::ED25519]
+        }
+
+        fn requires_raw_public_keys(&self) -> bool {
+            true
+        }
+    };
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        key: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.check(key).map(|()| ServerCertVerified::assertion())
+    }
+
+    signatures!();
+}
+
+impl ClientCertVerifier for Verifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        key: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.check(key).map(|()| ClientCertVerified::assertion())
+    }
+
+    signatures!();
+}

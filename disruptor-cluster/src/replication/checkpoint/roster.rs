@@ -1,0 +1,95 @@
+//! The voters of a term. A vote belongs to a replica on a disk, not to a node's name: a server with an
+//! emptied disk doesn't have the events that it once confirmed.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The replicas that count towards a majority.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Roster {
+    #[serde(rename = "voters")]
+    pub(crate) names: Vec<String>,
+    /// The `NatsCheckpoint::instance` of each voter's replica. Earlier versions neither report
+    /// nor record it, so their votes go by name.
+    #[serde(default)]
+    instances: BTreeMap<String, u64>,
+}
+
+impl Roster {
+    /// Returns a roster whose votes go by name.
+    pub(crate) fn named(names: Vec<String>) -> Self {
+        Self { names, instances: BTreeMap::new() }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    pub(crate) fn has_name(&self, node: &str) -> bool {
+        self.names.iter().any(|name| name == node)
+    }
+
+    /// Whether this replica is a voter.
+    pub(crate) fn has(&self, node: &str, instance: Option<u64>) -> bool {
+        self.has_name(node) && self.instances.get(node).zip(instance).is_none_or(|(known, it)| *known == it)
+    }
+
+    /// Whether this replica is a voter, and the roster records all that is known about it.
+    pub(crate) fn records(&self, node: &str, instance: Option<u64>) -> bool {
+        self.has_name(node) && instance.is_none_or(|it| self.instances.get(node) == Some(&it))
+    }
+
+    /// Whether the vote of this node's name belongs to another replica than the one that it has now.
+    pub(crate) fn is_lost(&self, node: &str, instance: u64) -> bool {
+        self.has_name(node) && !self.has(node, Some(instance))
+    }
+
+    /// Whether a voter runs an earlier version, or its instance isn't recorded yet.
+    pub(crate) fn has_earlier_version(&self) -> bool {
+        self.instances.len() < self.names.len()
+    }
+
+    /// Returns the name under which this replica became a voter, if its node has another name now. The
+    /// replica may also be a clone of that voter.
+    pub(crate) fn former_name(&self, node: &str, instance: Option<u64>) -> Option<&str> {
+        let voter = self.instances.iter().find(|(_, known)| Some(**known) == instance)?.0;
+        (!self.has(node, instance)).then_some(voter)
+    }
+
+    /// Gives each voter the name that `current` returns for its present one. A voter whose name is taken in
+    /// this way gets the name that was given up, so every vote stays with its replica.
+    pub(crate) fn renamed<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let mut names = self.names.clone();
+        for (index, voter) in self.names.iter().enumerate() {
+            let Some(node) = current(voter) else { continue };
+            match names.iter().position(|name| name == node) {
+                Some(other) => names.swap(index, other),
+                None => node.clone_into(&mut names[index]),
+            }
+        }
+        let instance = |(new, old): (&String, &String)| Some((new.clone(), *self.instances.get(old)?));
+        Self { instances: names.iter().zip(&self.names).filter_map(instance).collect(), names }
+    }
+
+    /// Adds a voter, or gives the vote of its name to this replica.
+    pub(crate) fn with(mut self, node: &str, instance: Option<u64>) -> Self {
+        if !self.has_name(node) {
+            self.names.push(node.to_owned());
+        }
+        self.instances.extend(instance.map(|it| (node.to_owned(), it)));
+        self
+    }
+
+    pub(crate) fn without(mut self, node: &str) -> Self {
+        self.names.retain(|name| name != node);
+        self.instances.remove(node);
+        self
+    }
+}
+
+/// Returns a roster with one voter for each letter. A voter's instance is the code of its letter.
+#[cfg(test)]
+pub(crate) fn of_letters(letters: &str) -> Roster {
+    letters.chars().fold(Roster::default(), |all, it| all.with(&it.to_string(), Some(it.into())))
+}

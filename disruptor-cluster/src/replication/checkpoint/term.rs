@@ -1,0 +1,109 @@
+//! Terms (the periods in which one process leads), and how the histories of replicas are ranked.
+//!
+//! JetStream decides which node leads, but it can lose writes that it has acknowledged. Each term is
+//! therefore also stored on the replicas' own disks. A new leader acknowledges nothing until a majority of
+//! the replicas have accepted its term.
+
+use disruptor_engine::Sequence;
+use serde::{Deserialize, Serialize};
+
+use super::roster::Roster;
+use crate::Error;
+
+/// A majority is required only with at least this many voters. With one or two voters, a surviving node must
+/// be able to continue alone, so the log alone decides who leads.
+pub(crate) const MIN_QUORUM_VOTERS: usize = 3;
+
+/// Orders terms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Ballot {
+    /// The epoch in which an operator last resolved the stream, or 0. A term created by a resolve outranks
+    /// other terms.
+    pub(crate) generation: u64,
+    /// The term's first epoch.
+    pub(crate) epoch: u64,
+}
+
+/// A summary of a replica's events. In any majority of the voters, the replica with the highest-ranked
+/// history has every acknowledged event. Among equal histories, the last record
+/// shows which replica has every acknowledged note.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct History {
+    /// The latest established term that this replica has caught up with. Caught up means that it has every
+    /// event that the term's leader had at its election.
+    pub(crate) ballot: Ballot,
+    /// The sequence after its last event on the disk.
+    pub(crate) end: Sequence,
+}
+
+/// A term, as described in the first record of each epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Term {
+    pub(crate) ballot: Ballot,
+    /// Generated randomly at each election, never in advance, so that even a cloned machine gets a different
+    /// id.
+    pub(crate) id: u64,
+    /// The leader's history when it was elected.
+    pub(crate) basis: History,
+    /// The leader's last record when it was elected. Earlier versions don't
+    /// report it.
+    #[serde(default)]
+    pub(crate) basis_record: Option<u64>,
+    #[serde(flatten)]
+    pub(crate) voters: Roster,
+    /// Whether this record restarts the log, and so doesn't continue the records before it.
+    pub(crate) is_rebuild: bool,
+}
+
+impl Term {
+    /// Whether a replica with this history and last record may accept the term before a majority has.
+    pub(crate) fn admits(&self, history: History, record: u64) -> bool {
+        self.voters.len() < MIN_QUORUM_VOTERS
+            || (history, record) <= (self.basis, self.basis_record.unwrap_or(u64::MAX))
+    }
+}
+
+/// Encodes only the fields of a [`Term`] that every version knows, because `postcard` can't skip a field.
+pub(crate) mod first_fields {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{Roster, Term};
+
+    pub(crate) fn serialize<S: Serializer>(term: &Term, into: S) -> Result<S::Ok, S::Error> {
+        (term.ballot, term.id, term.basis, &term.voters.names, term.is_rebuild).serialize(into)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Term, D::Error> {
+        let (ballot, id, basis, names, is_rebuild) = Deserialize::deserialize(from)?;
+        Ok(Term { ballot, id, basis, basis_record: None, voters: Roster::named(names), is_rebuild })
+    }
+}
+
+/// Two replicas have acknowledged different events. Every replica that learns of this stores it, and passes
+/// it on, so the stream stays stopped even if one of the two goes away.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Divergence {
+    /// The replica that found the difference, and its leader.
+    pub(crate) nodes: [String; 2],
+    /// The first sequence that differs.
+    pub(crate) from: Sequence,
+    /// The last term that the first of the two replicas had accepted.
+    pub(crate) ballot: Ballot,
+}
+
+impl Divergence {
+    /// Whether this term comes from a resolve after the replica's last term began. The operator of an earlier
+    /// resolve didn't know about the replica's events.
+    pub(crate) fn is_resolved_by(&self, ballot: Ballot) -> bool {
+        ballot.generation > self.ballot.generation.max(self.ballot.epoch)
+    }
+
+    pub(crate) fn error(&self, pipeline: &str) -> Error {
+        Error::Diverged { pipeline: pipeline.to_owned(), nodes: self.nodes.clone(), from: self.from }
+    }
+}
+
+/// Returns the smallest majority of this many voters.
+pub(crate) fn majority(voters: usize) -> usize {
+    voters / 2 + 1
+}
