@@ -1,25 +1,20 @@
 //! Replication by Raft. openraft elects, commits and changes the voters. This module stores and transports.
 //!
-//! Each stream is a Raft group, and so is the list of pipelines. One thread runs all groups and connections of
-//! a node, and never waits for a disk. `docs/internals/raft.md` explains the design.
+//! Each stream is a Raft group, and so is the list of pipelines. One thread runs all groups and connections
+//! of a node, and never waits for a disk. `docs/internals/raft.md` explains the design.
 //!
-//! | module | purpose |
+//! The folders are layers. Each uses only those above it in this table.
+//!
+//! | layer | purpose |
 //! |---|---|
-//! | `types`, `message` | the formats on the disk and on the wire |
-//! | `wal`, `log` | a group's log: a journal, and the entries since the checkpoint in memory |
-//! | `machine`, `catch_up` | applies entries to the stream, and fetches what the log no longer has |
-//! | `checkpoint`, `store` | what a replica knows after a restart, and how its files are opened |
-//! | `heal`, `salvage` | repairs damaged files, and reads what is intact for another replica |
-//! | `world`, `tls`, `link`, `peers`, `addresses` | sockets, and the connections between nodes |
-//! | `identity` | tells a disk from a copy of it |
-//! | `network`, `respond` | the calls between replicas |
-//! | `group`, `replica`, `follower`, `leader`, `proposals`, `upkeep` | a replica's life |
-//! | `election`, `founding`, `voters`, `recovery` | when to ask openraft for an election or for other voters |
-//! | `lease` | whether a leader's stages may act, and its return after a change of settings |
-//! | `rivals` | notices a second history with a leader |
-//! | `registry` | the list of pipelines |
-//! | `node`, `embedded`, `settings` | what the groups share, and its blocking interface |
+//! | `formats` | the data on the disk and on the wire |
+//! | `decisions` | when to stand, found, change the voters or give up data; without I/O |
+//! | `world` | the machine's sockets and threads, which the simulation replaces |
+//! | `storage` | the files of a node and of its replicas, as openraft's log and state machine |
+//! | `transport` | the connections between nodes, as openraft's network |
+//! | `running` | the node, and the tasks of its replicas, which carry out the decisions |
 
+mod decisions;
 mod formats;
 mod running;
 mod settings;

@@ -173,7 +173,9 @@ impl RaftSettings {
     }
 
     pub(super) fn common(&self) -> Settings {
-        let (cluster, node, url) = (self.cluster.clone(), self.node.clone(), self.url.clone());
+        let cluster = self.cluster.clone();
+        let node = self.node.clone();
+        let url = self.url.clone();
         Settings { cluster, node, url, lease: self.lease, servers: Vec::new(), ..Settings::default() }
     }
 }

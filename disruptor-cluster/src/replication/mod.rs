@@ -169,6 +169,13 @@ pub struct Status {
 }
 
 impl Status {
+    /// Makes this the status of a standby that knows no leader.
+    pub(crate) fn forget_leader(&mut self) {
+        self.role = Role::Standby;
+        self.leader = None;
+        self.url = None;
+    }
+
     /// Returns the result of a promotion whose timeout was `limit`.
     ///
     /// # Errors

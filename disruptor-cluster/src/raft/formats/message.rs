@@ -1,6 +1,7 @@
 //! What nodes say to each other, encoded with `postcard`. New variants go last, and a node refuses those that
 //! it doesn't know.
 
+use std::fmt::Debug;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -173,6 +174,17 @@ pub(crate) struct Standing {
     pub(crate) write_time: Duration,
 }
 
+impl Standing {
+    /// Returns the history of the replica's log, or else that of its events.
+    pub(crate) fn lineage(&self) -> Option<History> {
+        self.history.or(self.past.history())
+    }
+
+    pub(crate) fn generation(&self) -> Option<u64> {
+        self.lineage().map(|history| history.generation)
+    }
+}
+
 /// Where the contents of a replica's stream come from. A later variant outranks an earlier one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Past {
@@ -187,6 +199,11 @@ pub(crate) enum Past {
 impl Past {
     pub(crate) fn history(self) -> Option<History> {
         if let Self::Raft(history) = self { Some(history) } else { None }
+    }
+
+    /// Returns the last epoch on NATS, or 0. Raft's terms continue after it.
+    pub(crate) fn nats_epoch(self) -> u64 {
+        if let Self::Nats(rank) = self { rank.epoch } else { 0 }
     }
 }
 

@@ -95,6 +95,18 @@ pub(crate) struct Id {
     pub(crate) index: u64,
 }
 
+impl Id {
+    /// Whether the leader with this vote has proposed the entry.
+    pub(crate) fn is_from(self, vote: Ballot) -> bool {
+        self.term == vote.term && self.leader == vote.leader
+    }
+}
+
+/// Returns the index after this entry.
+pub(crate) fn next_index(last: Option<Id>) -> u64 {
+    last.map_or(0, |id| id.index + 1)
+}
+
 impl From<LogId> for Id {
     fn from(LogId { leader_id, index }: LogId) -> Self {
         Self { term: leader_id.term, leader: leader_id.node_id, index }
@@ -281,6 +293,11 @@ pub(crate) enum Content {
     Blank,
     Change(Change),
     Members(Members),
+}
+
+/// Returns about how much memory the contents of an entry hold.
+pub(crate) fn content_bytes(entry: &Entry) -> usize {
+    if let EntryPayload::Normal(change) = &entry.payload { change.bytes() } else { 0 }
 }
 
 impl From<Entry> for StoredEntry {

@@ -19,10 +19,12 @@ use crate::raft::formats::message::{Call, Reply, Request};
 use crate::raft::formats::types::Key;
 use crate::raft::settings::RaftSettings;
 use crate::raft::transport::link::unexpected;
-use crate::raft::world::Os;
+use crate::raft::world::os::Os;
 use crate::raft::world::tls::Tls;
 use crate::replication::{Details, Host, Replication};
 use crate::{Error, Settings};
+
+const JOB_THREAD_NAME: &str = "raft-disk";
 
 /// The most jobs that wait for the disk at once.
 const MAX_JOB_THREADS: usize = 128;
@@ -37,8 +39,15 @@ pub(crate) struct Embedded {
     /// `None` only while this is dropped.
     node: Option<Arc<Node>>,
     list: Mutex<Option<Replication>>,
-    /// Dropping the sender stops the thread, which then drops the other sender.
-    thread: Mutex<Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>>,
+    thread: Mutex<Option<Thread>>,
+}
+
+/// The thread that runs the node.
+struct Thread {
+    /// Dropping this stops the thread.
+    stop: oneshot::Sender<()>,
+    /// The thread drops its sender when it ends.
+    has_ended: mpsc::Receiver<()>,
 }
 
 impl std::fmt::Debug for Embedded {
@@ -56,33 +65,37 @@ impl Embedded {
         settings.check()?;
         let address = settings.bind.map_or_else(|| settings.address(), Ok)?;
         let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_all().thread_name("raft-disk").max_blocking_threads(MAX_JOB_THREADS);
+        builder.enable_all().thread_name(JOB_THREAD_NAME).max_blocking_threads(MAX_JOB_THREADS);
         let runtime = builder.thread_keep_alive(JOB_THREAD_TIMEOUT).build().map_err(Error::Thread)?;
         let listener =
             runtime.block_on(tokio::net::TcpListener::bind(address)).map_err(|error| Error::Unavailable {
                 action: "listen for the other servers",
                 reason: format!("{address}: {error}; check this server's address in `peers`"),
             })?;
-        let (handle, common, directory) =
-            (runtime.handle().clone(), settings.common(), settings.directory.clone());
+        let handle = runtime.handle().clone();
+        let common = settings.common();
+        let directory = settings.directory.clone();
         let world = Os::new(listener, Tls::new(&settings.secrets), handle.clone());
         let (node, list) =
             Node::start(settings, Arc::new(world), handle.clone()).map_err(|error| Error::Unavailable {
                 action: "open the cluster's directory",
                 reason: format!("{}: {error}", directory.display()),
             })?;
-        let ((stop, stopped), (running, has_ended), this) =
-            (oneshot::channel(), mpsc::channel(), Arc::clone(&node));
+        let (stop, stopped) = oneshot::channel();
+        let (running, has_ended) = mpsc::channel();
+        let this = Arc::clone(&node);
         let run = move || {
             runtime.block_on(async {
                 let _ = stopped.await;
                 this.close(CLOSE_TIMEOUT).await;
             });
             runtime.shutdown_timeout(Duration::from_secs(1));
-            drop((this, running));
+            drop(this);
+            drop(running);
         };
         std::thread::Builder::new().name("raft".to_owned()).spawn(run).map_err(Error::Thread)?;
-        let (list, thread) = (Mutex::new(Some(list)), Mutex::new(Some((stop, has_ended))));
+        let list = Mutex::new(Some(list));
+        let thread = Mutex::new(Some(Thread { stop, has_ended }));
         Ok(Self { settings: common, runtime: handle, node: Some(node), list, thread })
     }
 
@@ -132,7 +145,11 @@ impl Embedded {
     pub(crate) fn warnings(&self) -> Vec<String> {
         let list = self.node().replica(&Key::REGISTRY).ok();
         let rival = list.and_then(|list| lock(&list.rival).clone()).map(|rival| rival.alert);
-        rival.into_iter().chain(self.node().world.obstacle()).chain(self.node().peers.refusals()).collect()
+        rival
+            .into_iter()
+            .chain(self.node().endpoint.world.obstacle())
+            .chain(self.node().endpoint.peers.refusals())
+            .collect()
     }
 
     pub(crate) fn list_details(&self) -> Option<Details> {
@@ -140,7 +157,9 @@ impl Embedded {
     }
 
     pub(crate) fn scrub_list(&self) -> Option<Scrub> {
-        lock(&self.list).iter().for_each(Replication::scrub);
+        if let Some(list) = &*lock(&self.list) {
+            list.scrub();
+        }
         self.node().registry.scrub()
     }
 
@@ -166,11 +185,11 @@ impl Embedded {
     }
 
     pub(crate) fn is_connected(&self, node: &str) -> bool {
-        self.node().peers.named(node).is_some()
+        self.node().endpoint.peers.named(node).is_some()
     }
 
     pub(crate) fn connected_nodes(&self) -> Vec<String> {
-        self.node().peers.all().iter().map(|peer| peer.member.name.clone()).collect()
+        self.node().endpoint.peers.all().iter().map(|peer| peer.member.name.clone()).collect()
     }
 
     pub(crate) fn request(
@@ -179,7 +198,7 @@ impl Embedded {
         request: Vec<u8>,
         limit: Duration,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let Some(peer) = self.node().peers.named(node) else { return Ok(None) };
+        let Some(peer) = self.node().endpoint.peers.named(node) else { return Ok(None) };
         let call = async {
             match timeout(limit, peer.link.call(&Request::Relay(request.into()))).await?? {
                 Reply::Relayed(response) => Ok(Some(response.into())),
@@ -218,9 +237,12 @@ impl Embedded {
 impl Drop for Embedded {
     fn drop(&mut self) {
         let thread = lock(&self.thread).take();
-        drop((lock(&self.list).take(), self.node.take()));
+        let list = lock(&self.list).take();
+        drop(list);
+        self.node = None;
         // The address and the directory are free afterwards. A job of the node can't wait for its own end.
-        if let Some((stop, has_ended)) = thread.filter(|_| std::thread::current().name() != Some("raft-disk"))
+        if let Some(Thread { stop, has_ended }) = thread
+            && std::thread::current().name() != Some(JOB_THREAD_NAME)
         {
             drop(stop);
             let _ = has_ended.recv_timeout(2 * CLOSE_TIMEOUT);

@@ -11,8 +11,8 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
 use tokio::time::timeout;
 
-use super::node::{LEADER_TIMEOUT, Node};
-use super::replica::Replica;
+use super::node::Node;
+use super::replica::{LEADER_TIMEOUT, Replica};
 use crate::lock::lock;
 use crate::raft::formats::message::Request;
 use crate::raft::formats::types::DiskId;
@@ -64,7 +64,7 @@ impl Node {
     /// Fails if a group would have no majority without this node.
     pub(crate) async fn check_leave(&self) -> io::Result<()> {
         let leaving = &self.find_leaving().await;
-        let replicas: Vec<_> = lock(&self.replicas).values().cloned().collect();
+        let replicas = self.replicas.all();
         let check = |replica: Arc<Replica>| async move { replica.check_leave(leaving).await };
         futures_util::stream::iter(replicas).map(Ok).try_for_each_concurrent(MAX_SURVEYS, check).await
     }
@@ -77,6 +77,6 @@ impl Node {
             let stays = matches!(reply, Ok(Ok(reply)) if decode_reply(&reply).is_err());
             (!stays).then_some(peer.member.disk)
         };
-        join_all(self.peers.all().into_iter().map(ask)).await.into_iter().flatten().collect()
+        join_all(self.endpoint.peers.all().into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 }

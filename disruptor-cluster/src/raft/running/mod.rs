@@ -1,18 +1,44 @@
-//! The running node.
+//! The running node, and the tasks of its replicas. They gather facts, and carry out the layer `decisions`.
+//!
+//! A `Replica` knows only its own group and the connections. The `Node` has all replicas, so whatever needs
+//! another group, such as the list of pipelines, takes the node as an argument.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `turns`, `returns`, `registry` | the groups' timers, the leaders that restart, and the folded list |
+//! | `replica`, `node` | the state of one run of a replica, and what the groups share |
+//! | `proposals`, `lease` | what a leader proposes, and whether its stages may act |
+//! | `voters`, `rivals`, `watches` | how a leader changes the members, and looks after the other replicas |
+//! | `upkeep`, `catch_up`, `heal` | keeps the log short, finishes a copy, and repairs damaged files |
+//! | `resolve`, `recovery`, `doubt`, `leaving` | what follows a lost majority, a copied disk, or a leave |
+//! | `respond`, `leader_calls`, `list` | responds to other nodes, calls leaders, and edits the list |
+//! | `following`, `founding`, `election` | watches a leader, begins a group, and searches for a leader |
+//! | `group` | a replica's life, which starts the tasks above |
+//! | `start`, `embedded` | starts a node, and runs it on a thread of its own |
 
-pub(super) mod election;
+mod catch_up;
+mod doubt;
+mod election;
 pub(super) mod embedded;
-pub(super) mod founding;
-pub(super) mod group;
-pub(super) mod heal;
-pub(super) mod lease;
-pub(super) mod leaving;
+mod following;
+mod founding;
+mod group;
+mod heal;
+mod leader_calls;
+mod lease;
+mod leaving;
+mod list;
 pub(super) mod node;
-pub(super) mod proposals;
+mod proposals;
 pub(super) mod recovery;
-pub(super) mod registry;
-pub(super) mod replica;
-pub(super) mod respond;
-pub(super) mod rivals;
-pub(super) mod upkeep;
-pub(super) mod voters;
+mod registry;
+mod replica;
+mod resolve;
+mod respond;
+mod returns;
+mod rivals;
+mod start;
+mod turns;
+mod upkeep;
+mod voters;
+mod watches;

@@ -1,4 +1,11 @@
 //! What a leader proposes: the batches of its publishers, and what its consumers have done.
+//!
+//! Each proposal names the leader's vote, so openraft rejects it once the replica has lost that term. Any
+//! rejection ends the leadership, because the stream has given out sequences that the log will never have.
+//!
+//! Events and consumers are proposed side by side, since positions and states refer only to committed events.
+//! The consumers get one last turn after the last batch, so a successor finds everything that they have done.
+//! A note is confirmed only once all that was gathered with it is committed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,31 +21,54 @@ use tokio::time::Instant;
 use super::replica::Replica;
 use crate::nats::record::{Extension, Record, StatePart};
 use crate::raft::formats::types::{Ballot, Change, Events, Part, Types, Vote};
+use crate::raft::transport::appends::BULK_BYTES;
 use crate::replication::backlog::Backlog;
 
 /// Further events gather in the open batch. More batches in flight would only make each smaller.
+///
+/// A batch below [`BULK_BYTES`] travels alone. Most of its cost is fixed, so a second one would take more
+/// processor time from the next batch than the overlap saves.
 const MAX_IN_FLIGHT_BATCHES: usize = 2;
-
-/// A smaller batch travels alone. Most of its cost is fixed, so a second one would take more processor time
-/// from the next batch than the overlap saves.
-pub(crate) const BULK_BYTES: usize = 8 << 10;
 
 /// A large state travels in chunks, a few at a time, so that events wait for little of it.
 const PART_BYTES: usize = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: usize = 2 * PART_BYTES;
+
+/// A smaller change counts as this much, which limits the number of changes in flight.
+const MIN_CHANGE_BYTES: usize = PART_BYTES >> 8;
 
 /// How often the progress of the consumers is proposed while they move.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 type Flight = oneshot::Receiver<ClientWriteResult<Types>>;
 
+/// A batch in flight.
+struct BatchFlight {
+    flight: Flight,
+    proposed: Instant,
+}
+
+/// A change of the consumers in flight.
+struct ChangeFlight {
+    flight: Flight,
+    bytes: usize,
+}
+
+/// Shows whether the consumers may have done something.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Versions {
+    saved_notes: u64,
+    consumers: u64,
+    /// New events give the consumers something to do.
+    committed: Sequence,
+}
+
+/// Waits for the commit of a proposal.
 async fn land(flight: &mut Flight) -> io::Result<()> {
-    flight
-        .await
-        .ok()
-        .and_then(Result::ok)
-        .map(drop)
-        .ok_or_else(|| io::Error::other("this server no longer leads"))
+    match flight.await {
+        Ok(Ok(_)) => Ok(()),
+        _ => Err(io::Error::other("this server no longer leads")),
+    }
 }
 
 fn change(record: Record) -> Change {
@@ -73,6 +103,7 @@ impl Replica {
         consumers: Vec<String>,
         notes: NoteWatch,
     ) -> io::Result<()> {
+        assert!(vote.is_won && vote.leader == self.id, "only an elected replica proposes");
         drop(self.propose(vote, Change::Begin(consumers)).await?);
         let is_drained = Notify::new();
         let events = async { self.propose_events(vote).await.map(|()| is_drained.notify_one()) };
@@ -82,16 +113,17 @@ impl Replica {
     }
 
     async fn propose_events(&self, vote: Ballot) -> io::Result<()> {
-        // Each with the time of its proposal.
-        let mut flights = VecDeque::<(Flight, Instant)>::new();
-        let (mut is_open, mut max_flights) = (true, 1);
+        let mut flights = VecDeque::<BatchFlight>::new();
+        let mut is_open = true;
+        let mut max_flights = 1;
         while is_open || !flights.is_empty() {
-            let (has_flights, has_room) = (!flights.is_empty(), is_open && flights.len() < max_flights);
+            let has_flights = !flights.is_empty();
+            let has_room = is_open && flights.len() < max_flights;
             tokio::select! {
                 biased;
-                landed = async { land(&mut flights[0].0).await }, if has_flights => {
+                landed = async { land(&mut flights[0].flight).await }, if has_flights => {
                     landed?;
-                    let (_, proposed) = flights.pop_front().expect("it has landed");
+                    let BatchFlight { proposed, .. } = flights.pop_front().expect("it has landed");
                     self.renew_lease(proposed);
                     self.machine.wait_for_journal().await;
                 }
@@ -101,7 +133,7 @@ impl Replica {
                         let change = Change::Events(Events(batch));
                         max_flights = if change.bytes() < BULK_BYTES { 1 } else { MAX_IN_FLIGHT_BATCHES };
                         let proposed = Instant::now();
-                        flights.push_back((self.propose(vote, change).await?, proposed));
+                        flights.push_back(BatchFlight { flight: self.propose(vote, change).await?, proposed });
                     }
                 }
             }
@@ -112,36 +144,45 @@ impl Replica {
     /// Positions and states refer only to committed events, so they needn't wait for any batch.
     async fn propose_consumers(&self, vote: Ballot, notes: NoteWatch, is_drained: &Notify) -> io::Result<()> {
         let mut backlog = Backlog::new(self.machine.state().applied.dead_letters);
-        let (mut known, mut is_last, mut interval) = (None, false, PROGRESS_INTERVAL);
+        let mut known = None;
+        let mut is_last = false;
+        let mut interval = PROGRESS_INTERVAL;
         loop {
-            let current =
-                (notes.saved(), self.machine.stream.consumers_version(), self.machine.stream.committed());
+            let current = Versions {
+                saved_notes: notes.saved(),
+                consumers: self.machine.stream.consumers_version(),
+                committed: self.machine.stream.committed(),
+            };
             let before = known.replace(current);
-            if before.is_none_or(|before| (before.0, before.1) != (current.0, current.1)) {
+            let has_news = |before: Versions| {
+                before.saved_notes != current.saved_notes || before.consumers != current.consumers
+            };
+            if before.is_none_or(has_news) {
                 backlog = self.propose_backlog(vote, backlog).await?;
-                notes.confirm(current.0);
+                assert!(backlog.is_empty(), "a note is confirmed only after its commit");
+                notes.confirm(current.saved_notes);
             }
             if is_last {
                 return Ok(());
             }
             interval = if before == known {
-                (2 * interval).min(self.node.idle_interval())
+                (2 * interval).min(self.turns.idle_interval())
             } else {
                 PROGRESS_INTERVAL
             };
             tokio::select! {
                 biased;
                 () = is_drained.notified() => is_last = true,
-                () = notes.wait(current.0) => {}
-                () = self.machine.log.activity()[2].notified(), if interval > PROGRESS_INTERVAL => {}
-                () = tokio::time::sleep_until(self.next_turn(interval)) => {}
+                () = notes.wait(current.saved_notes) => {}
+                () = self.machine.log.activity().proposals.notified(), if interval > PROGRESS_INTERVAL => {}
+                () = tokio::time::sleep_until(self.turns.next(interval)) => {}
             }
         }
     }
 
     /// Proposes everything that the consumers have done so far, and waits for its commit.
     async fn propose_backlog(&self, vote: Ballot, mut backlog: Backlog) -> io::Result<Backlog> {
-        let mut flights = VecDeque::new();
+        let mut flights = VecDeque::<ChangeFlight>::new();
         loop {
             let read = self.machine.unblock(|machine| {
                 let read = machine.read(|source| match backlog.is_empty() {
@@ -152,26 +193,19 @@ impl Replica {
             });
             backlog = read.await?;
             while let Some(change) = backlog.take(Sequence::MAX).map(change) {
-                while flights.iter().map(|(_, bytes)| bytes).sum::<usize>() >= MAX_IN_FLIGHT_BYTES {
-                    land(&mut flights[0].0).await?;
+                while flights.iter().map(|it| it.bytes).sum::<usize>() >= MAX_IN_FLIGHT_BYTES {
+                    land(&mut flights[0].flight).await?;
                     flights.pop_front();
                 }
-                let bytes = change.bytes().max(PART_BYTES >> 8);
-                flights.push_back((self.propose(vote, change).await?, bytes));
+                let bytes = change.bytes().max(MIN_CHANGE_BYTES);
+                flights.push_back(ChangeFlight { flight: self.propose(vote, change).await?, bytes });
             }
             if backlog.is_empty() {
-                for (flight, _) in &mut flights {
+                for ChangeFlight { flight, .. } in &mut flights {
                     land(flight).await?;
                 }
                 return Ok(backlog);
             }
         }
-    }
-
-    /// Returns the next multiple of the interval, so that the timers of all groups share a wake-up.
-    pub(crate) fn next_turn(&self, interval: Duration) -> Instant {
-        let (now, millis) =
-            (self.node.started.elapsed().as_millis() as u64, interval.as_millis().max(1) as u64);
-        self.node.started + Duration::from_millis((now / millis + 1) * millis)
     }
 }

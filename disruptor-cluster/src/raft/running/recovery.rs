@@ -1,11 +1,17 @@
-//! After a majority is lost, or a disk was copied.
+//! Continues the groups that have lost their majority for good.
 //!
-//! A recovery begins by dividing the servers into lost ones and survivors. From then on, it fails if a survivor is
-//! silent, because that one may have the most events.
+//! A recovery begins by dividing the servers into lost ones and survivors. From then on, it fails if a
+//! survivor is silent, because that one may have the most events. It also fails if a lost one turns out to
+//! run, because that one may be acknowledging events.
+//!
+//! For each group, the survivors first open even their damaged replicas, and get time to elect a leader. Only
+//! if they elect none does the [best survivor](best_survivor) begin a history of a later generation, which
+//! replaces all others. A group with a leader is left alone, so repeating a recovery is harmless.
 
 use std::collections::BTreeSet;
+use std::fmt::Debug;
 use std::io;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use disruptor_engine::Sequence;
@@ -13,18 +19,16 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::node::Node;
-use super::replica::{Following, Order, Replica};
+use super::replica::{Following, Replica};
 use crate::lock::lock;
-use crate::raft::formats::message::{Call, Past, Reply, Request, Standing};
-use crate::raft::formats::types::{History, Key};
-use crate::raft::storage::store::{Repair, Site};
-use crate::raft::transport::link::{decode_reply, lost};
+use crate::raft::decisions::recovery::{best_survivor, is_led};
+use crate::raft::formats::message::{Call, Reply, Request, Standing};
+use crate::raft::formats::types::Key;
+use crate::raft::storage::site::{HEALING_TIME, Site};
+use crate::raft::transport::link::decode_reply;
 
 /// How long the other nodes get to elect a leader without this one, before it acts.
-const ELECTION_TIME: Duration = Duration::from_secs(2);
-
-/// How long a recovery waits for damaged replicas to open.
-const HEALING_TIME: Duration = Duration::from_secs(10);
+pub(super) const ELECTION_TIME: Duration = Duration::from_secs(2);
 
 /// Unless the operator names the lost servers, they are those that have been silent for this long.
 const SILENCE_TIME: Duration = Duration::from_secs(10);
@@ -35,7 +39,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the chosen replica has to begin its history.
 const LEADING_TIMEOUT: Duration = Duration::from_secs(10);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A stream that [`Cluster::recover`](crate::Cluster::recover) has continued.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,136 +77,16 @@ pub struct Survivor {
     pub is_chosen: bool,
 }
 
-impl Standing {
-    /// Returns the history of the replica's log, or else that of its events.
-    fn lineage(&self) -> Option<History> {
-        self.history.or(self.past.history())
-    }
-}
-
-/// Returns the replica that has lost the least. A later log beats a longer one, as in an election. But a
-/// replica without a log may have more committed events than any log.
-fn best_survivor(all: &[Standing]) -> Option<&Standing> {
-    let generation = all.iter().map(|it| it.lineage().map(|it| it.generation)).max()?;
-    let latest = || all.iter().filter(|it| it.lineage().map(|it| it.generation) == generation);
-    let committed = latest().map(|it| it.committed).max()?;
-    latest().max_by_key(|it| (it.end >= committed, it.last, it.past, it.end, it.history.is_some()))
-}
-
 impl Replica {
     fn knows_serving_leader(&self) -> bool {
         let follows_one =
             matches!(&*self.following.borrow(), Following::Leader { view, .. } if view.is_serving);
         follows_one || *self.is_serving.borrow() == Some(true)
     }
-
-    /// Makes this replica the only voter of a history that replaces all others.
-    pub(crate) async fn resolve(&self) -> io::Result<()> {
-        *lock(&self.node.identity.has_lost_peers) = true;
-        let mut all = self.survey(false).await;
-        let own = self.standing();
-        let cluster = match self.key == Key::REGISTRY {
-            true => own.lineage().map_or_else(|| fastrand::u64(..), |it| it.cluster),
-            false => self.node.cluster_id().or(own.lineage().map(|it| it.cluster)).ok_or_else(lost)?,
-        };
-        all.push(own);
-        let generation =
-            all.iter().filter_map(Standing::lineage).map(|it| it.generation + 1).max().unwrap_or(1);
-        let term = all
-            .iter()
-            .map(|it| if let Past::Nats(rank) = it.past { rank.epoch } else { 0 }.max(it.vote.term))
-            .max();
-        self.order(Order::Reopen(Repair::Seed(History::begin(cluster, generation), term.unwrap_or(0))));
-        Ok(())
-    }
-}
-
-/// Whether exactly one history has a leader.
-fn is_led(all: &[Standing]) -> bool {
-    let led: BTreeSet<_> = all.iter().filter(|it| it.is_leader).map(|it| it.history).collect();
-    led.len() == 1
 }
 
 /// The names of the other nodes that take part in a recovery.
 type Survivors = BTreeSet<String>;
-
-impl Site {
-    /// Lets the replica do without what is damaged, if no other replica has it.
-    pub(crate) fn let_give_up(&self) {
-        *lock(&self.gives_up_until) = Some(Instant::now() + 2 * HEALING_TIME);
-    }
-
-    /// Has the survivors open their replicas even if these are damaged, because they may still have the most.
-    async fn open_all_replicas(&self, survivors: &Survivors) -> io::Result<Vec<Standing>> {
-        self.let_give_up();
-        let told = self.node.ask_all(survivors, &Request::GiveUp(self.key.clone())).await?;
-        let mut holders: Vec<_> = told.into_iter().map(|(name, _)| name).collect();
-        holders.push(self.node.settings.node.clone());
-        let deadline = Instant::now() + HEALING_TIME;
-        sleep(ELECTION_TIME).await;
-        loop {
-            let all = self.node.open_replicas(&self.key, survivors).await?;
-            if self.node.is_served(&self.key, &all) {
-                return Ok(all);
-            }
-            let elected = all.iter().find(|it| it.is_leader).filter(|_| is_led(&all));
-            let closed = holders.iter().find(|name| all.iter().all(|it| it.member.name != **name));
-            let obstacle = match (elected, closed) {
-                (Some(leader), _) => {
-                    format!("`{}` is elected for {}, but can't serve", leader.member.name, self.key)
-                }
-                (None, Some(closed)) => {
-                    format!(
-                        "`{closed}` can't open its replica of {}, or belongs to another cluster",
-                        self.key
-                    )
-                }
-                (None, None) => return Ok(all),
-            };
-            if Instant::now() >= deadline {
-                return Err(io::Error::other(format!("{obstacle}; follow its alerts, or count it as lost")));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    async fn recover(&self, lost: &[String], survivors: &Survivors) -> io::Result<Option<Recovered>> {
-        if self.node.is_served(&self.key, &self.node.open_replicas(&self.key, survivors).await?) {
-            return Ok(None);
-        }
-        let all = self.open_all_replicas(survivors).await?;
-        if is_led(&all) {
-            return Ok(None);
-        }
-        self.node.check_lost(&self.key, lost).await?;
-        let (this, best) = (self.node.replica(&self.key)?, best_survivor(&all).expect("this replica is one"));
-        if best.replica == this.id {
-            this.resolve().await?;
-        } else {
-            this.call(&*self.node.peers.get(best.member.disk)?, Call::Resolve).await?;
-        }
-        drop(this);
-        let generation = |it: &Standing| it.lineage().map(|history| history.generation);
-        let (name, replaced) = (&best.member.name, all.iter().map(generation).max().flatten());
-        let deadline = Instant::now() + LEADING_TIMEOUT;
-        while !self
-            .node
-            .open_replicas(&self.key, survivors)
-            .await?
-            .iter()
-            .any(|it| it.is_leader && generation(it) > replaced)
-        {
-            if Instant::now() >= deadline {
-                return Err(io::Error::other(format!(
-                    "`{name}` has the best replica of {}, but can't continue it; follow its alerts, and repeat this",
-                    self.key
-                )));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(Some(Recovered { name: self.key.name.clone(), node: name.clone(), next: best.end }))
-    }
-}
 
 impl Node {
     /// Whether a group has a leader that serves, or is about to. Raft may elect a replica that can't, such as one
@@ -221,7 +105,7 @@ impl Node {
                      it as lost"
                 ))
             };
-            let peer = self.peers.named(name).ok_or_else(silent)?;
+            let peer = self.endpoint.peers.named(name).ok_or_else(silent)?;
             let Ok(Ok(reply)) = timeout(REPLY_TIMEOUT, peer.link.call(request).raw()).await else {
                 return Err(silent());
             };
@@ -264,27 +148,28 @@ impl Node {
 
     /// Returns the names of the other nodes that may have data.
     fn other_servers(&self) -> BTreeSet<String> {
-        let replicas: Vec<_> = lock(&self.replicas).values().cloned().collect();
+        let replicas = self.replicas.all();
         let mut names = BTreeSet::new();
         for members in replicas.iter().map(|replica| replica.members()) {
             // A voter that is here may have been renamed.
-            let is_away = |disk| disk != self.identity.id() && self.peers.get(disk).is_err();
+            let is_away =
+                |disk| disk != self.endpoint.identity.id() && self.endpoint.peers.get(disk).is_err();
             names.extend(members.voting().filter(|(_, it)| is_away(it.disk)).map(|(_, it)| it.name.clone()));
         }
         if self.cluster_id().is_none() {
-            names.extend(self.settings.peers.keys().cloned());
+            names.extend(self.endpoint.settings.peers.keys().cloned());
         }
-        names.extend(self.peers.all().iter().map(|peer| peer.member.name.clone()));
-        names.remove(&self.settings.node);
+        names.extend(self.endpoint.peers.all().iter().map(|peer| peer.member.name.clone()));
+        names.remove(&self.endpoint.settings.node);
         names
     }
 
     /// Waits until it is clear which nodes have been silent for [`SILENCE_TIME`].
     async fn find_lost(&self) -> Vec<String> {
-        let deadline = lock(&self.peers.last_loss).unwrap_or(self.started) + SILENCE_TIME;
+        let deadline = lock(&self.endpoint.peers.last_loss).unwrap_or(self.turns.started) + SILENCE_TIME;
         let mut silent = self.other_servers();
         loop {
-            silent.retain(|name| self.peers.named(name).is_none());
+            silent.retain(|name| self.endpoint.peers.named(name).is_none());
             if silent.is_empty() || Instant::now() >= deadline {
                 return silent.into_iter().collect();
             }
@@ -300,6 +185,8 @@ impl Node {
         };
         let mut survivors = self.other_servers();
         survivors.retain(|name| !lost.contains(name));
+        assert!(!survivors.contains(&self.endpoint.settings.node), "a node never waits for its own reply");
+        tracing::debug!(?lost, ?survivors, "divided the servers for a recovery");
         (lost, survivors)
     }
 
@@ -314,7 +201,7 @@ impl Node {
         // A node whose list is behind has missed new pipelines, and still has deleted ones.
         let is_behind =
             |name: &str| lists.iter().any(|it| it.member.name == name && it.committed < committed);
-        if is_behind(&self.settings.node) {
+        if is_behind(&self.endpoint.settings.node) {
             groups = BTreeSet::from([Key::REGISTRY]);
         }
         for (name, reply) in self.ask_all(survivors, &Request::Groups).await? {
@@ -327,6 +214,86 @@ impl Node {
         Ok(groups)
     }
 
+    /// Has the survivors open their replicas even if these are damaged, because they may still have the most.
+    async fn open_all_replicas(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<Standing>> {
+        site.let_give_up();
+        let told = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
+        let mut holders: Vec<_> = told.into_iter().map(|(name, _)| name).collect();
+        holders.push(self.endpoint.settings.node.clone());
+        let deadline = Instant::now() + HEALING_TIME;
+        sleep(ELECTION_TIME).await;
+        loop {
+            let all = self.open_replicas(&site.key, survivors).await?;
+            if self.is_served(&site.key, &all) {
+                return Ok(all);
+            }
+            let elected = if is_led(&all) { all.iter().find(|it| it.is_leader) } else { None };
+            let closed = holders.iter().find(|name| all.iter().all(|it| it.member.name != **name));
+            let obstacle = match (elected, closed) {
+                (Some(leader), _) => {
+                    format!("`{}` is elected for {}, but can't serve", leader.member.name, site.key)
+                }
+                (None, Some(closed)) => {
+                    format!(
+                        "`{closed}` can't open its replica of {}, or belongs to another cluster",
+                        site.key
+                    )
+                }
+                (None, None) => return Ok(all),
+            };
+            if Instant::now() >= deadline {
+                return Err(io::Error::other(format!("{obstacle}; follow its alerts, or count it as lost")));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn recover_group(
+        &self,
+        site: &Site,
+        lost: &[String],
+        survivors: &Survivors,
+    ) -> io::Result<Option<Recovered>> {
+        if self.is_served(&site.key, &self.open_replicas(&site.key, survivors).await?) {
+            return Ok(None);
+        }
+        let all = self.open_all_replicas(site, survivors).await?;
+        if is_led(&all) {
+            return Ok(None);
+        }
+        self.check_lost(&site.key, lost).await?;
+        let this = self.replica(&site.key)?;
+        let best = best_survivor(&all).expect("this replica is one");
+        tracing::debug!(group = site.key.name, node = best.member.name, end = best.end, "chose a survivor");
+        if best.replica == this.id {
+            this.resolve(self).await?;
+        } else {
+            this.call(&*self.endpoint.peers.get(best.member.disk)?, Call::Resolve).await?;
+        }
+        drop(this);
+        let replaced = all.iter().filter_map(Standing::generation).max();
+        let name = &best.member.name;
+        let deadline = Instant::now() + LEADING_TIMEOUT;
+        loop {
+            let open = self.open_replicas(&site.key, survivors).await?;
+            if open.iter().any(|it| it.is_leader && it.generation() > replaced) {
+                return Ok(Some(Recovered {
+                    name: site.key.name.clone(),
+                    node: name.clone(),
+                    next: best.end,
+                }));
+            }
+            if Instant::now() >= deadline {
+                return Err(io::Error::other(format!(
+                    "`{name}` has the best replica of {}, but can't continue it; follow its alerts, and repeat \
+             this",
+                    site.key
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     pub(crate) async fn plan_recovery(&self, lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
         let (lost, survivors) = self.divide(lost).await;
         let mut plan = RecoveryPlan { lost, survivors: Vec::new() };
@@ -337,7 +304,9 @@ impl Node {
             }
             // A leader that can't serve is replaced only once it has given up its log.
             if is_led(&all) {
-                all.iter_mut().filter(|it| it.is_leader).for_each(|it| it.last = None);
+                for leader in all.iter_mut().filter(|it| it.is_leader) {
+                    leader.last = None;
+                }
             }
             let Some(best) = best_survivor(&all) else { continue };
             self.check_lost(&key, &plan.lost).await?;
@@ -356,61 +325,7 @@ impl Node {
         let groups = self.surviving_groups(&survivors).await?;
         let mut sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
         sites.retain(|site| groups.contains(&site.key));
-        let results = join_all(sites.iter().map(|site| site.recover(&lost, &survivors))).await;
+        let results = join_all(sites.iter().map(|site| self.recover_group(site, &lost, &survivors))).await;
         results.into_iter().filter_map(Result::transpose).collect()
-    }
-
-    /// Decides whether a copied disk keeps its votes. It gives them up if the others can do without them. It
-    /// keeps them only if no voter knows of anything that it has lost, as after moving all disks at once.
-    pub(crate) async fn settle_doubt(self: Arc<Self>) {
-        let (disk, mut vouched_since) = (self.identity.id(), None);
-        while self.identity.is_in_doubt() {
-            sleep(POLL_INTERVAL).await;
-            let Ok(registry) = self.replica(&Key::REGISTRY) else { continue };
-            if registry.survey(false).await.iter().any(|it| it.is_leader) {
-                return self.identity.renew(disk);
-            }
-            // The copy may be older than some voters, so the peers of the settings count, too.
-            let connected = self.peers.all();
-            let is_here = |name: &String| {
-                *name == self.settings.node || connected.iter().any(|it| it.member.name == *name)
-            };
-            let is_vouched = (*lock(&self.identity.has_lost_peers)
-                || self.settings.peers.keys().all(is_here))
-                && registry.members().voting().all(|(_, voter)| self.identity.is_vouched_by(voter.disk));
-            vouched_since = vouched_since.or(Some(Instant::now())).filter(|_| is_vouched);
-            if vouched_since.is_some_and(|since| since.elapsed() >= ELECTION_TIME) {
-                self.identity.end_doubt();
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::raft::formats::types::Id;
-
-    #[test]
-    fn the_best_survivor_has_every_committed_event_and_then_the_latest_log() {
-        let history = Some(History::begin(1, 0));
-        let logged = |replica, term, end| Standing {
-            replica,
-            history,
-            last: Some(Id { term, leader: 1, index: 9 }),
-            end,
-            ..Standing::default()
-        };
-        let restored = |committed| Standing {
-            replica: 3,
-            past: history.map_or(Past::Nothing, Past::Raft),
-            committed,
-            end: committed,
-            ..Standing::default()
-        };
-        let best = |committed| {
-            best_survivor(&[logged(1, 1, 50), logged(2, 2, 40), restored(committed)]).map(|it| it.replica)
-        };
-        assert_eq!([40, 45, 60].map(best), [Some(2), Some(1), Some(3)]);
     }
 }

@@ -1,6 +1,7 @@
 //! One run of a replica, from the opening of its files to their closing. Its tasks share this state.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,24 +11,26 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
-use super::node::Node;
-use super::rivals::Rival;
+use super::turns::Turns;
 use crate::lock::lock;
-use crate::raft::formats::message::{Call, Past, Reply, Report, Request, Standing, View};
+use crate::raft::decisions::rivals::Rival;
+use crate::raft::formats::message::{Call, Past, Report, Request, Standing, View};
 use crate::raft::formats::types::{Ballot, DiskId, History, Key, Member, Members, ReplicaId, Types};
-use crate::raft::storage::catch_up::Origin;
 use crate::raft::storage::machine::Machine;
 use crate::raft::storage::salvage::SalvagedEnd;
 use crate::raft::storage::store::Repair;
 use crate::raft::storage::wal::closed;
+use crate::raft::transport::endpoint::Endpoint;
 use crate::raft::transport::link::Pending;
+use crate::raft::transport::origin::Origin;
 use crate::raft::transport::peers::Peer;
-
-/// A follower counts as present for this long after a call, because its next one may be on the way.
-const WATCH_GAP: Duration = Duration::from_millis(100);
+use crate::raft::transport::watchers::Watchers;
 
 /// A replica whose disk takes this long for a write isn't ready to lead.
 const MAX_WRITE_TIME: Duration = Duration::from_secs(2);
+
+/// How long a request waits for a leader.
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) type Raft = openraft::Raft<Types, Machine>;
 
@@ -55,27 +58,20 @@ pub(crate) enum Following {
     },
 }
 
-/// A follower, as its leader knows it.
-#[derive(Clone, Debug)]
-pub(crate) struct Watcher {
-    pub(crate) member: Member,
-    pub(crate) report: Report,
-    /// Identifies its latest call.
-    pub(crate) call: u64,
-    /// When that call ended.
-    pub(crate) left: Option<Instant>,
-}
+impl Following {
+    pub(crate) fn view(&self) -> Option<View> {
+        if let Self::Leader { view, .. } = self { Some(*view) } else { None }
+    }
 
-impl Watcher {
-    pub(crate) fn is_present(&self) -> bool {
-        self.left.is_none_or(|left| left.elapsed() < WATCH_GAP)
+    /// Returns the sequence after the leader's last event.
+    pub(crate) fn end(&self) -> Option<Sequence> {
+        if let Self::Leader { end, .. } = self { Some(*end) } else { None }
     }
 }
 
-pub(crate) type Watchers = watch::Sender<BTreeMap<ReplicaId, Watcher>>;
-
 pub(crate) struct Replica {
-    pub(crate) node: Arc<Node>,
+    pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) turns: Arc<Turns>,
     pub(crate) key: Key,
     pub(crate) id: ReplicaId,
     /// The disk's id when this run began.
@@ -101,6 +97,10 @@ pub(crate) struct Replica {
     pub(crate) lease_end: Mutex<Instant>,
 }
 
+pub(crate) fn not_leader() -> io::Error {
+    io::Error::other("the other server doesn't lead it now")
+}
+
 impl Replica {
     pub(crate) fn order(&self, order: Order) {
         // Without a receiver, the run is over anyway.
@@ -119,7 +119,8 @@ impl Replica {
     /// Returns the vote under which this replica is Raft's leader.
     pub(crate) fn leading(&self) -> Option<Ballot> {
         let leads = self.raft.is_leader() && self.is_serving.borrow().is_some();
-        Some(self.vote()).filter(|vote| leads && vote.is_won && vote.leader == self.id)
+        let vote = self.vote();
+        (leads && vote.is_won && vote.leader == self.id).then_some(vote)
     }
 
     /// Returns the latest members, which count even before they are committed.
@@ -147,34 +148,35 @@ impl Replica {
     /// has nobody to mislead, unless peers have joined it since the copy was made.
     pub(crate) fn is_in_doubt(&self) -> bool {
         // The disk has given up its id, and this run is about to end. The replica's id may be its original's.
-        if self.disk != self.node.identity.id() {
+        if self.disk != self.endpoint.identity.id() {
             return true;
         }
-        let is_alone = || self.node.settings.peers.len() == 1 || *lock(&self.node.identity.has_lost_peers);
-        self.node.identity.is_in_doubt() && !(is_alone() && self.members().is_majority(|id| id == self.id))
+        let is_alone = || self.endpoint.settings.peers.len() == 1 || self.endpoint.identity.has_lost_peers();
+        self.endpoint.identity.is_in_doubt()
+            && !(is_alone() && self.members().is_majority(|id| id == self.id))
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
-        let writes = [self.machine.log.state().writing_since, *lock(&self.node.identity.writing_since)];
+        let writes = [self.machine.log.state().writing_since, *lock(&self.endpoint.identity.writing_since)];
         writes.into_iter().flatten().any(|since| since.elapsed() >= MAX_WRITE_TIME)
     }
 
     pub(crate) fn standing(&self) -> Standing {
-        let (last, logged, write_time) = {
-            let log = self.machine.log.state();
-            let salvaged = self.salvaged.filter(|_| log.history.is_none());
-            let last = log.last().or(salvaged.map(|it| it.last));
-            (last, log.events_end().or(salvaged.map(|it| it.next)), log.write_time().min(MAX_WRITE_TIME))
-        };
-        let (committed, has_applied) =
-            (self.machine.stream.committed(), self.machine.state().applied.last.is_some());
+        let log = self.machine.log.state();
+        let salvaged = if log.history.is_none() { self.salvaged } else { None };
+        let last = log.last().or(salvaged.map(|it| it.last));
+        let logged = log.events_end().or(salvaged.map(|it| it.next));
+        let write_time = log.write_time().min(MAX_WRITE_TIME);
+        drop(log);
+        let committed = self.machine.stream.committed();
+        let has_applied = self.machine.state().applied.last.is_some();
         // A voter whose removal isn't committed may be the only one that can win.
         let was_voter = self.committed_members().is_voter(self.id);
         let is_ready = self.report.borrow().is_ready;
         let is_following = matches!(*self.following.borrow(), Following::Leader { .. });
         Standing {
             replica: self.id,
-            member: self.node.member(),
+            member: self.endpoint.member(),
             history: self.history(),
             past: self.past,
             vote: self.vote(),
@@ -196,16 +198,9 @@ impl Replica {
         peer.link.call(&Request::Group(self.key.clone(), self.history(), call))
     }
 
-    pub(crate) async fn call_leader(self: &Arc<Self>, call: Call) -> io::Result<Reply> {
-        if self.leading().is_some() {
-            return self.respond(&self.node.member(), call).await;
-        }
-        self.call(&*self.leader()?, call).await
-    }
-
     pub(crate) fn leader(&self) -> io::Result<Arc<Peer>> {
         match &*self.following.borrow() {
-            Following::Leader { member, .. } => self.node.peers.get(member.disk),
+            Following::Leader { member, .. } => self.endpoint.peers.get(member.disk),
             Following::Nobody(reason) => {
                 Err(io::Error::other(reason.as_deref().unwrap_or("no server leads it now")))
             }
@@ -214,12 +209,33 @@ impl Replica {
 
     /// Asks all connected nodes about their replicas.
     pub(crate) async fn survey(&self, is_first: bool) -> Vec<Standing> {
-        self.node.survey(&self.key, self.history(), is_first).await
+        self.endpoint.survey(&self.key, self.history(), is_first).await
     }
 
     pub(crate) async fn origin(&self, disk: DiskId, history: Option<History>) -> io::Result<Origin> {
-        let link = self.node.bulk(&*self.node.peers.get(disk)?).await?;
+        let link = self.endpoint.bulk(&*self.endpoint.peers.get(disk)?).await?;
         Ok(Origin { link, key: self.key.clone(), history: history.ok_or_else(closed)? })
+    }
+
+    /// Returns why the group has no leader. `others` are the replicas that respond.
+    pub(crate) fn describe_absence(&self, members: &Members, others: &[Standing]) -> String {
+        let own = self.history();
+        if let Some(rival) = others.iter().find(|it| it.is_leader && own.is_some() && it.history != own) {
+            return format!(
+                "`{}` has another history, because it belongs to another cluster or was resolved at the same time; \
+                 check `peers`, and run `disruptor cluster resolve` on the server whose events you want to keep",
+                rival.member.name
+            );
+        }
+        let is_here = |id| id == self.id || others.iter().any(|it| it.replica == id && !it.is_in_doubt);
+        let missing: Vec<_> =
+            members.voting().filter(|(id, _)| !is_here(*id)).map(|(_, it)| &*it.name).collect();
+        let missing = if missing.is_empty() { "the other servers".to_owned() } else { missing.join(", ") };
+        format!(
+            "{}; check that {missing} run, can be reached, and have their data and free disk space. If a majority \
+             is lost for good, run `disruptor cluster recover`",
+            self.endpoint.with_causes("too few replicas respond".to_owned())
+        )
     }
 
     /// Waits until the vote, the role or the members have changed so that `check` holds.

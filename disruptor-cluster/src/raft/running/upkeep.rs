@@ -1,4 +1,11 @@
 //! Keeps a group's log short: it stores checkpoints, purges what they cover, and suspends a quiet log.
+//!
+//! Only a checkpoint makes an entry durable in the stream's files, so a purge never passes one. It stays one
+//! more checkpoint behind, so that the followers of the next leader need no snapshot. A leader also keeps what
+//! a present follower lacks, unless that takes too much memory.
+//!
+//! The retention of events isn't decided here. The leader's stream saves it as a note, which is an entry like
+//! any other. Only a follower whose disk is too full for a checkpoint asks the leader where its events begin.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,9 +14,9 @@ use disruptor_engine::memory::{Reservation, Use};
 use tokio::time::{Instant, sleep_until};
 
 use super::replica::Replica;
-use crate::raft::storage::log::next_index;
+use crate::raft::formats::types::next_index;
 use crate::raft::storage::machine::Shared;
-use crate::raft::storage::store::Site;
+use crate::raft::storage::site::Site;
 
 const TURN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -26,64 +33,89 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 impl Replica {
     /// Runs for as long as the replica does.
     pub(crate) async fn keep_up(self: Arc<Self>, site: Arc<Site>, mut memory: Reservation) {
-        let (machine, mut has_old_logs) = (&self.machine, true);
+        let mut has_old_logs = true;
         loop {
-            // The times and sizes of the log at the last checkpoint, and at its last change.
-            let (mut stored, mut changed) =
-                ((Instant::now(), machine.log.state().total_bytes), (Instant::now(), 0));
-            let mut purgeable = machine.state().checkpointed;
-            loop {
-                sleep_until(self.next_turn(TURN_INTERVAL)).await;
-                let (bytes, end) =
-                    Some(machine.log.state()).map(|log| (log.total_bytes, log.end)).unwrap_or_default();
-                if end != changed.1 {
-                    changed = (Instant::now(), end);
-                }
-                let (settled, checkpointed) =
-                    Some(machine.state()).map(|it| (it.settled().last, it.checkpointed)).unwrap_or_default();
-                if stored.0.elapsed() >= CHECKPOINT_INTERVAL || bytes - stored.1 >= CHECKPOINT_BYTES {
-                    // The entries of one more checkpoint stay, for the followers of the next leader.
-                    (purgeable, stored) = (checkpointed, (Instant::now(), bytes));
-                    if settled != checkpointed {
-                        self.store_checkpoint().await;
-                    }
-                }
-                machine.log.charge(&mut memory);
-                let account = memory.account();
-                let is_large = memory.bytes() as u64 > MAX_LAG_BYTES
-                    || account.used(Use::Replication) > account.share(Use::Replication);
-                self.purge(next_index(purgeable), is_large).await;
-                let purged = machine.log.state().purged;
-                if purged == settled && changed.0.elapsed() >= QUIET_TIME {
-                    break;
+            self.compact_until_quiet(&mut memory).await;
+            // Until the replica votes again, a recovery may need the events in its former logs.
+            let removes_old_logs = has_old_logs && self.members().is_voter(self.id);
+            self.suspend(Arc::clone(&site), removes_old_logs).await;
+            if removes_old_logs {
+                has_old_logs = false;
+            }
+            self.machine.log.charge(&mut memory);
+            self.machine.log.activity().upkeep.notified().await;
+        }
+    }
+
+    /// Stores checkpoints and purges, until all applied entries are purged, and no new one has come for a while.
+    async fn compact_until_quiet(&self, memory: &mut Reservation) {
+        let machine = &self.machine;
+        let mut checkpoint_at = Instant::now();
+        let mut bytes_at_checkpoint = machine.log.state().total_bytes;
+        let mut changed_at = Instant::now();
+        let mut known_end = 0;
+        let mut purgeable = machine.state().checkpointed;
+        loop {
+            sleep_until(self.turns.next(TURN_INTERVAL)).await;
+            let (bytes, end) = {
+                let log = machine.log.state();
+                (log.total_bytes, log.end)
+            };
+            if end != known_end {
+                changed_at = Instant::now();
+                known_end = end;
+            }
+            let (settled, checkpointed) = {
+                let state = machine.state();
+                (state.settled().last, state.checkpointed)
+            };
+            if checkpoint_at.elapsed() >= CHECKPOINT_INTERVAL
+                || bytes - bytes_at_checkpoint >= CHECKPOINT_BYTES
+            {
+                // The entries of one more checkpoint stay, for the followers of the next leader.
+                purgeable = checkpointed;
+                checkpoint_at = Instant::now();
+                bytes_at_checkpoint = bytes;
+                if settled != checkpointed {
+                    self.store_checkpoint().await;
                 }
             }
-            has_old_logs &= !{
-                let (site, id, is_voter) = (Arc::clone(&site), self.id, self.members().is_voter(self.id));
-                let removes = has_old_logs && is_voter;
-                let suspend = move |machine: &Shared| {
-                    removes.then(|| site.remove_old_logs(id));
-                    // After a failure, the next write reports that the log is closed.
-                    let _ = machine.log.wal().suspend();
-                };
-                machine.unblock(suspend).await;
-                removes
-            };
-            machine.log.charge(&mut memory);
-            machine.log.activity()[1].notified().await;
+            machine.log.charge(memory);
+            let account = memory.account();
+            let is_large = memory.bytes() as u64 > MAX_LAG_BYTES
+                || account.used(Use::Replication) > account.share(Use::Replication);
+            self.purge(next_index(purgeable), is_large).await;
+            let purged = machine.log.state().purged;
+            if purged == settled && changed_at.elapsed() >= QUIET_TIME {
+                return;
+            }
         }
+    }
+
+    async fn suspend(&self, site: Arc<Site>, removes_old_logs: bool) {
+        tracing::debug!(group = self.key.name, removes_old_logs, "suspending the quiet log");
+        let id = self.id;
+        let suspend = move |machine: &Shared| {
+            if removes_old_logs {
+                site.remove_old_logs(id);
+            }
+            // After a failure, the next write reports that the log is closed.
+            let _ = machine.log.wal().suspend();
+        };
+        self.machine.unblock(suspend).await;
     }
 
     async fn store_checkpoint(&self) {
         let Err(error) = self.machine.unblock(Shared::checkpoint).await else { return };
         // The log keeps the entries, and the next turn tries again.
-        tracing::warn!(node = self.node.settings.node, group = self.key.name, %error, "cannot store a checkpoint");
+        tracing::warn!(node = self.endpoint.settings.node, group = self.key.name, %error, "cannot store a checkpoint");
         // A follower with a full disk may never get the progress that lets its retention remove events.
         let Ok(leader) = self.leader() else { return };
         let first = async {
             self.origin(leader.member.disk, self.history()).await?.first_sequence(&self.machine).await
         };
         if let Ok(first) = Box::pin(first).await {
+            tracing::debug!(group = self.key.name, first, "retention may remove what the leader has removed");
             self.machine.unblock(move |machine| machine.stream.release_before(first)).await;
         }
     }
@@ -98,6 +130,7 @@ impl Replica {
             .map(|(_, next)| next)
             .fold(end, u64::min);
         if end > next_index(self.machine.log.state().purged) {
+            tracing::debug!(group = self.key.name, end, is_large, "purging the log");
             // openraft purges only what its last snapshot covers, so the next turn may have to repeat this. An
             // error means that it has stopped, which ends the run.
             let _ = self.raft.trigger().snapshot().await;

@@ -7,6 +7,7 @@
 //! | the directory's birth time has changed | it is *in doubt*, and doesn't vote until that is settled |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -20,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::file::{read_file, write_file};
 use crate::lock::lock;
-use crate::raft::formats::checkpoint::{read_file, write_file};
 use crate::raft::formats::types::DiskId;
 use crate::raft::world::World;
 
@@ -71,6 +72,13 @@ impl Lineage {
         self.boots.iter().map(|stamp| stamp.count + 1).max().unwrap_or(1)
     }
 
+    /// Changes the stamp of the current boot.
+    fn set_count(&mut self, count: u64) {
+        if let Some(stamp) = self.boots.last_mut() {
+            stamp.count = count;
+        }
+    }
+
     fn reboot(&mut self) {
         self.boots.push(Stamp { boot: fastrand::u64(..), count: self.next_count() });
         self.boots.drain(..self.boots.len().saturating_sub(MAX_BOOTS));
@@ -102,7 +110,7 @@ pub(crate) struct Identity {
     /// The peers that have found nothing wrong with this disk.
     vouchers: Mutex<BTreeSet<DiskId>>,
     /// Whether an operator has said that the absent peers are lost.
-    pub(crate) has_lost_peers: Mutex<bool>,
+    has_lost_peers: Mutex<bool>,
     is_urgent: Notify,
     /// When the running write began.
     pub(crate) writing_since: Mutex<Option<Instant>>,
@@ -112,7 +120,9 @@ pub(crate) struct Identity {
 impl Identity {
     pub(crate) fn open(directory: &Path, world: &dyn World) -> io::Result<Self> {
         // The list of pipelines can have secrets.
-        directory.parent().map_or(Ok(()), files::create_directories)?;
+        if let Some(parent) = directory.parent() {
+            files::create_directories(parent)?;
+        }
         if !directory.is_dir() {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
             files::sync_parent(directory)?;
@@ -125,7 +135,8 @@ impl Identity {
             }
             std::thread::sleep(LOCK_POLL_INTERVAL);
         }
-        let (path, birth) = (directory.join(FILE), world.birth(directory));
+        let path = directory.join(FILE);
+        let birth = world.birth(directory);
         let known = match read_file::<Stored>(&path) {
             // A new id is always safe.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
@@ -135,23 +146,21 @@ impl Identity {
             known.clone().unwrap_or(Stored { lineage: Lineage::new(), birth, seen: BTreeMap::new() });
         stored.lineage.reboot();
         if stored.birth.zip(birth).is_some_and(|(stored, actual)| stored != actual) {
-            stored.lineage.boots.last_mut().into_iter().for_each(|stamp| stamp.count = 0);
+            stored.lineage.set_count(0);
         }
         if let Err(error) = write_file(&path, &stored) {
             // A node with a full disk must start, so that retention can make room. It continues its last boot.
             stored = known.ok_or(error)?;
         }
-        let (disk, (vouchers, has_lost_peers, is_urgent, writing_since)) =
-            (watch::Sender::new(stored.lineage.disk), Default::default());
         Ok(Self {
             path,
             birth,
+            disk: watch::Sender::new(stored.lineage.disk),
             stored: Mutex::new(stored),
-            disk,
-            vouchers,
-            has_lost_peers,
-            is_urgent,
-            writing_since,
+            vouchers: Mutex::default(),
+            has_lost_peers: Mutex::default(),
+            is_urgent: Notify::new(),
+            writing_since: Mutex::default(),
             _lock,
         })
     }
@@ -195,6 +204,14 @@ impl Identity {
         disk == self.id() || lock(&self.vouchers).contains(&disk)
     }
 
+    pub(crate) fn has_lost_peers(&self) -> bool {
+        *lock(&self.has_lost_peers)
+    }
+
+    pub(crate) fn note_lost_peers(&self) {
+        *lock(&self.has_lost_peers) = true;
+    }
+
     pub(crate) fn is_in_doubt(&self) -> bool {
         lock(&self.stored).birth.zip(self.birth).is_some_and(|(stored, actual)| stored != actual)
     }
@@ -219,9 +236,11 @@ impl Identity {
     pub(crate) async fn keep_stamping(&self, world: &Arc<dyn World>) {
         loop {
             let _ = tokio::time::timeout(STAMP_INTERVAL, self.is_urgent.notified()).await;
-            let (mut next, path, disk) = (lock(&self.stored).clone(), self.path.clone(), Arc::clone(world));
+            let mut next = lock(&self.stored).clone();
+            let path = self.path.clone();
+            let disk = Arc::clone(world);
             let count = if self.is_in_doubt() { 0 } else { next.lineage.next_count() };
-            next.lineage.boots.last_mut().into_iter().for_each(|stamp| stamp.count = count);
+            next.lineage.set_count(count);
             let lineage = next.lineage.clone();
             *lock(&self.writing_since) = Some(Instant::now());
             let written =
@@ -241,9 +260,11 @@ mod tests {
     #[test]
     fn a_disk_includes_its_own_past_but_not_that_of_its_copies() {
         let mut disk = Lineage::new();
-        let (mut snapshot, early) = (disk.clone(), disk.stamp());
+        let mut snapshot = disk.clone();
+        let early = disk.stamp();
         disk.boots[0].count += 5;
-        let (mut clone, late) = (disk.clone(), disk.stamp());
+        let mut clone = disk.clone();
+        let late = disk.stamp();
         assert!(!snapshot.includes(late), "a machine's snapshot has its memory, too");
         [&mut disk, &mut snapshot, &mut clone].into_iter().for_each(Lineage::reboot);
         assert!(disk.includes(early) && disk.includes(late) && snapshot.includes(early));

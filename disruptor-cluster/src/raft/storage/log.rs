@@ -1,5 +1,13 @@
 //! A group's log as openraft sees it. All entries since the last purge are in memory, and share their batches
 //! with the stream. The [`Wal`] is read only at a start.
+//!
+//! A change shows in memory at once, and its record then waits for the disk. Raft's promises rest on three
+//! rules:
+//!
+//! - One job at a time writes, so votes, entries and truncations reach the disk in their order. Records that
+//!   arrive meanwhile share the next sync.
+//! - openraft hears of a record only after its sync. After a failed write, all later ones fail, too.
+//! - The commit is no promise, because a leader announces it again. It only rides along with the next write.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -22,7 +30,7 @@ use super::wal::{Record, Wal, closed};
 use crate::lock::lock;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{
-    Ballot, Change, Content, Entry, History, Id, LogId, StoredEntry, Types, Vote,
+    Ballot, Change, Content, Entry, History, Id, LogId, StoredEntry, Types, Vote, content_bytes, next_index,
 };
 use crate::raft::world::World;
 
@@ -42,14 +50,42 @@ struct Shared {
     wal: Mutex<Wal>,
     world: Arc<dyn World>,
     stream: Arc<WriteAhead>,
-    /// One for each of the four tasks that rest while nothing happens.
-    activity: [Notify; 4],
+    activity: Activity,
+}
+
+/// Wakes the tasks that rest while nothing happens in the log. Each has its own permit.
+#[derive(Default)]
+pub(crate) struct Activity {
+    pub(crate) group: Notify,
+    pub(crate) upkeep: Notify,
+    pub(crate) proposals: Notify,
+    pub(crate) following: Notify,
+}
+
+impl Activity {
+    fn notify_all(&self) {
+        for task in [&self.group, &self.upkeep, &self.proposals, &self.following] {
+            task.notify_one();
+        }
+    }
+}
+
+/// An entry in memory.
+struct Held {
+    entry: Entry,
+    /// The size of all entries before it.
+    bytes_before: u64,
+}
+
+/// A write to the [`Wal`] that has entries.
+struct Written {
+    first_record: Sequence,
+    highest_index: u64,
 }
 
 #[derive(Default)]
 pub(crate) struct State {
-    /// Each with the size of all entries before it.
-    entries: VecDeque<(Entry, u64)>,
+    entries: VecDeque<Held>,
     /// The size of all entries that were ever appended.
     pub(crate) total_bytes: u64,
     pub(crate) purged: Option<Id>,
@@ -64,8 +100,8 @@ pub(crate) struct State {
     pub(crate) writing_since: Option<Instant>,
     /// How long the last write took, with its wait for a thread.
     write_time: Option<Duration>,
-    /// For each write with entries that no checkpoint covers: its first record, and its highest index.
-    writes: VecDeque<(Sequence, u64)>,
+    /// The writes with entries that no checkpoint covers.
+    writes: VecDeque<Written>,
     /// The end of the [`Wal`].
     pub(crate) end: Sequence,
     /// Set once a write has failed.
@@ -74,7 +110,7 @@ pub(crate) struct State {
 
 impl State {
     pub(crate) fn last(&self) -> Option<Id> {
-        self.entries.back().map(|(entry, _)| entry.log_id.into()).or(self.purged)
+        self.entries.back().map(|held| held.entry.log_id.into()).or(self.purged)
     }
 
     /// Returns how long a write takes. The first one counts while it still runs, because after a start all groups
@@ -85,35 +121,35 @@ impl State {
 
     /// Returns the place of the first entry that has at least this index.
     fn place(&self, index: u64) -> usize {
-        self.entries.partition_point(|(entry, _)| entry.log_id.index < index)
+        self.entries.partition_point(|held| held.entry.log_id.index < index)
     }
 
     /// Returns the size of the entries from this index on.
     pub(crate) fn bytes_from(&self, index: u64) -> u64 {
-        self.entries.get(self.place(index)).map_or(0, |(_, before)| self.total_bytes - before)
+        self.entries.get(self.place(index)).map_or(0, |held| self.total_bytes - held.bytes_before)
     }
 
     /// Returns the sequence after the last event in the log.
     pub(crate) fn events_end(&self) -> Option<Sequence> {
-        self.entries.iter().rev().find_map(|(entry, _)| match &entry.payload {
+        self.entries.iter().rev().find_map(|held| match &held.entry.payload {
             EntryPayload::Normal(Change::Events(events)) => Some(events.0.end()),
             _ => None,
         })
     }
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().map(|(entry, _)| entry)
+        self.entries.iter().map(|held| &held.entry)
     }
 
     fn push(&mut self, entry: Entry) {
         self.truncate(entry.log_id.index);
-        let bytes = if let EntryPayload::Normal(change) = &entry.payload { change.bytes() } else { 0 };
-        self.entries.push_back((entry, self.total_bytes));
+        let bytes = content_bytes(&entry);
+        self.entries.push_back(Held { entry, bytes_before: self.total_bytes });
         self.total_bytes += bytes as u64 + ENTRY_BYTES;
     }
 
     fn truncate(&mut self, index: u64) {
-        if self.entries.back().is_some_and(|(last, _)| last.log_id.index >= index) {
+        if self.entries.back().is_some_and(|last| last.entry.log_id.index >= index) {
             self.entries.truncate(self.place(index));
         }
     }
@@ -128,14 +164,21 @@ impl State {
 
     /// Begins another history after this entry. The next checkpoint stores that.
     pub(crate) fn restart(&mut self, history: History, vote: Ballot, last: Id) {
-        let (history, vote, last) = (Some(history), Some(vote), Some(last));
-        *self = Self { history, vote, purged: last, committed: last, end: self.end, ..Self::default() };
+        assert!(self.writing_since.is_none(), "a history begins before anything is written");
+        *self = Self {
+            history: Some(history),
+            vote: Some(vote),
+            purged: Some(last),
+            committed: Some(last),
+            end: self.end,
+            ..Self::default()
+        };
     }
 
     fn load(&mut self, place: Sequence, record: Record) {
         match record {
             Record::Entry(entry) => {
-                self.writes.push_back((place, entry.id.index));
+                self.writes.push_back(Written { first_record: place, highest_index: entry.id.index });
                 self.push(entry.into());
             }
             Record::Vote(vote) => self.vote = self.vote.max(Some(vote)),
@@ -147,15 +190,11 @@ impl State {
 
     /// Returns the first record that a restart needs if the entries up to this one are applied.
     pub(crate) fn needed(&mut self, applied: Option<Id>) -> Sequence {
-        while self.writes.front().is_some_and(|(_, index)| *index < next_index(applied)) {
+        while self.writes.front().is_some_and(|write| write.highest_index < next_index(applied)) {
             self.writes.pop_front();
         }
-        self.writes.front().map_or(self.end, |(place, _)| *place)
+        self.writes.front().map_or(self.end, |write| write.first_record)
     }
-}
-
-pub(crate) fn next_index(last: Option<Id>) -> u64 {
-    last.map_or(0, |id| id.index + 1)
 }
 
 impl Log {
@@ -167,17 +206,29 @@ impl Log {
         world: Arc<dyn World>,
         stream: Arc<WriteAhead>,
     ) -> io::Result<Self> {
-        let (applied, vote, history) = (checkpoint.applied.last, checkpoint.vote, checkpoint.history);
+        let applied = checkpoint.applied.last;
+        let vote = checkpoint.vote;
+        let history = checkpoint.history;
         let mut state = State { vote, history, committed: applied, ..State::default() };
-        let (wal, end) = Wal::open(directory, checkpoint.log, open_logs, |place, it| state.load(place, it))?;
+        let (first_needed, known_end) = checkpoint.log;
+        let (wal, end) =
+            Wal::open(directory, first_needed, known_end, open_logs, |place, it| state.load(place, it))?;
         state.end = end;
-        applied.into_iter().for_each(|applied| state.purge(applied));
+        if let Some(applied) = applied {
+            state.purge(applied);
+        }
         let is_whole = state.entries().zip(next_index(applied)..).all(|(it, index)| it.log_id.index == index);
         if !is_whole || state.committed > state.last() {
             return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log lacks entries"));
         }
-        let (state, wal, activity) = (Mutex::new(state), Mutex::new(wal), Default::default());
-        Ok(Self(Arc::new(Shared { state, wal, world, stream, activity })))
+        let shared = Shared {
+            state: Mutex::new(state),
+            wal: Mutex::new(wal),
+            world,
+            stream,
+            activity: Activity::default(),
+        };
+        Ok(Self(Arc::new(shared)))
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -193,7 +244,7 @@ impl Log {
         &self.0.stream
     }
 
-    pub(crate) fn activity(&self) -> &[Notify; 4] {
+    pub(crate) fn activity(&self) -> &Activity {
         &self.0.activity
     }
 
@@ -220,21 +271,24 @@ impl Log {
         if state.writing_since.is_none() {
             state.writing_since = Some(Instant::now());
             drop(state);
-            let (log, runtime) = (self.clone(), Handle::current());
+            let log = self.clone();
+            let runtime = Handle::current();
             self.0.world.run(Box::new(move || log.write_all(&runtime)));
         }
-        self.0.activity.iter().for_each(Notify::notify_one);
+        self.0.activity.notify_all();
     }
 
     fn write_all(&self, runtime: &Handle) {
         let mut state = self.state();
         while !state.callbacks.is_empty() {
-            let (mut records, callbacks) =
-                (std::mem::take(&mut state.unwritten), std::mem::take(&mut state.callbacks));
-            let has_new_commit = std::mem::take(&mut state.has_new_commit);
-            // It goes last, so that it never survives without its entry.
-            records.extend(state.committed.filter(|_| has_new_commit).map(Record::Committed));
-            let (first, is_closed) = (state.end, state.is_closed);
+            let mut records = std::mem::take(&mut state.unwritten);
+            let callbacks = std::mem::take(&mut state.callbacks);
+            if std::mem::take(&mut state.has_new_commit) {
+                // It goes last, so that it never survives without its entry.
+                records.extend(state.committed.map(Record::Committed));
+            }
+            let first = state.end;
+            let is_closed = state.is_closed;
             drop(state);
             let entries =
                 || records.iter().filter_map(|it| if let Record::Entry(it) = it { Some(it) } else { None });
@@ -245,15 +299,18 @@ impl Log {
             let may_write = if is_closed { Err(closed()) } else { self.0.world.check_disk() };
             let written = may_write.and_then(|()| self.wal().write(&records, events_end.is_some()));
             state = self.state();
+            assert_eq!(state.end, first, "only one job at a time writes the log");
             let now = Instant::now();
             state.write_time = state.writing_since.replace(now).map(|since| now - since);
             match written {
                 Ok(end) => state.end = end,
                 Err(_) => state.is_closed = true,
             }
-            state.writes.extend(entries().map(|entry| entry.id.index).max().map(|index| (first, index)));
+            if let Some(highest_index) = entries().map(|entry| entry.id.index).max() {
+                state.writes.push_back(Written { first_record: first, highest_index });
+            }
             drop(state);
-            let synced = events_end.filter(|_| written.is_ok());
+            let is_synced = written.is_ok();
             // A callback wakes several tasks, and from this thread each would cost a system call. The runtime
             // has one thread, so the callbacks stay in order.
             runtime.spawn(async move {
@@ -261,7 +318,9 @@ impl Log {
                     callback(written.as_ref().map(drop).map_err(|error| io::Error::other(error.to_string())));
                 }
             });
-            synced.into_iter().for_each(|end| self.0.stream.synced(end));
+            if is_synced && let Some(end) = events_end {
+                self.0.stream.synced(end);
+            }
             state = self.state();
         }
         state.writing_since = None;
@@ -291,16 +350,16 @@ impl RaftLogReader<Types> for Log {
             Bound::Excluded(index) => state.place(index + 1),
             Bound::Unbounded => 0,
         };
-        let entries = state.entries.range(start..).map(|(entry, _)| entry);
+        let entries = state.entries.range(start..).map(|held| &held.entry);
         Ok(entries.take_while(|entry| range.contains(&entry.log_id.index)).cloned().collect())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let state = self.state();
         let mut entries = state.entries.range(state.place(start)..).peekable();
-        let limit = entries.peek().map_or(0, |(_, before)| before + MAX_APPEND_BYTES);
-        let fitting = entries.take_while(|(entry, before)| entry.log_id.index < end && *before < limit);
-        Ok(fitting.map(|(entry, _)| entry.clone()).collect())
+        let limit = entries.peek().map_or(0, |first| first.bytes_before + MAX_APPEND_BYTES);
+        let fitting = entries.take_while(|held| held.entry.log_id.index < end && held.bytes_before < limit);
+        Ok(fitting.map(|held| held.entry.clone()).collect())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -329,8 +388,9 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.state();
-        (state.committed, state.has_new_commit) = (committed.map(Into::into), true);
-        self.0.activity.iter().for_each(Notify::notify_one);
+        state.committed = committed.map(Into::into);
+        state.has_new_commit = true;
+        self.0.activity.notify_all();
         Ok(())
     }
 

@@ -1,26 +1,34 @@
 //! Raft's state machine, which is the stream.
 //!
+//! Applying a batch only advances the stream's committed sequence, and the journal gets the events later. So
+//! an entry is durable only in the log, until a [checkpoint](Shared::checkpoint) has synced the stream's
+//! files. The log drops no entry before that.
+//!
 //! The stream's files may be ahead of the applied entry: after a crash, after a snapshot, and on a former
 //! leader, whose consumers have written their files before the commit. Applying an entry again is therefore
 //! harmless, and each leader [begins](Change::Begin) by undoing what was never committed.
+//!
+//! A stream that leads has its own changes already, and applies only their commits. It can't take another
+//! leader's entries, because it has events that may never be committed. It must be opened again first.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::{fs, io};
 
-use disruptor_engine::Sequence;
 use disruptor_engine::replica::{self, Progress, SavedState, Source, WriteAhead};
+use disruptor_engine::{Sequence, files};
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias;
 use openraft::{RaftSnapshotBuilder, StoredMembership};
 use tokio::sync::watch;
 
-use super::catch_up::Origin;
+use super::file::write_file;
 use super::log::Log;
 use super::wal::closed;
 use crate::lock::lock;
-use crate::raft::formats::checkpoint::{Checkpoint, write_file};
+use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::Past;
 use crate::raft::formats::types::{Applied, Ballot, Change, Content, Id, LogId, Part, StoredEntry, Types};
 use crate::raft::world::World;
@@ -34,10 +42,13 @@ const LARGE_STATE_BYTES: usize = 256 << 10;
 
 pub(crate) type Snapshot = alias::SnapshotOf<Types, SnapshotData>;
 
+/// Copies the events and the consumers of another replica into a machine.
+pub(crate) type CopyStream = Box<dyn FnOnce(Machine) -> BoxFuture<'static, io::Result<()>> + Send>;
+
 pub(crate) struct SnapshotData {
     pub(crate) applied: Applied,
-    /// Where the events and the consumers come from, if the snapshot is another replica's.
-    pub(crate) origin: Option<Origin>,
+    /// Set if the snapshot is another replica's.
+    copy_stream: Option<CopyStream>,
 }
 
 #[derive(Clone)]
@@ -53,11 +64,12 @@ pub(crate) struct Shared {
     pub(crate) state: Mutex<State>,
     /// The sequence after the last applied event.
     pub(crate) next: watch::Sender<Sequence>,
-    /// The checkpoint's file and its last contents. It is locked while the file is written, and `None` once
-    /// the file belongs to the next run.
-    pub(crate) file: (PathBuf, Mutex<Option<Checkpoint>>),
+    pub(crate) checkpoint_path: PathBuf,
+    /// The last contents of that file. It is locked while the file is written, and `None` once the file
+    /// belongs to the next run.
+    pub(crate) stored: Mutex<Option<Checkpoint>>,
     /// The file that stores [`State::is_partial`].
-    pub(crate) partial: PathBuf,
+    pub(crate) partial_path: PathBuf,
 }
 
 impl std::ops::Deref for Machine {
@@ -68,12 +80,17 @@ impl std::ops::Deref for Machine {
     }
 }
 
+/// A value whose last chunk hasn't arrived yet. A checkpoint must not lie between its chunks.
+struct Unfinished {
+    parts: Vec<Part>,
+    /// What was applied before the first chunk.
+    before: Applied,
+}
+
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) applied: Applied,
-    /// The chunks of a value that have arrived so far, and what was applied before the first. A checkpoint
-    /// must not lie between them.
-    partial: Option<(Vec<Part>, Applied)>,
+    unfinished: Option<Unfinished>,
     /// Set once the stream leads under this ballot. It then has that leader's changes already.
     pub(crate) leading: Option<Ballot>,
     snapshot: Option<Applied>,
@@ -97,7 +114,7 @@ impl State {
 
     /// Returns the latest point at which a checkpoint may lie.
     pub(crate) fn settled(&self) -> &Applied {
-        self.partial.as_ref().map_or(&self.applied, |(_, before)| before)
+        self.unfinished.as_ref().map_or(&self.applied, |value| &value.before)
     }
 
     /// Adds a chunk, and returns all chunks after the last one. A value whose first chunks a snapshot has
@@ -107,14 +124,15 @@ impl State {
             if part.is_last() {
                 return Some(vec![part.clone()]);
             }
-            self.partial = Some((Vec::new(), self.applied.clone()));
+            self.unfinished = Some(Unfinished { parts: Vec::new(), before: self.applied.clone() });
         }
-        let (parts, _) = self.partial.as_mut()?;
+        let parts = &mut self.unfinished.as_mut()?.parts;
         let received = parts.last().map_or(0, |last| last.offset + last.bytes.len());
-        if received == part.offset {
-            parts.push(part.clone());
+        if received != part.offset {
+            return None;
         }
-        self.partial.take_if(|_| received == part.offset && part.is_last()).map(|(parts, _)| parts)
+        parts.push(part.clone());
+        if part.is_last() { self.unfinished.take().map(|value| value.parts) } else { None }
     }
 }
 
@@ -142,15 +160,20 @@ impl Applied {
         }
     }
 
-    pub(crate) fn into_snapshot(self, origin: Option<Origin>) -> Snapshot {
+    pub(crate) fn into_snapshot(self, copy_stream: Option<CopyStream>) -> Snapshot {
         let last_membership = self.stored_members();
         let meta = openraft::SnapshotMeta { last_log_id: self.last.map(Into::into), last_membership };
-        Snapshot { meta, snapshot: SnapshotData { applied: self, origin } }
+        Snapshot { meta, snapshot: SnapshotData { applied: self, copy_stream } }
     }
 
     fn stored_members(&self) -> alias::StoredMembershipOf<Types> {
-        StoredMembership::new(self.members.0.map(Into::into), self.members.1.clone().into())
+        let (entry, members) = &self.members;
+        StoredMembership::new(entry.map(Into::into), members.clone().into())
     }
+}
+
+fn deposed() -> io::Error {
+    io::Error::other("another server has become the leader")
 }
 
 fn join(parts: &[Part]) -> Vec<u8> {
@@ -173,48 +196,56 @@ impl Shared {
     /// Removes the groups and notes that the leader lacks. A former leader may have created them in vain.
     pub(crate) fn keep_only(&self, names: &[String]) -> io::Result<()> {
         let own = self.read(|source| Ok::<_, io::Error>(source.consumers()))?;
-        let mut foreign = own.iter().filter(|name| is_awaited(name) && !names.contains(name));
-        foreign.try_for_each(|name| self.consumers.remove_consumer(name)).map_err(io::Error::other)
+        for name in own.iter().filter(|name| is_awaited(name) && !names.contains(name)) {
+            self.consumers.remove_consumer(name).map_err(io::Error::other)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn add_dead_letter(&self, stored: &[u8]) -> io::Result<()> {
         let number = self.consumers.add_dead_letter(stored).map_err(io::Error::other)?;
         // If this replica becomes the leader, it sends all dead letters beyond the count.
         let count = &mut self.state().applied.dead_letters;
-        *count += Sequence::from(number == *count);
+        if number == *count {
+            *count += 1;
+        }
         Ok(())
     }
 
     /// Writes a leader's change to the files of the consumers.
     fn write(&self, change: &Change, parts: &[Part]) -> io::Result<()> {
-        let written = match change {
-            Change::Begin(names) => {
-                self.keep_only(names)?;
-                let positions = self.state().applied.positions.clone();
-                let reset = |(consumer, position)| Progress {
-                    consumer,
-                    from: position,
-                    position,
-                    outcomes: Vec::new(),
-                };
-                positions.into_iter().map(reset).try_for_each(|progress| self.consumers.apply(&progress))
+        match change {
+            Change::Begin(names) => self.undo_uncommitted(names),
+            Change::Progress(all) => {
+                for progress in all {
+                    self.consumers.apply(&progress.clone().into()).map_err(io::Error::other)?;
+                }
+                Ok(())
             }
-            Change::Progress(all) => all.iter().try_for_each(|it| self.consumers.apply(&it.clone().into())),
-            Change::State(Part { consumer, next, .. }) => self.consumers.save_state(&SavedState {
-                consumer: consumer.clone(),
-                next: *next,
-                bytes: join(parts),
-            }),
-            Change::DeadLetter(_) => return self.add_dead_letter(&join(parts)),
-            Change::Removed(consumer) => self.consumers.remove_consumer(consumer),
+            Change::State(Part { consumer, next, .. }) => {
+                let state = SavedState { consumer: consumer.clone(), next: *next, bytes: join(parts) };
+                self.consumers.save_state(&state).map_err(io::Error::other)
+            }
+            Change::DeadLetter(_) => self.add_dead_letter(&join(parts)),
+            Change::Removed(consumer) => self.consumers.remove_consumer(consumer).map_err(io::Error::other),
             Change::Events(_) => unreachable!("events don't wait for the disk"),
-        };
-        written.map_err(io::Error::other)
+        }
+    }
+
+    /// Returns the consumers to their committed positions. `names` are those that the new leader has.
+    fn undo_uncommitted(&self, names: &[String]) -> io::Result<()> {
+        self.keep_only(names)?;
+        let positions = self.state().applied.positions.clone();
+        for (consumer, position) in positions {
+            let reset = Progress { consumer, from: position, position, outcomes: Vec::new() };
+            self.consumers.apply(&reset).map_err(io::Error::other)?;
+        }
+        Ok(())
     }
 
     /// Makes the applied entries durable in the stream's files, so that the log can drop them.
     pub(crate) fn checkpoint(&self) -> io::Result<()> {
-        let mut file = lock(&self.file.1);
+        let mut file = lock(&self.stored);
         let stored = file.as_mut().ok_or_else(closed)?;
         let applied = self.state().settled().clone();
         self.world.check_disk()?;
@@ -224,16 +255,43 @@ impl Shared {
             return Err(io::Error::other("the journal doesn't take the events"));
         }
         let mut log = self.log.state();
-        let (history, vote, range) = (log.history, log.vote, (log.needed(applied.last), log.end));
+        let history = log.history;
+        let vote = log.vote;
+        let first_needed = log.needed(applied.last);
+        let log_end = log.end;
         drop(log);
         let past = history.map_or(stored.past, Past::Raft);
-        let new = Checkpoint { history, past, vote, applied, log: range, ..*stored };
-        write_file(&self.file.0, &new)?;
+        let new = Checkpoint { history, past, vote, applied, log: (first_needed, log_end), ..*stored };
+        write_file(&self.checkpoint_path, &new)?;
         self.state().checkpointed = new.applied.last;
         *stored = new;
+        // Only the stored checkpoint lets a restart do without the earlier records.
         let mut wal = self.log.wal();
-        wal.release(range.0);
-        self.stream.retention_age().map_or(Ok(()), |age| wal.erase(range.0, age))
+        wal.release(first_needed);
+        self.stream.retention_age().map_or(Ok(()), |age| wal.erase(first_needed, age))
+    }
+
+    /// Marks the stream as partial, before a catch-up changes its files.
+    pub(crate) fn begin_catch_up(&self) -> io::Result<()> {
+        if !self.partial_path.exists() {
+            files::replace(&self.partial_path, b"")?;
+        }
+        self.state().is_partial = true;
+        Ok(())
+    }
+
+    /// Makes the stream's files durable, which are whole again.
+    pub(crate) fn end_catch_up(&self) -> io::Result<()> {
+        if !self.stream.flush(self.stream.committed()) {
+            return Err(io::Error::other("the journal doesn't take the events"));
+        }
+        self.checkpoint()?;
+        if self.partial_path.exists() {
+            fs::remove_file(&self.partial_path)?;
+            files::sync_parent(&self.partial_path)?;
+        }
+        self.state().is_partial = false;
+        Ok(())
     }
 }
 
@@ -260,21 +318,18 @@ impl Machine {
     }
 
     pub(crate) async fn apply_entry(&self, StoredEntry { id, content }: StoredEntry) -> io::Result<()> {
-        let (is_own, next) = {
+        let (is_own, mut next) = {
             let state = self.state();
             assert!(
                 Some(id.index) > state.applied.last.map(|last| last.index),
                 "entries are applied in order"
             );
             // The stream of a former leader has uncommitted events, so it must be opened again first.
-            if state.is_closed
-                || state.leading.is_some_and(|own| (own.term, own.leader) != (id.term, id.leader))
-            {
-                return Err(io::Error::other("another server has become the leader"));
+            if state.is_closed || state.leading.is_some_and(|own| !id.is_from(own)) {
+                return Err(deposed());
             }
             (state.leading.is_some(), state.applied.next)
         };
-        let mut end = next;
         match &content {
             // A leader steps down when openraft rejects one of its batches, but the next may have got through.
             Content::Change(Change::Events(events)) if events.0.first() != next => {
@@ -289,29 +344,33 @@ impl Machine {
                     self.wait_for_journal().await;
                 }
                 self.stream.commit(&events.0).map_err(io::Error::other)?;
-                end = events.0.end();
+                next = events.0.end();
             }
-            Content::Change(change) if !is_own => {
-                let parts = match change {
-                    Change::State(part) | Change::DeadLetter(part) => self.state().assemble(part),
-                    _ => Some(Vec::new()),
-                };
-                if let Some((change, parts)) = Some(change.clone()).zip(parts) {
-                    self.unblock(move |machine| machine.write(&change, &parts)).await?;
-                }
-            }
+            Content::Change(change) if !is_own => self.apply_to_consumers(change).await?,
             Content::Change(_) | Content::Blank | Content::Members(_) => {}
         }
         let mut state = self.state();
         match content {
-            Content::Blank => state.partial = None,
+            Content::Blank => state.unfinished = None,
             Content::Change(change) => state.applied.note(&change, is_own),
             Content::Members(members) => state.applied.members = (Some(id), members),
         }
-        (state.applied.last, state.applied.next) = (Some(id), end);
+        state.applied.last = Some(id);
+        state.applied.next = next;
         drop(state);
-        self.next.send_replace(end);
+        self.next.send_replace(next);
         Ok(())
+    }
+
+    /// Writes another replica's change. A value in chunks is written with its last one.
+    async fn apply_to_consumers(&self, change: &Change) -> io::Result<()> {
+        let parts = match change {
+            Change::State(part) | Change::DeadLetter(part) => self.state().assemble(part),
+            _ => Some(Vec::new()),
+        };
+        let Some(parts) = parts else { return Ok(()) };
+        let change = change.clone();
+        self.unblock(move |machine| machine.write(&change, &parts)).await
     }
 }
 
@@ -340,7 +399,9 @@ impl RaftStateMachine<Types> for Machine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             self.apply_entry(entry.into()).await?;
-            responder.into_iter().for_each(|responder| responder.send(()));
+            if let Some(responder) = responder {
+                responder.send(());
+            }
         }
         Ok(())
     }
@@ -354,19 +415,22 @@ impl RaftStateMachine<Types> for Machine {
         _: &alias::SnapshotMetaOf<Types>,
         data: SnapshotData,
     ) -> io::Result<()> {
-        let SnapshotData { applied, origin } = data;
+        let SnapshotData { applied, copy_stream } = data;
         if self.state().leading.is_some() {
-            return Err(io::Error::other("another server has become the leader"));
+            return Err(deposed());
         }
+        tracing::debug!(last = ?applied.last, next = applied.next, "installing a snapshot");
         self.state().installing = Some(applied.next);
-        if let Some(origin) = origin {
-            origin.copy_to(self).await?;
+        if let Some(copy_stream) = copy_stream {
+            copy_stream(self.clone()).await?;
         }
         {
             let mut state = self.state();
             let applied = Applied { dead_letters: state.applied.dead_letters, ..applied };
             self.next.send_replace(applied.next);
-            (state.partial, state.snapshot, state.applied) = (None, Some(applied.clone()), applied);
+            state.unfinished = None;
+            state.snapshot = Some(applied.clone());
+            state.applied = applied;
         }
         // The log has a gap before its next entry, which only a checkpoint closes.
         self.unblock(Shared::end_catch_up).await?;

@@ -1,9 +1,23 @@
-//! The files of a node and of its replicas.
+//! The files of a node and of its replicas. Nothing here knows of connections or tasks.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `file` | small files with a checksum |
+//! | `identity` | tells the node's disk from a copy of it |
+//! | `wal`, `log` | a group's log: a journal, and the entries since the checkpoint in memory |
+//! | `machine` | applies entries to the stream, and stores checkpoints |
+//! | `catch_up` | reads the stream for a replica that is behind, and writes what that one has fetched |
+//! | `site` | where a replica's files are, whether or not they are open |
+//! | `salvage`, `damage` | reads what is intact in those files, and gives up what isn't |
+//! | `store` | opens and closes them |
 
 pub(super) mod catch_up;
+pub(super) mod damage;
+pub(super) mod file;
 pub(super) mod identity;
 pub(super) mod log;
 pub(super) mod machine;
 pub(super) mod salvage;
+pub(super) mod site;
 pub(super) mod store;
 pub(super) mod wal;

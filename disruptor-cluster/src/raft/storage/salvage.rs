@@ -1,13 +1,14 @@
 //! Reads what is intact in a replica's files, for another replica or for a recovery. The replica may be
 //! damaged, and open or closed. Everything here waits for the disk.
 
+use std::fmt::Debug;
+use std::io;
 use std::sync::Arc;
-use std::{fs, io};
 
 use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Batch, ConsumerFiles};
 
-use super::store::{Site, log_name};
+use super::site::{Site, log_name};
 use super::wal::{self, Record};
 use crate::raft::formats::message::{Reply, Wanted};
 use crate::raft::formats::types::{Change, Content, Events, History, Id, ReplicaId, StoredEntry};
@@ -52,12 +53,8 @@ impl Site {
 
     /// Returns the events from `next` on in the logs of the ids that the replica had before.
     pub(crate) fn salvage_logs(&self, replica: ReplicaId, next: Sequence) -> Option<Salvaged> {
-        let is_old = |entry: &fs::DirEntry| {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            name.starts_with("log-") && name != log_name(replica)
-        };
-        let logs = fs::read_dir(self.raft()).ok()?.flatten().filter(is_old);
-        logs.filter_map(|log| continuation(wal::salvage(&log.path()), next)).max_by_key(|it| it.end)
+        let old = self.logs().into_iter().filter(|log| !log.ends_with(log_name(replica)));
+        old.filter_map(|log| continuation(wal::salvage(&log), next)).max_by_key(|it| it.end)
     }
 }
 
@@ -78,7 +75,8 @@ fn continuation(records: Vec<Record>, mut next: Sequence) -> Option<Salvaged> {
             Record::Vote(_) | Record::Committed(_) | Record::History(_) => {}
         }
     }
-    let (mut batches, mut end) = (Vec::new(), None);
+    let mut batches = Vec::new();
+    let mut end = None;
     for StoredEntry { id, content } in entries {
         if let Content::Change(Change::Events(Events(batch))) = content
             && (batch.first()..batch.end()).contains(&next)

@@ -2,6 +2,7 @@
 //!
 //! Each event of the journal is one byte of flags, and a chunk of a [`Record`] in `postcard`.
 
+use std::fmt::Debug;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -53,6 +54,7 @@ pub(crate) struct Wal {
 }
 
 enum Files {
+    /// With the clone that counts it among the open logs.
     Open(Box<Journal>, Option<Arc<()>>),
     Suspended(Box<Suspended>),
 }
@@ -85,12 +87,21 @@ fn bridge_gap(directory: &Path, damaged: &Path, needed: Sequence) -> Result<bool
 
 /// Returns the intact records of a log that may be damaged.
 pub(crate) fn salvage(directory: &Path) -> Vec<Record> {
-    let (mut records, mut record, mut next) = (Vec::new(), None::<Vec<u8>>, 0);
+    let mut records = Vec::new();
+    let mut record = None::<Vec<u8>>;
+    let mut next = 0;
     let take = |place, chunk: &[u8]| {
         let Some((flags, bytes)) = chunk.split_first() else { return };
-        record = if flags & FIRST != 0 { Some(Vec::new()) } else { record.take().filter(|_| place == next) };
+        if flags & FIRST != 0 {
+            record = Some(Vec::new());
+        } else if place != next {
+            // A chunk of this record is lost.
+            record = None;
+        }
         next = place + 1;
-        record.iter_mut().for_each(|record| record.extend_from_slice(bytes));
+        if let Some(record) = &mut record {
+            record.extend_from_slice(bytes);
+        }
         if flags & LAST != 0 {
             records.extend(record.take().and_then(|bytes| postcard::from_bytes(&bytes).ok()));
         }
@@ -105,7 +116,8 @@ impl Wal {
     /// place. Returns the log's end, too.
     pub(crate) fn open(
         directory: &Path,
-        (from, end): (Sequence, Sequence),
+        from: Sequence,
+        end: Sequence,
         open_logs: &Arc<()>,
         mut load: impl FnMut(Sequence, Record),
     ) -> io::Result<(Self, Sequence)> {
@@ -127,8 +139,9 @@ impl Wal {
             return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log is shorter than it was"));
         }
         if from < next {
-            let (mut chunks, mut record, mut place) =
-                (journal.tail().follow(from).map_err(failure)?, Vec::new(), from);
+            let mut chunks = journal.tail().follow(from).map_err(failure)?;
+            let mut record = Vec::new();
+            let mut place = from;
             while let Some(chunk) = chunks.next_event().map_err(failure)? {
                 let (flags, bytes) = chunk.bytes.split_first().ok_or(ErrorKind::InvalidData)?;
                 if flags & FIRST != 0 {
@@ -146,17 +159,17 @@ impl Wal {
         }
         journal.unlock();
         let files = Some(Files::Suspended(Box::new(journal)));
-        let (open_logs, directory) = (Arc::downgrade(open_logs), directory.to_owned());
+        let open_logs = Arc::downgrade(open_logs);
+        let directory = directory.to_owned();
         Ok((Self { files, open_logs, buffer: Vec::new(), directory, options, erased_at: None }, next))
     }
 
     /// Appends records with one sync, and returns the log's new end.
     pub(crate) fn write(&mut self, records: &[Record], has_events: bool) -> io::Result<Sequence> {
-        let (mut journal, token, was_open) = match self.files.take().ok_or_else(closed)? {
-            Files::Open(journal, token) => (journal, token, true),
-            Files::Suspended(it) => {
-                (Box::new(it.reopen().map_err(failure)?), self.open_logs.upgrade(), false)
-            }
+        let was_open = matches!(self.files, Some(Files::Open(..)));
+        let (mut journal, token) = match self.files.take().ok_or_else(closed)? {
+            Files::Open(journal, token) => (journal, token),
+            Files::Suspended(it) => (Box::new(it.reopen().map_err(failure)?), self.open_logs.upgrade()),
         };
         for (index, record) in records.iter().enumerate() {
             self.buffer.clear();
@@ -216,7 +229,8 @@ impl Wal {
             let mut journal = journal.suspend().map_err(failure)?;
             // The stream's lock protects the directory.
             journal.unlock();
-            (self.files, self.buffer) = (Some(Files::Suspended(Box::new(journal))), Vec::new());
+            self.files = Some(Files::Suspended(Box::new(journal)));
+            self.buffer = Vec::new();
         }
         Ok(())
     }

@@ -119,17 +119,21 @@ impl Network {
 
 impl World for Machine {
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Opening>> {
-        let (network, mut is_on) = (Arc::clone(&self.network), self.is_on.subscribe());
-        let (there, back) =
-            ((self.address.clone(), address.to_owned()), (address.to_owned(), self.address.clone()));
+        let network = Arc::clone(&self.network);
+        let mut is_on = self.is_on.subscribe();
+        let there = (self.address.clone(), address.to_owned());
+        let back = (address.to_owned(), self.address.clone());
         let open: Opening = Box::pin(async move {
             let peer = lock(&network.listeners).get(&there.1).cloned();
             let peer = peer
                 .filter(|it| *it.is_on.borrow() && *is_on.borrow())
                 .ok_or(io::ErrorKind::ConnectionRefused)?;
-            let ((socket, near), (far, accepted)) = (duplex(SOCKET_BYTES), duplex(SOCKET_BYTES));
+            let (socket, near) = duplex(SOCKET_BYTES);
+            let (far, accepted) = duplex(SOCKET_BYTES);
             peer.incoming.0.send(accepted).map_err(io::Error::other)?;
-            let (near, far, mut is_peer_on) = (split(near), split(far), peer.is_on.subscribe());
+            let near = split(near);
+            let far = split(far);
+            let mut is_peer_on = peer.is_on.subscribe();
             tokio::spawn(async move {
                 tokio::select! {
                     biased;

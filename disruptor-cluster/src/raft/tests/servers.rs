@@ -142,14 +142,15 @@ impl Servers {
 
     /// Returns a running server's files as they are now.
     pub(super) fn image_of(&mut self, name: &str) -> Image {
-        let (directory, original) = (self.empty_disk().directory, &self.running[name].image);
+        let directory = self.empty_disk().directory;
+        let original = &self.running[name].image;
         copy(&original.directory, &directory);
         Image { directory, birth: original.birth }
     }
 
     pub(super) fn start(&mut self, name: &str, peers: &[&str], image: Image) {
-        let (machine, application) =
-            (self.network.boot(name, image.birth), Arc::<Mutex<Application>>::default());
+        let machine = self.network.boot(name, image.birth);
+        let application = Arc::<Mutex<Application>>::default();
         let settings = settings(name, peers, &image.directory);
         let (node, _list) = Node::start(settings, machine.clone(), Handle::current()).expect("started");
         let host = Box::new(Arc::clone(&application));
@@ -166,7 +167,7 @@ impl Servers {
         machine.disk.send_replace(Disk::Healthy);
         self.stopping.spawn(async move {
             node.close(Duration::from_secs(30)).await;
-            assert_eq!(*node.groups.borrow(), 0, "a replica doesn't stop");
+            assert_eq!(*node.turns.groups.borrow(), 0, "a replica doesn't stop");
             fs::remove_dir_all(used.directory).expect("removed");
         });
         image
@@ -236,7 +237,8 @@ impl Servers {
 
     fn read(&mut self) {
         let Some(server) = fastrand::choice(self.running.values()) else { return };
-        let (node, model) = (Arc::clone(&server.node), Arc::clone(&self.model));
+        let node = Arc::clone(&server.node);
+        let model = Arc::clone(&self.model);
         let acknowledged = lock(&model).acknowledged;
         self.clients.spawn(async move {
             if let Ok(end) = node.call_leader(&key(), || Call::ReadIndex).await {
@@ -276,21 +278,24 @@ impl Servers {
     pub(super) async fn heal(&mut self) {
         self.network.weather.send_replace(Weather::default());
         self.running.values().for_each(|it| _ = it.machine.disk.send_replace(Disk::Healthy));
-        let (before, deadline) = (lock(&self.model).acknowledged, Instant::now() + Duration::from_secs(60));
+        let before = lock(&self.model).acknowledged;
+        let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             self.work(5 * TICK).await;
             for _ in 0..5 {
                 self.tick().await;
             }
             let names: Vec<_> = self.running.keys().cloned().collect();
-            let (acknowledged, all) = (lock(&self.model).acknowledged, || self.running.values());
+            let acknowledged = lock(&self.model).acknowledged;
+            let all = || self.running.values();
             let votes = |key: &Key, it: &Server| {
                 it.node
                     .replica(key)
                     .is_ok_and(|it| it.members().is_voter(it.id) && it.members().all.len() == names.len())
             };
             let is_whole = |it: &Server| {
-                let (details, checked) = (it.replication.details(), lock(&it.application).checked);
+                let details = it.replication.details();
+                let checked = lock(&it.application).checked;
                 details.is_available && details.voters == names && checked >= acknowledged
             };
             let consumers: Vec<_> = all().map(consumer_of).collect();
@@ -329,12 +334,14 @@ async fn publish(
 ) -> Option<Duration> {
     let mut longest = Duration::ZERO;
     for index in 0..events {
-        let (payload, began) = (format!("{client}.{index}").into_bytes(), Instant::now());
+        let payload = format!("{client}.{index}").into_bytes();
+        let began = Instant::now();
         let receipt = publisher.try_publish(&payload[..]).ok()?;
         let sequence = timeout(Duration::from_secs(1), receipt.committed()).await.ok()?.ok()?;
         let mut model = lock(&model);
         model.note(sequence, &payload);
-        (model.acknowledged, longest) = (model.acknowledged.max(sequence + 1), longest.max(began.elapsed()));
+        model.acknowledged = model.acknowledged.max(sequence + 1);
+        longest = longest.max(began.elapsed());
     }
     Some(longest)
 }

@@ -43,7 +43,8 @@ fn simulate_here(seed: u64, scenario: impl AsyncFn(&mut Servers)) {
     fastrand::seed(seed);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("built").block_on(async {
-        let (mut servers, mut order) = (Servers::new(seed.is_multiple_of(2)), PEERS);
+        let mut servers = Servers::new(seed.is_multiple_of(2));
+        let mut order = PEERS;
         fastrand::shuffle(&mut order);
         for name in order {
             let disk = servers.empty_disk();
@@ -81,7 +82,9 @@ fn isolate(servers: &Servers, name: &str, directions: u8) {
 
 /// Begins or ends a fault that loses no disk. Faults pile up.
 async fn disturb(servers: &mut Servers) {
-    let (name, weather, fault) = (victim(servers), servers.network.weather.clone(), fastrand::u8(..12));
+    let name = victim(servers);
+    let weather = servers.network.weather.clone();
+    let fault = fastrand::u8(..12);
     println!("fault {fault} at `{name}`");
     let disk = servers.running[&name].machine.disk.clone();
     match fault {
@@ -213,7 +216,7 @@ fn with_few_cores_a_follower_syncs_less_often_and_steps_in_when_the_other_one_st
         let writes = writes() - before;
         assert_eq!(
             writes < 2 * EVENTS * 8 / 10,
-            servers.running[&leader].node.has_few_cores,
+            servers.running[&leader].node.endpoint.has_few_cores,
             "{writes} syncs"
         );
         for machine in &machines {
@@ -256,7 +259,8 @@ fn a_failover_takes_one_term_although_a_survivor_needs_most_of_a_second_for_each
         let slow = PEERS.into_iter().filter(|name| *name != leader).nth(fastrand::usize(..2));
         servers.running[slow.expect("there are two")].machine.disk.send_replace(Disk::Crawling);
         servers.work(Duration::from_secs(2)).await;
-        let (term, image) = (servers.running[&leader].replication.status().epoch, servers.crash(&leader));
+        let term = servers.running[&leader].replication.status().epoch;
+        let image = servers.crash(&leader);
         // The election and the first commit take several slow syncs each.
         let deadline = tokio::time::Instant::now() + Duration::from_secs(600);
         while servers.leader().is_none() && tokio::time::Instant::now() < deadline {
@@ -299,12 +303,13 @@ fn a_late_handover_gets_no_vote_from_the_follower_of_a_newer_leader() {
     simulate(0..1, async |servers| {
         let leader = servers.leader().expect("a server leads");
         let follower = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
-        let replica = servers.running[follower].node.replica(&Key::REGISTRY).expect("it has the list");
+        let node = &servers.running[follower].node;
+        let replica = node.replica(&Key::REGISTRY).expect("it has the list");
         let last = Some(Id { term: u64::MAX, leader: 0, index: 0 });
         let is_granted = async |term| {
             let vote = Ballot { term, leader: u64::MAX, is_won: false };
             let message = Protocol::Vote { vote, last, is_transfer: true, is_pre_vote: false };
-            let reply = replica.respond(&Member::default(), Call::Raft(replica.id, message)).await;
+            let reply = replica.respond(node, &Member::default(), Call::Raft(replica.id, message)).await;
             matches!(reply, Ok(Reply::Voted { is_granted: true, .. }))
         };
         let term = replica.vote().term;

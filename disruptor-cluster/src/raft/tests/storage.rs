@@ -8,11 +8,13 @@ use tokio::runtime::Handle;
 
 use super::machines::Network;
 use super::servers::{options, settings};
+use crate::raft::Key;
 use crate::raft::formats::types::Types;
 use crate::raft::running::node::Node;
 use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::Machine;
-use crate::raft::storage::store::{Repair, Site, Store};
+use crate::raft::storage::site::Site;
+use crate::raft::storage::store::{Repair, Store};
 
 struct Builder(Arc<Node>);
 
@@ -21,13 +23,8 @@ type Guard = (Store, tempfile::TempDir);
 impl StoreBuilder<Types, Log, Machine, Guard> for Builder {
     async fn build(&self) -> Result<(Guard, Log, Machine), StorageError<Types>> {
         let directory = tempfile::tempdir().expect("created");
-        let site = Site {
-            node: Arc::clone(&self.0),
-            key: super::super::Key::new("stream", 1),
-            directory: directory.path().join("stream"),
-            options: options(),
-            gives_up_until: Default::default(),
-        };
+        let storage = Arc::clone(&self.0.storage);
+        let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
         let store = site.open(Repair::Nothing, &mut drop).expect("opened");
         let machine = store.machine.clone();
         Ok(((store, directory), machine.log.clone(), machine))

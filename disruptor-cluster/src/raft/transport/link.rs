@@ -118,8 +118,9 @@ impl Link {
         }
 
         let _closing = Closing(self);
+        let (reader, writer) = tokio::io::split(socket);
         // Relaxed: only this task uses the counter.
-        let ((reader, writer), silent_pings) = (tokio::io::split(socket), AtomicU32::new(0));
+        let silent_pings = AtomicU32::new(0);
         let watch = async {
             while silent_pings.fetch_add(1, Ordering::Relaxed) < MAX_SILENT_PINGS {
                 self.send(PING, &ping());
@@ -157,15 +158,18 @@ async fn read(
     loop {
         let mut wanted = HEAD_BYTES;
         while let Some(mut head) = buffer.get(..HEAD_BYTES) {
-            let (length, number) = (head.get_u64_le() as usize, head.get_u64_le());
+            let length = head.get_u64_le() as usize;
+            let number = head.get_u64_le();
             wanted = length.saturating_add(HEAD_BYTES);
             if buffer.len() < wanted {
                 break;
             }
             receive(number, buffer.split_to(wanted).freeze().slice(HEAD_BYTES..));
-            if std::mem::replace(&mut wanted, HEAD_BYTES) > 16 * READ_BYTES {
+            if wanted > 16 * READ_BYTES {
+                // The buffer would otherwise keep the memory of this large frame.
                 buffer = BytesMut::from(&buffer[..]);
             }
+            wanted = HEAD_BYTES;
         }
         let missing = (wanted - buffer.len()).min(MAX_GROWTH_BYTES);
         if buffer.capacity() - buffer.len() < missing.clamp(READ_BYTES / 16, READ_BYTES) {

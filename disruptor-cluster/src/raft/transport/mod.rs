@@ -1,6 +1,22 @@
-//! The connections between nodes.
+//! The connections between nodes, and the calls that replicas send over them. The layer `running` responds.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `link` | calls and replies on one connection |
+//! | `greeting` | how a connection begins |
+//! | `peers`, `addresses` | the nodes that are connected, and the addresses that outlast a restart |
+//! | `endpoint`, `connect` | this node's end of all connections, and how it dials and accepts them |
+//! | `watchers` | the followers that have a call open to a leader |
+//! | `network`, `appends` | openraft's calls to the other replicas |
+//! | `origin` | copies a leader's stream to a replica that is behind |
 
 pub(super) mod addresses;
+pub(super) mod appends;
+pub(super) mod connect;
+pub(super) mod endpoint;
+pub(super) mod greeting;
 pub(super) mod link;
 pub(super) mod network;
+pub(super) mod origin;
 pub(super) mod peers;
+pub(super) mod watchers;

@@ -33,7 +33,8 @@ impl Tls {
     /// Returns `None` if there is no secret.
     #[expect(deprecated, reason = "the other provider needs cmake on some systems")]
     pub(crate) fn new(secrets: &[Secret]) -> Option<Self> {
-        let (own, provider) = (Arc::new(key(secrets.first()?)), Arc::new(ring::default_provider()));
+        let own = Arc::new(key(secrets.first()?));
+        let provider = Arc::new(ring::default_provider());
         let keys = secrets.iter().flat_map(|secret| key(secret).cert).collect();
         let verifier = Arc::new(Verifier { keys, algorithms: provider.signature_verification_algorithms });
         let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -47,7 +48,8 @@ impl Tls {
             .expect("ring has TLS 1.3")
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(own)));
-        (client.resumption, server.send_tls13_tickets) = (Resumption::disabled(), 0);
+        client.resumption = Resumption::disabled();
+        server.send_tls13_tickets = 0;
         Some(Self { connector: Arc::new(client).into(), acceptor: Arc::new(server).into() })
     }
 
@@ -78,7 +80,7 @@ struct Verifier {
 impl Verifier {
     fn check(&self, key: &CertificateDer<'_>) -> Result<(), Error> {
         let is_known = self.keys.iter().any(|known| known.as_ref() == key.as_ref());
-        is_known.then_some(()).ok_or_else(|| Error::General("its first secret isn't one of ours".to_owned()))
+        if is_known { Ok(()) } else { Err(Error::General("its first secret isn't one of ours".to_owned())) }
     }
 }
 

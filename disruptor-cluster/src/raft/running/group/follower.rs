@@ -4,21 +4,28 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use disruptor_engine::Sequence;
 use tokio::time::Instant;
 
-use super::{Group, Next, Run, TURN_INTERVAL, Woken};
+use super::run::{Run, TURN_INTERVAL, Woken};
+use super::{Group, Next};
 use crate::raft::formats::message::Call;
-use crate::raft::running::replica::Following;
-use crate::replication::{Readiness, Status};
+use crate::raft::running::replica::{Following, Replica};
+use crate::replication::Status;
 
 /// A leader that has just been dialled needs some time to dial back.
 const MAX_UNREACHED_TIME: Duration = Duration::from_secs(2);
 
+/// How often a replica that wants to lead asks for a handover.
+const HANDOVER_INTERVAL: Duration = TURN_INTERVAL.saturating_mul(5);
+
 impl Group {
     /// Runs until the replica must be opened again, and leads whenever Raft elects it.
-    pub(crate) async fn follow(&mut self, run: &mut Run<'_>) -> io::Result<Next> {
-        let (replica, mut asked) = (Arc::clone(&run.replica), None::<Instant>);
-        let (mut following, mut reached_at) = (replica.following.subscribe(), Instant::now());
+    pub(super) async fn follow(&mut self, run: &mut Run<'_>) -> io::Result<Next> {
+        let replica = Arc::clone(&run.replica);
+        let mut following = replica.following.subscribe();
+        let mut asked_at = None;
+        let mut reached_at = Instant::now();
         loop {
             if let Some(vote) = replica.leading() {
                 match Box::pin(self.lead(run, vote)).await? {
@@ -26,69 +33,89 @@ impl Group {
                     None => continue,
                 }
             }
-            let (leader, committed) = (following.borrow_and_update().clone(), run.store.stream.committed());
-            let known =
-                if let Following::Leader { view, end, .. } = &leader { Some((*view, *end)) } else { None };
-            let has_left = self
-                .wishes
-                .leave
-                .is_some_and(|until| Instant::now() >= until || known.is_some_and(|it| !it.0.is_member));
+            let leader = following.borrow_and_update().clone();
+            let committed = run.store.stream.committed();
+            let is_removed = leader.view().is_some_and(|view| !view.is_member);
+            let has_left = self.wishes.leave.is_some_and(|until| Instant::now() >= until || is_removed);
             if has_left || self.wishes.stop.is_some() {
                 return Ok(Next::Stop);
             }
-            self.restore(run, known.is_some_and(|(_, end)| committed >= end)).await;
-            let (fitness, members) = (self.assess(run)?, replica.members());
+            self.restore(run, leader.end().is_some_and(|end| committed >= end)).await;
+            let fitness = self.assess(run)?;
             if self.wishes.promote.or(self.wishes.leave).or(self.wishes.resolve).is_some() {
                 run.hurry();
             }
-            if self.wishes.promote.is_some_and(|until| Instant::now() < until)
-                && fitness.readiness == Readiness::Ready
-                && asked.is_none_or(|asked| asked.elapsed() >= 5 * TURN_INTERVAL)
-                && let Ok(leader) = replica.leader()
-            {
-                asked = Some(Instant::now());
-                drop(replica.call(&leader, Call::HandOver(replica.id)));
+            if fitness.is_ready() {
+                self.ask_for_handover(&replica, &mut asked_at);
             }
-            let (installing, logged) =
-                (replica.machine.state().installing, replica.machine.log.state().events_end());
-            let end = installing.max(logged).max(known.map(|(_, end)| end)).unwrap_or(0);
-            let is_member = members.is_voter(replica.id)
-                && known.is_some_and(|(view, _)| view.is_member)
-                && installing.is_none();
-            if known.is_none_or(|(view, _)| view.is_reached) {
+            if leader.view().is_none_or(|view| view.is_reached) {
                 reached_at = Instant::now();
             }
-            let unreached = (reached_at.elapsed() >= MAX_UNREACHED_TIME).then(|| {
-                format!(
-                    "the leader can't connect to this server at {}; check `peers` and the firewall",
-                    replica.node.address
-                )
-            });
-            let rival = replica.rival().filter(|it| it.prevails).map(|it| it.alert);
-            let problem = rival.or(fitness.problem).or(unreached);
-            let is_available =
-                known.is_some_and(|(view, _)| view.is_serving) && is_member && problem.is_none();
-            let mut status = Status {
-                epoch: replica.vote().term,
-                next: committed,
-                lag: (end - committed).max(0) as u64,
-                ..Status::default()
-            };
-            (status.problem, status.leader, status.url) = match leader {
-                Following::Leader { term, .. } if term < status.epoch => (problem, None, None),
-                Following::Leader { member, term, url, .. } => {
-                    status.epoch = term;
-                    (problem, Some(member.name), Some(url))
-                }
-                Following::Nobody(reason) => (problem.or(reason), None, None),
-            };
-            self.show(run, None);
-            self.publish_status(is_available && status.leader.is_some(), |old| *old = status);
+            let rival = replica.rival(&self.node).filter(|it| it.prevails).map(|it| it.alert);
+            let problem = rival.or(fitness.problem).or_else(|| self.describe_unreached(reached_at));
+            self.show_following(run, leader, committed, problem);
             tokio::select! {
                 biased;
                 woken = self.wait(run) => if let Woken::End(next) = woken { return next },
                 _ = following.changed() => {}
             }
         }
+    }
+
+    /// Asks the leader to hand over, if an operator wishes that. The leader ignores a request that comes too
+    /// early, so it is repeated.
+    fn ask_for_handover(&self, replica: &Replica, asked_at: &mut Option<Instant>) {
+        if self.wishes.promote.is_some_and(|until| Instant::now() < until)
+            && asked_at.is_none_or(|at| at.elapsed() >= HANDOVER_INTERVAL)
+            && let Ok(leader) = replica.leader()
+        {
+            *asked_at = Some(Instant::now());
+            drop(replica.call(&leader, Call::HandOver(replica.id)));
+        }
+    }
+
+    fn describe_unreached(&self, reached_at: Instant) -> Option<String> {
+        if reached_at.elapsed() < MAX_UNREACHED_TIME {
+            return None;
+        }
+        let address = &self.node.endpoint.address;
+        Some(format!("the leader can't connect to this server at {address}; check `peers` and the firewall"))
+    }
+
+    /// Publishes the status of a follower whose events end at `committed`.
+    fn show_following(
+        &mut self,
+        run: &Run<'_>,
+        leader: Following,
+        committed: Sequence,
+        problem: Option<String>,
+    ) {
+        let replica = &run.replica;
+        let installing = replica.machine.state().installing;
+        let logged = replica.machine.log.state().events_end();
+        let end = installing.max(logged).max(leader.end()).unwrap_or(0);
+        let is_available = leader.view().is_some_and(|view| view.is_serving && view.is_member)
+            && replica.members().is_voter(replica.id)
+            && installing.is_none()
+            && problem.is_none();
+        let mut status = Status {
+            epoch: replica.vote().term,
+            next: committed,
+            lag: (end - committed).max(0) as u64,
+            problem,
+            ..Status::default()
+        };
+        match leader {
+            // The replica has voted in a later term, so this leader is a former one.
+            Following::Leader { term, .. } if term < status.epoch => {}
+            Following::Leader { member, term, url, .. } => {
+                status.epoch = term;
+                status.leader = Some(member.name);
+                status.url = Some(url);
+            }
+            Following::Nobody(reason) => status.problem = status.problem.or(reason),
+        }
+        self.show(run, None);
+        self.publish_status(is_available && status.leader.is_some(), |old| *old = status);
     }
 }

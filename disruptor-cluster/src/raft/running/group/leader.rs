@@ -1,7 +1,15 @@
 //! A replica that Raft has elected.
 //!
+//! A leadership passes through up to four phases:
+//!
+//! 1. It waits until it has applied an entry of its own term, and so all entries of earlier leaders.
+//! 2. It *serves*: the stream accepts events, and a task proposes them.
+//! 3. It closes the stream, and waits until the accepted events are committed.
+//! 4. It hands over to the best successor.
+//!
 //! Raft may elect a replica whose host can't serve, because only that one has every entry. It then only
-//! replicates, and hands over as soon as another replica is ready.
+//! replicates, and hands over as soon as another replica is ready. Only a replica that has never served can
+//! follow afterwards without being opened again.
 
 use std::io;
 use std::sync::Arc;
@@ -9,12 +17,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Group, Next, Run, Woken};
+use super::fitness::Fitness;
+use super::run::{Run, Woken};
+use super::{Group, Next};
 use crate::lock::lock;
-use crate::raft::formats::types::{Ballot, Id, Key, Members, ReplicaId};
+use crate::raft::decisions::rivals::Rival;
+use crate::raft::decisions::voters::MAX_ABSENCE;
+use crate::raft::formats::types::{Ballot, Id, Key, Members, ReplicaId, next_index};
+use crate::raft::running::node::Node;
 use crate::raft::running::replica::Replica;
-use crate::raft::running::voters::MAX_ABSENCE;
-use crate::raft::storage::log::next_index;
 use crate::raft::storage::machine::Shared;
 use crate::raft::storage::store::Repair;
 use crate::replication::{Readiness, Role, Status, Task};
@@ -32,17 +43,56 @@ const MAX_COMMIT_TIME: Duration = Duration::from_secs(10);
 /// A follower that lacks more than this would make a handover take long.
 const MAX_SUCCESSOR_LAG_BYTES: u64 = 4 << 20;
 
+const REOPEN: Next = Next::Open(Repair::Nothing);
+
 /// A handover in progress.
+#[derive(Clone, Copy)]
 struct End {
     to: Option<ReplicaId>,
     /// The deadline for committing the events that the stream has accepted.
     until: Instant,
 }
 
+/// What a leader remembers from turn to turn.
+struct Leadership {
+    replica: Arc<Replica>,
+    vote: Ballot,
+    elected_at: Instant,
+    /// Set once the stream leads. The task proposes until the stream is closed, and all of it is committed.
+    proposing: Option<Task<io::Result<()>>>,
+    /// Whether that task has ended.
+    is_drained: bool,
+    end: Option<End>,
+    /// The follower that has just asked for a handover.
+    asked: Option<ReplicaId>,
+    /// When the replica was last ready, and when it last had a majority.
+    ready_at: Instant,
+    majority_at: Instant,
+    /// The last applied entry, and when that last changed or was the last of the log.
+    applied: Option<Id>,
+    progress_at: Instant,
+    /// Why the stream refuses events.
+    refusal: Option<String>,
+}
+
+/// What a leader finds at the beginning of a turn.
+struct Turn {
+    now: Instant,
+    members: Members,
+    /// Whether it has applied an entry of its own term.
+    is_current: bool,
+    fitness: Fitness,
+    /// The voters that could take over at once, the best one first.
+    successors: Vec<ReplicaId>,
+    has_majority: bool,
+}
+
 impl Replica {
     /// Returns the voters that could take over at once, the best one first.
     fn successors(&self, members: &Members) -> Vec<ReplicaId> {
-        let (matched, watchers, log) = (self.matched(), self.watchers.borrow(), self.machine.log.state());
+        let matched = self.matched();
+        let watchers = self.watchers.borrow();
+        let log = self.machine.log.state();
         let is_close = |id| {
             matched.get(id).is_some_and(|next| {
                 *next >= next_index(log.purged) && log.bytes_from(*next) <= MAX_SUCCESSOR_LAG_BYTES
@@ -64,43 +114,265 @@ impl Replica {
         let has_room =
             |id| id == self.id || watchers.get(&id).is_some_and(|it| it.is_present() && it.report.has_room);
         let names = || full().map(|(_, it)| &*it.member.name).collect::<Vec<_>>().join(", ");
-        (full().next().is_some() && !members.is_majority(has_room))
-            .then(|| format!("the disks of these servers are full: {}", names()))
+        if full().next().is_none() || members.is_majority(has_room) {
+            return None;
+        }
+        Some(format!("the disks of these servers are full: {}", names()))
+    }
+
+    fn describe_minority(&self) -> String {
+        self.describe_absence(&Members::default(), &[])
+    }
+
+    /// Has openraft transfer the leadership, and returns whether another replica has won by the deadline.
+    async fn transfer(&self, own: Ballot, to: ReplicaId, deadline: Instant) -> bool {
+        tracing::info!(node = self.endpoint.settings.node, group = self.key.name, to, "handing over");
+        let is_decided = || {
+            let vote = self.vote();
+            vote.is_won && vote != own
+        };
+        self.raft.trigger().transfer_leader(to).await.is_ok()
+            && tokio::time::timeout_at(deadline, self.wait_until(is_decided)).await.is_ok()
+            && self.vote().leader != self.id
+    }
+}
+
+impl Leadership {
+    fn new(replica: Arc<Replica>, vote: Ballot) -> Self {
+        let now = Instant::now();
+        Self {
+            replica,
+            vote,
+            elected_at: now,
+            proposing: None,
+            is_drained: false,
+            end: None,
+            asked: None,
+            ready_at: now,
+            majority_at: now,
+            applied: None,
+            progress_at: now,
+            refusal: None,
+        }
+    }
+
+    fn has_served(&self) -> bool {
+        self.proposing.is_some()
+    }
+
+    /// Whether a member follows this leader, or is connected and may still begin to.
+    fn is_here(&self, members: &Members, id: ReplicaId) -> bool {
+        let Some(absence) = self.replica.absence(id, self.elected_at) else { return true };
+        let peers = &self.replica.endpoint.peers;
+        absence < MAX_ABSENCE && members.all.get(&id).is_some_and(|it| peers.get(it.disk).is_ok())
+    }
+
+    /// Notes what goes well in this turn. Fails if the leader has long had no majority, or no commit.
+    fn note(&mut self, turn: &Turn, applied: Option<Id>) -> io::Result<()> {
+        let now = turn.now;
+        if turn.has_majority {
+            self.majority_at = now;
+        }
+        if applied != self.applied || applied == self.replica.machine.log.state().last() {
+            self.applied = applied;
+            self.progress_at = now;
+        }
+        if now - self.majority_at >= MAX_MINORITY_TIME || now - self.progress_at >= MAX_COMMIT_TIME {
+            tracing::debug!(group = self.replica.key.name, turn.has_majority, "the leader gives up");
+            return Err(io::Error::other(self.replica.describe_minority()));
+        }
+        if turn.fitness.is_ready() {
+            self.ready_at = now;
+        }
+        Ok(())
+    }
+
+    /// Whether another replica should lead, because this one is unfit or no longer votes.
+    fn should_give_way(&self, node: &Node, turn: &Turn) -> bool {
+        let Turn { now, members, is_current, fitness, successors, .. } = turn;
+        // After a change of settings, all replicas have just been opened, and this one gets time to be ready.
+        let returning = node.returns.awaited(&node.endpoint, &self.replica.key);
+        let has_returned = returning.is_some_and(|leader| leader.disk == node.endpoint.identity.id());
+        let may_stay = fitness.is_ready() || has_returned && !fitness.is_barred();
+        let is_unfit = !may_stay && *is_current && (!self.has_served() || *now - self.ready_at >= UNFIT_TIME);
+        // A leader may have finished a change that an earlier leader began, and that removes it.
+        let is_removed =
+            *is_current && !members.is_voter(self.replica.id) && *members == self.replica.committed_members();
+        is_removed || is_unfit && (!successors.is_empty() || fitness.is_barred() && self.has_served())
+    }
+
+    /// A replica that isn't ready serves only after a lease in which no other one could take over.
+    fn should_serve(&self, turn: &Turn) -> bool {
+        let has_waited = turn.now - self.elected_at >= self.replica.endpoint.settings.lease;
+        !self.has_served()
+            && self.end.is_none()
+            && turn.is_current
+            && !turn.fitness.is_barred()
+            && (turn.fitness.is_ready() || has_waited)
+    }
+
+    /// Returns the handover, once waiting longer would commit no more events, or takes too long.
+    fn due_end(&self, turn: &Turn) -> Option<End> {
+        let is_finished = self.is_drained || !self.has_served() || !turn.has_majority;
+        self.end.filter(|end| is_finished || turn.now >= end.until)
+    }
+
+    /// Makes the stream refuse events for this reason, or accept them again. While a job reads the stream, the
+    /// next turn has to repeat this.
+    fn refuse_events(&mut self, reason: Option<String>) {
+        if reason != self.refusal
+            && let Ok(source) = self.replica.machine.source.try_lock()
+        {
+            if let Some(source) = &*source {
+                source.refuse_events(reason.clone());
+            }
+            self.refusal = reason;
+        }
+    }
+
+    /// Waits until the proposing task ends, which must be running.
+    async fn proposals_end(&mut self) -> io::Result<()> {
+        let task = self.proposing.as_mut().expect("it runs");
+        (&mut task.0).await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
     }
 }
 
 impl Group {
+    /// Leads under this vote. Returns `None` if the replica can follow without being opened again.
+    pub(super) async fn lead(&mut self, run: &mut Run<'_>, vote: Ballot) -> io::Result<Option<Next>> {
+        let replica = Arc::clone(&run.replica);
+        let node = &replica.endpoint.settings.node;
+        tracing::info!(node, group = replica.key.name, term = vote.term, "elected");
+        let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_voters(Arc::clone(&self.node))));
+        // The list's replica looks for rivals in any role.
+        let _rivals = if replica.key == Key::REGISTRY {
+            None
+        } else {
+            Some(Task(tokio::spawn(Arc::clone(&replica).keep_looking_for_rivals())))
+        };
+        let mut serving = replica.is_serving.subscribe();
+        let mut watchers = replica.watchers.subscribe();
+        let mut applying = replica.machine.next.subscribe();
+        let mut leadership = Leadership::new(Arc::clone(&replica), vote);
+        while replica.leading() == Some(vote) {
+            let turn = self.begin_turn(run, &mut leadership).await?;
+            self.begin_end_if_due(run, &mut leadership, &turn);
+            if leadership.should_serve(&turn) {
+                leadership.proposing = Some(self.serve(run, vote));
+            }
+            if let Some(end) = leadership.due_end(&turn) {
+                return Ok(self.step_down(&leadership, &turn, end).await);
+            }
+            let rival = replica.rival(&self.node);
+            let prevailing = rival.as_ref().filter(|it| it.prevails).map(|it| it.alert.clone());
+            leadership.refuse_events(prevailing.or_else(|| replica.lack_of_room(&turn.members)));
+            let is_serving = *serving.borrow_and_update() == Some(true);
+            // A replica can lose its term before it serves, and must then ask again.
+            if is_serving {
+                self.fulfil_wishes(run);
+            }
+            let is_current = turn.is_current;
+            self.show_leading(run, &leadership, turn, rival, is_serving);
+            let is_proposing = leadership.has_served() && !leadership.is_drained;
+            tokio::select! {
+                biased;
+                woken = self.wait(run) => match woken {
+                    Woken::Turn => {}
+                    Woken::HandOver(to) => leadership.asked = Some(to),
+                    // A new leader's entries stop openraft, because this stream can't take them.
+                    Woken::End(Err(_)) if replica.vote() != vote => return Ok(Some(REOPEN)),
+                    Woken::End(next) => return next.map(Some),
+                },
+                ended = leadership.proposals_end(), if is_proposing => match ended {
+                    Ok(()) => leadership.is_drained = true,
+                    Err(_) if replica.vote() != vote => return Ok(Some(REOPEN)),
+                    Err(error) => return Err(error),
+                },
+                _ = serving.changed() => {}
+                _ = watchers.changed() => {}
+                _ = applying.changed(), if !is_current => {}
+            }
+        }
+        Ok(if leadership.has_served() { Some(REOPEN) } else { None })
+    }
+
+    async fn begin_turn(&mut self, run: &mut Run<'_>, leadership: &mut Leadership) -> io::Result<Turn> {
+        let replica = &leadership.replica;
+        let now = Instant::now();
+        let applied = replica.machine.state().applied.last;
+        let members = replica.members();
+        let is_current = applied.is_some_and(|id| id.is_from(leadership.vote));
+        if is_current {
+            // Only a replica that founds a group can win without having caught up, and it has all there is.
+            if replica.machine.state().is_partial {
+                replica.machine.unblock(Shared::end_catch_up).await?;
+            }
+            self.restore(run, true).await;
+        }
+        let fitness = self.assess(run)?;
+        let successors = replica.successors(&members);
+        let has_majority = members.is_majority(|id| leadership.is_here(&members, id));
+        let turn = Turn { now, members, is_current, fitness, successors, has_majority };
+        leadership.note(&turn, applied)?;
+        Ok(turn)
+    }
+
+    /// Begins a handover if there is a reason, and closes the stream to new events.
+    fn begin_end_if_due(&self, run: &Run<'_>, leadership: &mut Leadership, turn: &Turn) {
+        let may_leave = |until: &Instant| !turn.successors.is_empty() || turn.now >= *until;
+        let wish = self.wishes.stop.or(self.wishes.leave.filter(may_leave));
+        let gives_way = leadership.should_give_way(&self.node, turn);
+        let to = leadership.asked.take().filter(|to| turn.successors.contains(to));
+        let has_reason = wish.is_some() || gives_way || to.is_some() || leadership.is_drained;
+        if leadership.end.is_some() || !has_reason {
+            return;
+        }
+        let stops = wish.is_some();
+        tracing::debug!(group = self.key.name, stops, gives_way, to, "ending the leadership");
+        leadership.end = Some(End { to, until: wish.unwrap_or(turn.now + UNFIT_TIME) });
+        if leadership.has_served() {
+            let stream = run.store.stream.clone();
+            self.node.endpoint.world.run(Box::new(move || stream.close()));
+        }
+    }
+
     /// Lets the stream and the host lead, and proposes until the stream is closed.
     fn serve(&self, run: &Run<'_>, vote: Ballot) -> Task<io::Result<()>> {
-        let (replica, stream, notes) =
-            (Arc::clone(&run.replica), run.store.stream.clone(), run.store.notes.clone());
+        let replica = Arc::clone(&run.replica);
+        let stream = run.store.stream.clone();
+        let notes = run.store.notes.clone();
         let applied = {
             let mut state = replica.machine.state();
+            assert!(state.leading.is_none(), "a stream is opened again before it leads again");
             state.leading = Some(vote);
             state.applied.clone()
         };
         assert_eq!(applied.next, stream.committed(), "a leader has every committed event, and no other");
+        tracing::debug!(group = self.key.name, term = vote.term, next = applied.next, "serving");
         let host = Arc::clone(&self.host);
         Task(tokio::spawn(async move {
             let begin = replica.machine.unblock(move |machine| {
                 stream.lead();
                 machine.read(|source| {
                     source.resume_progress(applied.positions);
-                    applied
-                        .large_states
-                        .iter()
-                        .for_each(|(consumer, next)| source.skip_state(consumer, *next));
+                    for (consumer, next) in &applied.large_states {
+                        source.skip_state(consumer, *next);
+                    }
                     Ok::<_, io::Error>(source.consumers())
                 })
             });
             let consumers = begin.await?;
             let start_host = async {
                 let this = Arc::clone(&replica);
-                // The job may begin after the run has ended, and the host has the next stream.
                 let lead = move || {
-                    Some(lock(&host)).filter(|_| this.is_serving.borrow().is_some()).map(|mut it| it.lead())
+                    let mut host = lock(&host);
+                    // The job may begin after the run has ended, and the host has the next stream.
+                    let is_running = this.is_serving.borrow().is_some();
+                    if is_running {
+                        host.lead();
+                    }
                 };
-                replica.node.world.unblock(lead).await;
+                replica.endpoint.world.unblock(lead).await;
                 replica.is_serving.send_modify(|is_serving| *is_serving = is_serving.map(|_| true));
                 Ok(())
             };
@@ -110,172 +382,74 @@ impl Group {
         }))
     }
 
-    /// Leads under this vote. Returns `None` if the replica can follow without being opened again.
-    pub(crate) async fn lead(&mut self, run: &mut Run<'_>, vote: Ballot) -> io::Result<Option<Next>> {
-        let (replica, elected) = (Arc::clone(&run.replica), Instant::now());
-        let (node, reopen) = (&replica.node, Ok(Some(Next::Open(Repair::Nothing))));
-        tracing::info!(node = node.settings.node, group = replica.key.name, term = vote.term, "elected");
-        let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_voters()));
-        let _rivals = (replica.key != Key::REGISTRY)
-            .then(|| Task(tokio::spawn(Arc::clone(&replica).keep_looking_for_rivals())));
-        let (mut serving, mut watchers, mut applying) =
-            (replica.is_serving.subscribe(), replica.watchers.subscribe(), replica.machine.next.subscribe());
-        let (mut task, mut end, mut asked) = (None::<Task<io::Result<()>>>, None::<End>, None);
-        let (mut was_ready, mut had_majority, mut progress, mut refusal) =
-            (elected, elected, (None::<Id>, elected), None);
-        let mut is_drained = false;
-        while replica.leading() == Some(vote) {
-            let (now, applied, members) =
-                (Instant::now(), replica.machine.state().applied.last, replica.members());
-            let is_current = applied.is_some_and(|id| (id.term, id.leader) == (vote.term, vote.leader));
-            if is_current {
-                // Only a replica that founds a group can win without having caught up, and it has all there is.
-                if replica.machine.state().is_partial {
-                    replica.machine.unblock(Shared::end_catch_up).await?;
-                }
-                self.restore(run, true).await;
-            }
-            let (fitness, successors) = (self.assess(run)?, replica.successors(&members));
-            let is_here = |id| match replica.absence(id, elected) {
-                None => true,
-                Some(absence) => {
-                    absence < MAX_ABSENCE
-                        && members.all.get(&id).is_some_and(|it| node.peers.get(it.disk).is_ok())
-                }
-            };
-            let has_majority = members.is_majority(is_here);
-            if has_majority {
-                had_majority = now;
-            }
-            if applied != progress.0 || applied == replica.machine.log.state().last() {
-                progress = (applied, now);
-            }
-            if now - had_majority >= MAX_MINORITY_TIME || now - progress.1 >= MAX_COMMIT_TIME {
-                return Err(io::Error::other(replica.describe_absence(&Members::default(), &[])));
-            }
-            let (is_ready, is_barred) =
-                (fitness.readiness == Readiness::Ready, matches!(fitness.readiness, Readiness::Barred(_)));
-            if is_ready {
-                was_ready = now;
-            }
-            let wish = self
-                .wishes
-                .stop
-                .or(self.wishes.leave.filter(|until| !successors.is_empty() || now >= *until));
-            // After a change of settings, all replicas have just been opened, and this one gets time to be ready.
-            let has_returned = replica.returning().is_some_and(|leader| leader.disk == node.identity.id());
-            let may_stay = is_ready || has_returned && !is_barred;
-            let is_unfit = !may_stay && is_current && (task.is_none() || now - was_ready >= UNFIT_TIME);
-            // A leader may have finished a change that an earlier leader began, and that removes it.
-            let is_removed =
-                is_current && !members.is_voter(replica.id) && members == replica.committed_members();
-            let gives_way = is_removed || is_unfit && (!successors.is_empty() || is_barred && task.is_some());
-            let to = asked.take().filter(|to| successors.contains(to));
-            if end.is_none() && (wish.is_some() || gives_way || to.is_some() || is_drained) {
-                end = Some(End { to, until: wish.unwrap_or(now + UNFIT_TIME) });
-                if task.is_some() {
-                    let stream = run.store.stream.clone();
-                    node.world.run(Box::new(move || stream.close()));
-                }
-            }
-            if task.is_none()
-                && end.is_none()
-                && is_current
-                && !is_barred
-                && (is_ready || now - elected >= node.settings.lease)
-            {
-                task = Some(self.serve(run, vote));
-            }
-            if let Some(End { to, until }) =
-                end.as_ref().filter(|end| is_drained || task.is_none() || !has_majority || now >= end.until)
-            {
-                let to = to.filter(|to| successors.contains(to)).or(successors.first().copied());
-                let deadline = if self.wishes.stop.is_some() { *until } else { now + TRANSFER_TIMEOUT };
-                self.publish_status(false, |status| {
-                    (status.role, status.leader, status.url) = (Role::Standby, None, None)
-                });
-                if self.wishes.returns {
-                    replica.announce_return(vote.term).await;
-                    return reopen;
-                }
-                let has_moved = self.transfer(&replica, vote, to, deadline.min(now + TRANSFER_TIMEOUT)).await;
-                return if has_moved && task.is_none() { Ok(None) } else { reopen };
-            }
-            let rival = replica.rival();
-            let prevailing = rival.clone().filter(|it| it.prevails).map(|it| it.alert);
-            let wanted = prevailing.clone().or_else(|| replica.lack_of_room(&members));
-            if wanted != refusal
-                && let Ok(source) = replica.machine.source.try_lock()
-            {
-                source.iter().for_each(|source| source.refuse_events(wanted.clone()));
-                refusal = wanted;
-            }
-            let is_serving = *serving.borrow_and_update() == Some(true);
-            // A replica can lose its term before it serves, and must then ask again.
-            self.wishes.promote.take_if(|_| is_serving);
-            if is_serving && run.has_resolved {
-                (self.wishes.resolve, run.has_resolved) = (None, false);
-            }
-            let minority = (now - had_majority >= node.settings.lease)
-                .then(|| replica.describe_absence(&Members::default(), &[]))
-                .or(prevailing);
-            let is_available = is_serving && end.is_none() && minority.is_none();
-            let problem = minority
-                .or(fitness.problem)
-                .or(fitness.readiness.reason().filter(|_| is_barred && !is_serving));
-            let (leader, url) =
-                is_serving.then(|| (node.settings.node.clone(), node.settings.url.clone())).unzip();
-            let (role, next) =
-                (if is_serving { Role::Leader } else { Role::Standby }, run.store.stream.committed());
-            let warning = if let Some(rival) = rival {
-                (!rival.prevails).then_some(rival.alert)
-            } else {
-                refusal.clone()
-            };
-            self.show(run, warning);
-            self.publish_status(is_available, |status| {
-                *status = Status { role, leader, url, epoch: vote.term, next, lag: 0, problem }
-            });
-            if !is_available || !is_ready || self.wishes.leave.is_some() {
-                run.hurry();
-            }
-            let is_running = task.is_some() && !is_drained;
-            tokio::select! {
-                biased;
-                woken = self.wait(run) => match woken {
-                    Woken::Turn => {}
-                    Woken::HandOver(to) => asked = Some(to),
-                    // A new leader's entries stop openraft, because this stream can't take them.
-                    Woken::End(Err(_)) if replica.vote() != vote => return reopen,
-                    Woken::End(next) => return next.map(Some),
-                },
-                ended = async { (&mut task.as_mut().expect("it runs").0).await }, if is_running => match ended {
-                    Ok(Ok(())) => is_drained = true,
-                    Ok(Err(_)) if replica.vote() != vote => return reopen,
-                    Ok(Err(error)) => return Err(error),
-                    Err(panic) => std::panic::resume_unwind(panic.into_panic()),
-                },
-                _ = serving.changed() => {}
-                _ = watchers.changed() => {}
-                _ = applying.changed(), if !is_current => {}
-            }
+    /// Hands over, or asks the others to wait for this replica's return. The result is that of
+    /// [`lead`](Self::lead).
+    async fn step_down(&mut self, leadership: &Leadership, turn: &Turn, end: End) -> Option<Next> {
+        let Leadership { replica, vote, .. } = leadership;
+        self.publish_status(false, Status::forget_leader);
+        if self.wishes.returns {
+            self.node.returns.announce(&self.node.endpoint, &self.key, vote.term).await;
+            return Some(REOPEN);
         }
-        if task.is_some() { reopen } else { Ok(None) }
+        let to = end.to.filter(|to| turn.successors.contains(to)).or(turn.successors.first().copied());
+        let mut deadline = turn.now + TRANSFER_TIMEOUT;
+        if self.wishes.stop.is_some() {
+            deadline = deadline.min(end.until);
+        }
+        let has_moved = match to {
+            Some(to) => replica.transfer(*vote, to, deadline).await,
+            None => false,
+        };
+        if has_moved && !leadership.has_served() { None } else { Some(REOPEN) }
     }
 
-    /// Has openraft transfer the leadership, and returns whether another replica has won by the deadline.
-    async fn transfer(
-        &self,
-        replica: &Replica,
-        own: Ballot,
-        to: Option<ReplicaId>,
-        deadline: Instant,
-    ) -> bool {
-        let Some(to) = to else { return false };
-        tracing::info!(node = replica.node.settings.node, group = replica.key.name, to, "handing over");
-        let is_decided = || Some(replica.vote()).is_some_and(|vote| vote.is_won && vote != own);
-        replica.raft.trigger().transfer_leader(to).await.is_ok()
-            && tokio::time::timeout_at(deadline, replica.wait_until(is_decided)).await.is_ok()
-            && replica.vote().leader != replica.id
+    /// Ends the wishes for which the replica had to serve.
+    fn fulfil_wishes(&mut self, run: &mut Run<'_>) {
+        self.wishes.promote = None;
+        if run.has_resolved {
+            self.wishes.resolve = None;
+            run.has_resolved = false;
+        }
+    }
+
+    /// Publishes the status. A leader that doesn't serve yet shows as a standby.
+    fn show_leading(
+        &mut self,
+        run: &mut Run<'_>,
+        leadership: &Leadership,
+        turn: Turn,
+        rival: Option<Rival>,
+        is_serving: bool,
+    ) {
+        let settings = &leadership.replica.endpoint.settings;
+        let (prevailing, warning) = match rival {
+            Some(rival) if rival.prevails => (Some(rival.alert), None),
+            Some(rival) => (None, Some(rival.alert)),
+            None => (None, leadership.refusal.clone()),
+        };
+        let lacks_majority = turn.now - leadership.majority_at >= settings.lease;
+        let minority = if lacks_majority { Some(leadership.replica.describe_minority()) } else { prevailing };
+        let is_available = is_serving && leadership.end.is_none() && minority.is_none();
+        let is_ready = turn.fitness.is_ready();
+        let bar = match turn.fitness.readiness {
+            Readiness::Barred(reason) if !is_serving => Some(reason),
+            _ => None,
+        };
+        let mut status = Status {
+            epoch: leadership.vote.term,
+            next: run.store.stream.committed(),
+            problem: minority.or(turn.fitness.problem).or(bar),
+            ..Status::default()
+        };
+        if is_serving {
+            status.role = Role::Leader;
+            status.leader = Some(settings.node.clone());
+            status.url = Some(settings.url.clone());
+        }
+        self.show(run, warning);
+        self.publish_status(is_available, |old| *old = status);
+        if !is_available || !is_ready || self.wishes.leave.is_some() {
+            run.hurry();
+        }
     }
 }

@@ -1,0 +1,130 @@
+//! What a replica without a leader does next.
+//!
+//! This decides only *when* a replica stands. Whatever it decides, openraft elects no replica that lacks a
+//! committed entry.
+
+use std::fmt::Debug;
+
+use crate::raft::formats::message::Standing;
+use crate::raft::formats::types::{Key, Members};
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Step<'a> {
+    Follow(&'a Standing),
+    /// The replica's history has been replaced, or has never begun.
+    Forget,
+    Stand,
+    /// No replica that responds has a log.
+    Found,
+    /// Another replica is about to stand, or to notice that its leader is gone.
+    Wait,
+    /// Too few voters respond.
+    Stuck,
+}
+
+/// `cluster` is the cluster that the group must belong to, unless the group is the one that defines it.
+pub(crate) fn decide<'a>(
+    key: &Key,
+    own: &Standing,
+    members: &Members,
+    others: &'a [Standing],
+    cluster: Option<u64>,
+    is_overdue: bool,
+) -> Step<'a> {
+    let belongs =
+        |it: &&Standing| it.history.is_some_and(|it| *key == Key::REGISTRY || Some(it.cluster) == cluster);
+    let leaders = || others.iter().filter(|it| it.is_leader);
+    let latest = leaders().filter(belongs).max_by_key(|it| (it.history, it.vote));
+    let Some(history) = own.history else {
+        let has_log = others.iter().any(|it| it.history.is_some());
+        return latest.map_or(if has_log { Step::Stuck } else { Step::Found }, Step::Follow);
+    };
+    if others.iter().filter_map(|it| it.history).any(|theirs| theirs.supersedes(history)) {
+        return Step::Forget;
+    }
+    if let Some(leader) = leaders().filter(|it| it.history == own.history).max_by_key(|it| it.vote) {
+        return Step::Follow(leader);
+    }
+    if !own.has_applied && latest.is_some() {
+        return Step::Forget;
+    }
+    // A founding member has no history until its first vote.
+    let fellows = || {
+        others.iter().chain([own]).filter(|it| !it.is_in_doubt && it.history.is_none_or(|it| it == history))
+    };
+    if !members.is_majority(|id| fellows().any(|it| it.replica == id)) {
+        return Step::Stuck;
+    }
+    let free = || fellows().filter(|it| !it.is_following);
+    let best =
+        free().filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
+    let is_best = best.is_some_and(|best| best.replica == own.replica);
+    let can_win = own.is_voter && members.is_majority(|id| free().any(|it| it.replica == id));
+    // A second candidate would depose the first, for example the successor in a handover. A winner remains a
+    // candidate until it has synced its victory. A former leader's victory is known, so nobody waits for it.
+    let is_candidate = |it: &Standing| {
+        it.vote.leader == it.replica && (it.vote > own.vote || it.vote == own.vote && !it.vote.is_won)
+    };
+    // A successor may not have noticed yet that it follows nobody.
+    let has_candidate = fellows().any(|it| it.replica != own.replica && is_candidate(it));
+    if can_win && (is_best && !has_candidate || is_overdue) { Step::Stand } else { Step::Wait }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::formats::types::{Ballot, History, Id, Member};
+
+    const HISTORY: History = History { cluster: 7, generation: 0, fork: 1 };
+
+    fn voter(replica: u64, index: u64) -> Standing {
+        let history = Some(HISTORY);
+        let last = Some(Id { term: 1, leader: 1, index });
+        Standing { replica, history, last, has_applied: true, is_voter: true, ..Standing::default() }
+    }
+
+    fn step<'a>(own: &Standing, others: &'a [Standing], is_overdue: bool) -> Step<'a> {
+        let members = Members::of_voters((1..=3).map(|id| (id, Member::default())).collect());
+        decide(&Key::new("orders", 1), own, &members, others, Some(7), is_overdue)
+    }
+
+    #[test]
+    fn the_longest_log_stands_first_and_only_with_a_majority() {
+        assert_eq!(step(&voter(1, 5), &[voter(2, 4)], false), Step::Stand);
+        assert_eq!(step(&voter(2, 4), &[voter(1, 5)], false), Step::Wait);
+        assert_eq!(step(&voter(2, 4), &[voter(1, 5)], true), Step::Stand);
+        assert_eq!(step(&voter(1, 5), &[Standing { is_following: true, ..voter(2, 4) }], true), Step::Wait);
+        for useless in [voter(9, 4), Standing { is_in_doubt: true, ..voter(2, 4) }] {
+            assert_eq!(step(&voter(1, 5), &[useless], true), Step::Stuck);
+        }
+    }
+
+    #[test]
+    fn a_candidate_gets_time_to_win_before_a_better_replica_stands() {
+        let vote = Ballot { term: 2, leader: 2, is_won: false };
+        let own = Standing { vote, ..voter(1, 5) };
+        let candidate = [Standing { vote, ..voter(2, 4) }];
+        assert_eq!((step(&own, &candidate, false), step(&own, &candidate, true)), (Step::Wait, Step::Stand));
+        let winner = [Standing { vote: Ballot { is_won: true, ..vote }, ..voter(2, 4) }];
+        assert_eq!(step(&own, &winner, false), Step::Wait);
+        let successor = Standing { vote, is_following: true, ..voter(2, 4) };
+        assert_eq!(step(&own, &[successor, voter(3, 4)], false), Step::Wait);
+        assert_eq!(step(&Standing { vote: winner[0].vote, ..voter(1, 5) }, &winner, false), Step::Stand);
+        let later = Standing { vote: Ballot { term: 3, leader: 3, is_won: true }, ..own };
+        assert_eq!(step(&later, &candidate, false), Step::Stand);
+    }
+
+    #[test]
+    fn only_a_later_generation_of_the_same_cluster_replaces_a_history() {
+        let leader = |history| [Standing { is_leader: true, history: Some(history), ..voter(2, 0) }];
+        let own = voter(1, 5);
+        let blank = Standing::default();
+        assert_eq!(step(&own, &leader(History { generation: 1, ..HISTORY }), false), Step::Forget);
+        for other in [History { fork: 2, ..HISTORY }, History { cluster: 8, generation: 1, fork: 1 }] {
+            assert_eq!(step(&own, &leader(other), false), Step::Stuck);
+        }
+        assert_eq!(step(&blank, &leader(History { cluster: 8, ..HISTORY }), false), Step::Stuck);
+        assert!(matches!(step(&blank, &leader(HISTORY), false), Step::Follow(_)));
+        assert_eq!((step(&blank, &[voter(2, 0)], true), step(&blank, &[], true)), (Step::Stuck, Step::Found));
+    }
+}

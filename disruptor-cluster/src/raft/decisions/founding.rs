@@ -1,0 +1,95 @@
+//! Which replicas begin a group's log. The replica with the best past founds it, once every node that could
+//! have a better one has responded.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use crate::raft::formats::message::{Past, Standing};
+use crate::raft::formats::types::Key;
+
+/// How long a new group waits for nodes that are connected, but haven't opened their replicas.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+
+/// What is known about the nodes, counting this one.
+#[derive(Clone, Copy)]
+pub(crate) struct Census {
+    /// How many nodes there are, and how many of them must be founders of an empty group.
+    pub(crate) all: usize,
+    pub(crate) needed: usize,
+    pub(crate) connected: usize,
+    /// How many the settings name.
+    pub(crate) named: usize,
+    pub(crate) expects_events: bool,
+    pub(crate) waited: Duration,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// This replica begins alone with its stream, which the others then copy.
+    Alone,
+    /// All replicas that respond begin as voters.
+    Together,
+    Wait,
+    /// This many more nodes must respond.
+    Lacks(usize),
+}
+
+pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Census) -> Step {
+    let present = others.len() + 1;
+    let all = || others.iter().chain([own]);
+    let best = all().max_by_key(|it| (it.past, it.committed, key.rank(it.member.disk))).unwrap_or(own);
+    let needed = match best.past {
+        Past::Local => 1,
+        // Any node may have the only copy of an acknowledged event.
+        Past::Nats(_) => census.all.max(census.named),
+        Past::Raft(_) => census.all,
+        Past::Nothing if census.expects_events => return Step::Lacks(census.all.saturating_sub(present)),
+        Past::Nothing => census.needed,
+    };
+    let is_best = best.replica == own.replica;
+    match best.past {
+        _ if present < needed => Step::Lacks(needed - present),
+        Past::Nothing if is_best && (present >= census.connected || census.waited >= PATIENCE) => {
+            Step::Together
+        }
+        Past::Local | Past::Nats(_) | Past::Raft(_) if is_best => Step::Alone,
+        _ => Step::Wait,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::formats::types::History;
+
+    #[test]
+    fn an_empty_group_needs_a_majority_and_one_with_a_past_needs_everyone() {
+        let census = Census {
+            all: 3,
+            needed: 2,
+            connected: 2,
+            named: 3,
+            expects_events: false,
+            waited: Duration::ZERO,
+        };
+        let replica = |replica, past, committed| Standing { replica, past, committed, ..Standing::default() };
+        let step = |own: &Standing, others: &[Standing], census| decide(&Key::REGISTRY, own, others, census);
+        let blank = replica(1, Past::Nothing, 0);
+        let local = replica(2, Past::Local, 0);
+        let others = [replica(3, Past::Nothing, 0)];
+        let past = Past::Raft(History::begin(1, 0));
+        assert_eq!(
+            (step(&blank, &[], census), step(&blank, &others, census)),
+            (Step::Lacks(1), Step::Together)
+        );
+        assert_eq!(step(&blank, &others, Census { connected: 3, ..census }), Step::Wait);
+        assert_eq!(step(&blank, &others, Census { expects_events: true, ..census }), Step::Lacks(1));
+        assert_eq!(
+            (step(&local, &[], census), step(&blank, std::slice::from_ref(&local), census)),
+            (Step::Alone, Step::Wait)
+        );
+        assert_eq!(step(&replica(4, past, 9), &others, census), Step::Lacks(1));
+        assert_eq!(step(&replica(4, past, 9), &[blank.clone(), replica(5, past, 8)], census), Step::Alone);
+        assert_eq!(step(&replica(4, past, 9), &[blank, replica(5, past, 10)], census), Step::Wait);
+    }
+}

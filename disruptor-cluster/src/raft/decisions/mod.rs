@@ -1,0 +1,18 @@
+//! What a replica should do, given what it knows. Nothing here does I/O or reads a clock, so each rule has
+//! plain unit tests. The layer `running` gathers the facts, and carries out the results.
+//!
+//! | module | question |
+//! |---|---|
+//! | `election` | Does a replica without a leader follow, stand or wait? |
+//! | `founding` | Which replicas begin a group's log? |
+//! | `voters` | Which change of the members comes next? |
+//! | `rivals` | Does a second history have a leader, and which side stops? |
+//! | `heal` | What does a damaged replica need, and may it give up its vote? |
+//! | `recovery` | Which replica continues a group that has lost its majority? |
+
+pub(super) mod election;
+pub(super) mod founding;
+pub(super) mod heal;
+pub(super) mod recovery;
+pub(super) mod rivals;
+pub(super) mod voters;

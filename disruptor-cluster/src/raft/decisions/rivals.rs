@@ -1,0 +1,72 @@
+//! Notices a second history that has a leader, too. Raft can't, because the two never exchange an entry.
+//!
+//! Operators cause that: with two recoveries at once, or with a server that founds a cluster while the others
+//! are down. Only they can choose, so the servers raise an alert, and the smaller side takes no more events.
+
+use std::fmt::Debug;
+
+use super::voters::MIN_VOTERS;
+use crate::raft::formats::message::Standing;
+use crate::raft::formats::types::{History, Key};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Rival {
+    pub(crate) alert: String,
+    /// Whether this side must take no events.
+    pub(crate) prevails: bool,
+}
+
+pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
+    let history = own.history?;
+    let rivals = others.iter().filter(|it| !it.is_in_doubt).filter_map(|it| Some((it, it.history?)));
+    // A cluster keeps its claim while it has no leader, because it has other pipelines or none.
+    let is_rival = |(it, theirs): &(&Standing, History)| match theirs.cluster == history.cluster {
+        true => it.is_leader && theirs.generation == history.generation && *theirs != history,
+        false => it.has_applied,
+    };
+    let (rival, theirs) = rivals.filter(is_rival).max_by_key(|(it, _)| it.voters)?;
+    let name = &rival.member.name;
+    let alert = if theirs.cluster != history.cluster {
+        format!(
+            "`{name}` belongs to another cluster with the same name; stop the servers whose data you don't want, \
+             and move their data directories away, or give one cluster another `server.cluster.name`"
+        )
+    } else if *key == Key::REGISTRY {
+        format!("`{name}` was recovered separately; run `disruptor cluster recover` again")
+    } else {
+        format!(
+            "`{name}` leads another history, because it was recovered separately; run `disruptor cluster resolve` \
+             on the server whose events you want to keep"
+        )
+    };
+    // A stray cluster of the same size must not be able to stop a healthy one.
+    Some(Rival {
+        alert,
+        prevails: rival.voters > own.voters || own.voters < MIN_VOTERS && rival.voters == own.voters,
+    })
+}
+
+/// A leader without new entries sends nothing. So after a pause, nothing else may tell it that it was replaced.
+pub(crate) fn has_replaced(other: &Standing, own: &Standing) -> bool {
+    own.is_leader && other.is_leader && other.history == own.history && other.vote > own.vote
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_smaller_side_stops_and_so_do_two_equal_sides_that_are_too_small() {
+        let side = |cluster, generation, fork, voters| Standing {
+            history: Some(History { cluster, generation, fork }),
+            voters,
+            is_leader: true,
+            has_applied: true,
+            ..Standing::default()
+        };
+        let stops = |own, other| find(&Key::REGISTRY, &side(1, 1, 1, own), &[other]).map(|it| it.prevails);
+        assert_eq!([stops(1, side(2, 0, 2, 3)), stops(1, side(1, 1, 2, 1))], [Some(true); 2]);
+        assert_eq!([stops(3, side(2, 0, 2, 1)), stops(3, side(2, 0, 2, 3))], [Some(false); 2]);
+        assert_eq!([stops(1, side(1, 1, 1, 3)), stops(1, side(1, 0, 2, 3))], [None; 2]);
+    }
+}

@@ -1,0 +1,207 @@
+//! Which replicas a leader makes voters. openraft carries each change out, by joint consensus.
+//!
+//! A cluster keeps its size: an absent server loses its vote only if the voters are an even number, as they are
+//! once a new server has joined in its place. The others then tolerate as many failures without it, so any
+//! majority of the servers still works. The list of pipelines decides this, and the pipelines follow it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use openraft::ChangeMembers;
+
+use crate::raft::formats::types::{Member, Members, ReplicaId};
+
+/// Fewer voters don't survive the loss of a server.
+pub(crate) const MIN_VOTERS: usize = 3;
+
+/// How long a member may be absent before it can be removed.
+pub(crate) const MAX_ABSENCE: Duration = Duration::from_secs(5);
+
+/// A replica that follows the leader now, or is the leader.
+pub(crate) struct Present {
+    pub(crate) member: Member,
+    /// Whether it has caught up, and has all the application's data.
+    pub(crate) may_vote: bool,
+    pub(crate) leaves: bool,
+}
+
+/// What a leader knows when it plans a change.
+pub(crate) struct Facts<'a> {
+    pub(crate) members: &'a Members,
+    pub(crate) present: &'a BTreeMap<ReplicaId, Present>,
+    /// The members that have been absent for [`MAX_ABSENCE`].
+    pub(crate) gone: BTreeSet<ReplicaId>,
+    pub(crate) role: GroupRole<'a>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum GroupRole<'a> {
+    List,
+    /// With the list's members, unless they are changing.
+    Pipeline(Option<&'a Members>),
+}
+
+impl Member {
+    pub(crate) fn is_same_server(&self, other: &Self) -> bool {
+        self.name == other.name || self.disk == other.disk
+    }
+}
+
+impl Members {
+    pub(crate) fn has_voter_on(&self, server: &Member) -> bool {
+        self.voting().any(|(_, voter)| voter.disk == server.disk)
+    }
+}
+
+impl Facts<'_> {
+    fn staying(&self) -> impl Iterator<Item = (ReplicaId, &Present)> {
+        self.present.iter().filter(|(_, it)| !it.leaves).map(|(id, it)| (*id, it))
+    }
+
+    /// Returns the next change.
+    pub(crate) fn plan(&self) -> Option<ChangeMembers<ReplicaId, Member>> {
+        let Self { members, present, .. } = *self;
+        let [voters] = &members.voters[..] else {
+            // An earlier leader has left its change half done.
+            return members.voters.last().cloned().map(ChangeMembers::ReplaceAllVoters);
+        };
+        let new = self.staying().filter(|(id, it)| members.all.get(id) != Some(&it.member));
+        let new: BTreeMap<_, _> = new.map(|(id, it)| (id, it.member.clone())).collect();
+        if !new.is_empty() {
+            return Some(ChangeMembers::SetNodes(new));
+        }
+        let mut wanted = voters.clone();
+        wanted.retain(|id| present.get(id).is_none_or(|it| !it.leaves));
+        self.add_voter(&mut wanted);
+        self.remove_absent(&mut wanted);
+        assert!(wanted.difference(voters).count() <= 1, "a change adds at most one voter");
+        if wanted != *voters {
+            // Without a majority of the new voters, nothing would commit any more, not even another change.
+            let has_majority = 2 * wanted.iter().filter(|id| present.contains_key(id)).count() > wanted.len();
+            return has_majority.then_some(ChangeMembers::ReplaceAllVoters(wanted));
+        }
+        let is_useless = |id: &ReplicaId| match present.get(id) {
+            _ if voters.contains(id) => false,
+            Some(learner) => learner.leaves,
+            None => {
+                let is_replaced = self.staying().any(|(_, it)| it.member.is_same_server(&members.all[id]));
+                is_replaced || self.gone.contains(id)
+            }
+        };
+        let useless: BTreeSet<_> = members.all.keys().copied().filter(is_useless).collect();
+        (!useless.is_empty()).then_some(ChangeMembers::RemoveNodes(useless))
+    }
+
+    /// Adds at most one learner that has caught up.
+    fn add_voter(&self, voters: &mut BTreeSet<ReplicaId>) {
+        // If two new servers joined at once, neither would take the place of an absent one.
+        let waits = self.has_spare(voters) && voters.iter().any(|id| !self.present.contains_key(id));
+        for (id, learner) in self.staying().filter(|(_, it)| it.may_vote) {
+            // A server that has lost its data returns as another replica.
+            let is_predecessor = |it: &&ReplicaId| self.members.all[*it].is_same_server(&learner.member);
+            let predecessors: Vec<_> = voters.iter().filter(is_predecessor).copied().collect();
+            // No server may have two votes, or its loss would count twice.
+            let has_vote = predecessors.iter().any(|it| self.present.contains_key(it));
+            if has_vote || waits && predecessors.is_empty() {
+                continue;
+            }
+            voters.retain(|it| !predecessors.contains(it));
+            voters.insert(id);
+            return;
+        }
+    }
+
+    fn remove_absent(&self, voters: &mut BTreeSet<ReplicaId>) {
+        for id in &self.gone {
+            let server = &self.members.all[id];
+            let is_successor = |it: &ReplicaId| {
+                self.present.get(it).is_some_and(|voter| voter.member.is_same_server(server))
+            };
+            let may_go = match self.role {
+                // An earlier release may have given the server a second vote.
+                _ if voters.iter().any(is_successor) => true,
+                GroupRole::List => self.has_spare(voters),
+                GroupRole::Pipeline(None) => false,
+                GroupRole::Pipeline(Some(list)) => {
+                    !list.has_voter_on(server) && voters.len() > MIN_VOTERS.min(list.voting().count())
+                }
+            };
+            if may_go {
+                voters.remove(id);
+            }
+        }
+    }
+
+    /// Whether these are the list's voters, and would survive as many failures with one voter less.
+    fn has_spare(&self, voters: &BTreeSet<ReplicaId>) -> bool {
+        matches!(self.role, GroupRole::List) && voters.len() > MIN_VOTERS && voters.len().is_multiple_of(2)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(name: char) -> Member {
+        Member { disk: name.into(), name: name.to_string() }
+    }
+
+    /// Each letter is a replica of the server with that name, and its position is its id. The voters in `absent`
+    /// are gone, and the learners have caught up. Returns the ids of the voters once nothing changes any more.
+    fn settle(role: GroupRole<'_>, voters: &str, learners: &str, absent: &[u64]) -> Vec<u64> {
+        let all: BTreeMap<_, _> = (0..).zip(voters.chars().chain(learners.chars()).map(member)).collect();
+        let mut members = Members { voters: vec![(0..voters.len() as u64).collect()], all };
+        let mut present = BTreeMap::new();
+        for (id, member) in members.all.iter().filter(|(id, _)| !absent.contains(id)) {
+            present.insert(*id, Present { member: member.clone(), may_vote: true, leaves: false });
+        }
+        loop {
+            let gone = absent.iter().copied().collect();
+            match (Facts { members: &members, present: &present, gone, role }).plan() {
+                Some(ChangeMembers::ReplaceAllVoters(voters)) => members.voters = vec![voters],
+                _ => return members.voters[0].iter().copied().collect(),
+            }
+        }
+    }
+
+    #[test]
+    fn an_absent_server_loses_its_vote_only_to_a_new_one_or_in_an_even_cluster() {
+        let list = GroupRole::List;
+        assert_eq!(settle(list, "abcde", "", &[3, 4]), [0, 1, 2, 3, 4]);
+        assert_eq!(settle(list, "abcde", "f", &[3, 4]), [0, 1, 2, 4, 5]);
+        assert_eq!(settle(list, "abcde", "fg", &[3, 4]), [0, 1, 2, 5, 6]);
+        assert_eq!(settle(list, "abc", "d", &[2]), [0, 1, 3]);
+        assert_eq!(settle(list, "abcd", "", &[3]), [0, 1, 2]);
+        assert_eq!(settle(list, "abcd", "e", &[3]), [0, 1, 2, 4]);
+    }
+
+    #[test]
+    fn a_server_never_has_two_votes() {
+        assert_eq!(settle(GroupRole::List, "abc", "c", &[]), [0, 1, 2]);
+        assert_eq!(settle(GroupRole::List, "abc", "c", &[2]), [0, 1, 3]);
+    }
+
+    #[test]
+    fn a_pipeline_drops_only_the_absent_voters_that_the_list_has_dropped() {
+        let list = |names: &str| Members::of_voters((0..).zip(names.chars().map(member)).collect());
+        let voters =
+            |list: Members, voters, absent| settle(GroupRole::Pipeline(Some(&list)), voters, "", absent);
+        assert_eq!(voters(list("abcde"), "abcd", &[3]), [0, 1, 2, 3]);
+        assert_eq!(voters(list("abc"), "abcde", &[3, 4]), [0, 1, 2]);
+        assert_eq!(voters(list("abd"), "abc", &[2]), [0, 1, 2], "`d` hasn't caught up yet");
+    }
+
+    #[test]
+    fn a_voter_stays_while_the_others_would_have_no_majority_without_it() {
+        let members = Members::of_voters((1..).zip("abc".chars().map(member)).collect());
+        let change = |ids: &[u64]| {
+            let present =
+                |id: &u64| Present { member: members.all[id].clone(), may_vote: true, leaves: *id == 2 };
+            let present = ids.iter().map(|id| (*id, present(id))).collect();
+            Facts { members: &members, present: &present, gone: BTreeSet::new(), role: GroupRole::List }
+                .plan()
+        };
+        assert_eq!(change(&[1, 2]), None);
+        assert_eq!(change(&[1, 2, 3]), Some(ChangeMembers::ReplaceAllVoters([1, 3].into())));
+    }
+}

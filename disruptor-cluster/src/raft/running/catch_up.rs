@@ -1,0 +1,39 @@
+//! Finishes a catch-up that a crash or a change of leader has interrupted.
+//!
+//! A partial replica takes no entries. The leader usually sends another snapshot, but a new leader may still
+//! have the entries that follow this replica's log, and then sends none.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::replica::{Order, Replica};
+use crate::raft::storage::machine::Shared;
+use crate::raft::storage::store::Repair;
+
+/// How long a leader gets to send its snapshot again.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Replica {
+    /// Runs while an earlier catch-up is unfinished.
+    pub(crate) async fn finish_catch_up(self: Arc<Self>) {
+        while self.machine.state().is_partial {
+            tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
+            let Ok(leader) = self.leader() else { continue };
+            let Ok(origin) = self.origin(leader.member.disk, self.history()).await else { continue };
+            if self.machine.state().installing.is_some() || !self.machine.state().is_partial {
+                continue;
+            }
+            tracing::debug!(group = self.key.name, "finishing a catch-up without a snapshot");
+            self.machine.state().installing = Some(self.machine.stream.committed());
+            if origin.copy_to(&self.machine).await.is_ok() {
+                // After a failure, the next turn copies again.
+                let _ = self.machine.unblock(Shared::end_catch_up).await;
+            }
+            let mut state = self.machine.state();
+            state.installing = None;
+            if let Some(first) = state.restart_at {
+                return self.order(Order::Reopen(Repair::Restart(first)));
+            }
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Watches a leader, through a call that stays open until something changes or the leader is gone.
+
+use std::io;
+use std::time::Duration;
+
+use openraft::raft::TransferLeaderRequest;
+use tokio::time::sleep;
+
+use super::replica::{Following, Order, Replica};
+use crate::raft::formats::message::{Call, Reply, Standing};
+use crate::raft::storage::store::Repair;
+use crate::raft::transport::peers::Peer;
+
+/// How long a follower waits for a commit, before it asks for one.
+const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Replica {
+    /// Watches a leader until it is gone. Returns whether it has ever replied.
+    pub(super) async fn follow(&self, leader: &Standing) -> io::Result<bool> {
+        let Ok(peer) = self.endpoint.peers.get(leader.member.disk) else { return Ok(false) };
+        if let Some(history) = leader.history
+            && self.history().is_none()
+        {
+            // Even a replica of the same history may have gone on alone, as a restored copy of its only voter.
+            if self.machine.stream.committed() > 0
+                && !self.origin(peer.member.disk, leader.history).await?.continues(&self.machine).await?
+            {
+                tracing::debug!(group = self.key.name, "the leader's events don't continue this stream");
+                self.order(Order::Reopen(Repair::Restart(0)));
+                return std::future::pending().await;
+            }
+            self.machine.log.adopt(history);
+        }
+        let mut reports = self.report.subscribe();
+        let mut known = None;
+        let is_replaced = || {
+            let vote = self.vote();
+            vote.is_won && vote > leader.vote
+        };
+        let is_over = |has_replied| is_replaced() && has_replied || self.leading().is_some();
+        let mut tracking = std::pin::pin!(self.track_end(&peer));
+        loop {
+            let report = reports.borrow_and_update().clone();
+            let reply = tokio::select! {
+                biased;
+                reply = self.call(&peer, Call::Watch(report, known)) => reply,
+                () = self.wait_until(|| is_over(known.is_some())) => break,
+                _ = reports.changed() => continue,
+                never = &mut tracking => match never {},
+                () = self.miss_commit(), if known.is_some() => {
+                    // The leader greets a new follower with its commit.
+                    known = None;
+                    continue;
+                }
+            };
+            let Ok(Reply::View(view, end)) = reply else { break };
+            known = Some(view);
+            self.set_following(Following::Leader {
+                member: peer.member.clone(),
+                term: leader.vote.term,
+                url: peer.url.clone(),
+                view,
+                end,
+            });
+            // A former leader may not know yet that it is one.
+            if is_replaced() {
+                known = None;
+                break;
+            }
+        }
+        if known.is_some() && self.vote().leader == leader.replica {
+            self.end_lease().await;
+        }
+        self.set_following(Following::Nobody(None));
+        Ok(known.is_some())
+    }
+
+    pub(super) fn set_following(&self, following: Following) {
+        self.following.send_if_modified(|known| std::mem::replace(known, following.clone()) != following);
+    }
+
+    /// Makes openraft grant votes again, by a transfer from the last leader to itself. That changes nothing
+    /// else, so after a false alarm the leader's next append renews the lease.
+    pub(super) async fn end_lease(&self) {
+        let vote = self.vote();
+        if vote.is_won && vote.leader != self.id {
+            // It fails only if openraft has stopped, which ends the run.
+            let _ = self
+                .raft
+                .handle_transfer_leader(TransferLeaderRequest::new(vote.into(), vote.leader, None))
+                .await;
+        }
+    }
+
+    /// Returns once the log has had entries or has lacked events for a while, and has heard of no commit. A leader
+    /// announces each commit only once, so a broken connection or a restart can lose the last one.
+    async fn miss_commit(&self) {
+        let log = &self.machine.log;
+        loop {
+            let committed = log.state().committed;
+            let own_end = self.machine.stream.committed();
+            let lacks_events =
+                matches!(*self.following.borrow(), Following::Leader { end, .. } if end > own_end);
+            if committed >= log.state().last() && !lacks_events {
+                log.activity().following.notified().await;
+                continue;
+            }
+            sleep(COMMIT_TIMEOUT).await;
+            if log.state().committed == committed {
+                return;
+            }
+        }
+    }
+
+    /// Keeps the leader's end current while this replica is behind. An earlier release refuses the call.
+    async fn track_end(&self, leader: &Peer) -> std::convert::Infallible {
+        while let Ok(Reply::Sequence(latest)) = self.call(leader, Call::WatchLag(self.id)).await {
+            self.following.send_modify(|following| {
+                if let Following::Leader { end, .. } = following {
+                    *end = latest;
+                }
+            });
+        }
+        std::future::pending().await
+    }
+}

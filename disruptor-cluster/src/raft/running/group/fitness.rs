@@ -1,0 +1,134 @@
+//! How fit a replica is to lead, by what its host, its disk and its files say.
+
+use std::io;
+use std::sync::Arc;
+
+use disruptor_engine::Damage;
+use tokio::time::Instant;
+
+use super::run::Run;
+use super::{Group, HOST_RETRY_DELAY};
+use crate::raft::formats::message::Report;
+use crate::raft::running::heal::Case;
+use crate::replication::repair::Part;
+use crate::replication::{Readiness, Task};
+
+pub(super) const STALLED: &str = "this server's disk doesn't respond";
+
+pub(super) struct Fitness {
+    pub(super) readiness: Readiness,
+    /// What keeps the replica from working even as a follower.
+    pub(super) problem: Option<String>,
+}
+
+impl Fitness {
+    pub(super) fn is_ready(&self) -> bool {
+        self.readiness == Readiness::Ready
+    }
+
+    pub(super) fn is_barred(&self) -> bool {
+        matches!(self.readiness, Readiness::Barred(_))
+    }
+}
+
+/// What a host says about itself.
+struct HostState {
+    readiness: Readiness,
+    problem: Option<String>,
+    is_complete: bool,
+}
+
+impl Group {
+    /// Asks the host and the disk how fit the replica is, and tells the leader.
+    pub(super) fn assess(&mut self, run: &mut Run<'_>) -> io::Result<Fitness> {
+        let before = run.replica.report.borrow().clone();
+        let host = self.ask_host(before.is_complete);
+        match &host.problem {
+            None => run.host_problem = None,
+            Some(problem) => {
+                if run.host_problem.get_or_insert_with(Instant::now).elapsed() >= HOST_RETRY_DELAY {
+                    return Err(io::Error::other(format!("this server can't run the pipeline: {problem}")));
+                }
+            }
+        }
+        let full = run.store.stream.unavailable();
+        let has_room = full.is_none();
+        let disk_problem = if run.replica.is_stalled() { Some(STALLED.to_owned()) } else { full };
+        let leaves = self.wishes.leave.is_some();
+        let files = self.assess_damage(run);
+        // Whatever bars the replica outranks whatever only delays it.
+        let readiness = if let Some(problem) = &host.problem {
+            Readiness::Barred(problem.clone())
+        } else if let Readiness::Barred(_) = host.readiness {
+            host.readiness
+        } else if let Readiness::Barred(_) = files {
+            files
+        } else if let Some(problem) = &disk_problem {
+            Readiness::NotReady(problem.clone())
+        } else if let Readiness::NotReady(_) = files {
+            files
+        } else if leaves || !run.is_restored {
+            Readiness::NotReady("its replica is leaving, or catching up".to_owned())
+        } else {
+            host.readiness
+        };
+        let report = Report {
+            replica: before.replica,
+            is_ready: readiness == Readiness::Ready,
+            is_complete: host.is_complete && run.is_restored,
+            has_room,
+            leaves,
+        };
+        if report != before {
+            run.replica.report.send_replace(report);
+        }
+        Ok(Fitness { readiness, problem: host.problem.or(disk_problem) })
+    }
+
+    /// A host that is busy isn't ready, and is as complete as it was before.
+    fn ask_host(&self, was_complete: bool) -> HostState {
+        match self.try_host() {
+            Some(host) => HostState {
+                readiness: host.readiness(),
+                problem: host.problem(),
+                is_complete: host.is_complete(),
+            },
+            None => HostState {
+                readiness: Readiness::NotReady("its application is busy".to_owned()),
+                problem: None,
+                is_complete: was_complete,
+            },
+        }
+    }
+
+    /// Returns how fit the stream's files are for a leader, and looks for a way to repair them.
+    fn assess_damage(&mut self, run: &mut Run<'_>) -> Readiness {
+        let damage = run.store.stream.damage();
+        if damage.as_ref() != self.case.as_ref().map(|case| &case.damage) {
+            run.healing = None;
+        }
+        self.note_damage(damage, true);
+        let Some(case) = &self.case else { return Readiness::Ready };
+        if run.healing.is_none() {
+            let awaiting = self.healer().await_cure(case.clone(), Arc::clone(&run.replica));
+            run.healing = Some(Task(tokio::spawn(awaiting)));
+        }
+        // A leader would replace the other replicas' states with its own.
+        let is_consumer = matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_));
+        let reason = case.damage.message.clone();
+        if is_consumer && !case.damage.may_be_torn {
+            Readiness::Barred(reason)
+        } else {
+            Readiness::NotReady(reason)
+        }
+    }
+
+    /// Records the damage that the stream has now. The same damage keeps its age.
+    pub(super) fn note_damage(&mut self, damage: Option<Damage>, opens: bool) {
+        self.status_publisher.publish_damage(damage.as_ref());
+        let known =
+            self.case.take().filter(|case| Some(&case.damage.path) == damage.as_ref().map(|it| &it.path));
+        let since = known.map_or_else(Instant::now, |case| case.since);
+        self.case = damage.map(|damage| Case { damage, opens, since });
+    }
+}

@@ -1,0 +1,196 @@
+//! Begins and ends a run: it repairs and opens the files, starts openraft and the replica's tasks, and gives
+//! the stream to the host. Whatever ends the run, the host releases the stream, and the files are closed.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use disruptor_engine::Error;
+use disruptor_engine::memory::Use;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use super::fitness::STALLED;
+use super::run::Run;
+use super::{Group, Next};
+use crate::lock::lock;
+use crate::raft::formats::message::Report;
+use crate::raft::formats::types::{DiskId, Key};
+use crate::raft::running::node::Node;
+use crate::raft::running::replica::{Following, Order, Raft, Replica, SUPERSEDED};
+use crate::raft::storage::store::{Line, Repair, Store};
+use crate::raft::transport::network::Network;
+use crate::raft::transport::watchers::Watchers;
+use crate::replication::repair::Part;
+
+/// A replica writes a checkpoint every second.
+const PEER_CHECKPOINT_TIME: Duration = Duration::from_secs(2);
+
+impl Group {
+    /// Opens the files, and runs the replica until they must be closed. `repair` is reset once it is done.
+    pub(super) async fn open(&mut self, repair: &mut Repair) -> io::Result<Next> {
+        let site = Arc::clone(&self.site);
+        let storage = Arc::clone(&self.node.storage);
+        let wanted = *repair;
+        if self.case.as_ref().is_some_and(|case| case.opens) {
+            self.heal().await;
+        }
+        let disk = storage.identity.disk.subscribe();
+        let open = move || {
+            let mut lines = Vec::new();
+            (site.open(wanted, &mut |line| lines.push(line)), lines)
+        };
+        let (opened, lines) = storage.world.unblock(open).await;
+        self.add_lines(lines);
+        let damage =
+            opened.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref::<Error>()?.damage());
+        if damage.is_some() {
+            self.note_damage(damage, false);
+            // The next attempt shows whether that was all.
+            self.heal().await;
+        }
+        // The leader asks for a restart again if it is still needed, but a second one would lose the first's events.
+        if opened.is_ok() || matches!(repair, Repair::Restart(_)) {
+            *repair = Repair::Nothing;
+        }
+        let store = opened?;
+        let mut is_given = false;
+        if let Some(case) = self.case.as_ref().filter(|case| case.opens && !case.damage.may_be_torn) {
+            store.stream.report_damage(case.damage.clone());
+        }
+        let result = self.start(&store, wanted, disk, &mut is_given).await;
+        self.note_damage(store.stream.damage(), true);
+        let host = Arc::clone(&self.host);
+        let release = move || {
+            if is_given {
+                lock(&host).release();
+            }
+        };
+        storage.world.unblock(move || store.close(release)).await;
+        result
+    }
+
+    /// Runs the replica on its open files. `is_given` is set before the host gets the stream.
+    async fn start(
+        &mut self,
+        store: &Store,
+        repair: Repair,
+        disk: watch::Receiver<DiskId>,
+        is_given: &mut bool,
+    ) -> io::Result<Next> {
+        let node = Arc::clone(&self.node);
+        if let Repair::Seed(history, term) = repair {
+            store.seed(&self.site, history, term, &node.endpoint.settings.node).await?;
+            self.lines.push(format!("this server continues alone from event {}", store.stream.committed()));
+        }
+        let (orders, received) = mpsc::unbounded_channel();
+        let replica = Arc::new(self.start_raft(store, orders).await?);
+        let raft = replica.raft.clone();
+        let mut run = Run::new(&node, store, replica, received, disk);
+        run.has_resolved = matches!(repair, Repair::Seed(..));
+        self.start_tasks(&mut run);
+        let stream = store.stream.clone();
+        *is_given = true;
+        self.with_host(|host| host.follow(stream)).await;
+        let result = self.follow(&mut run).await;
+        let is_stalled = run.replica.is_stalled();
+        drop(run);
+        let problem = match &result {
+            Err(error) => Some(error.to_string()),
+            Ok(_) if is_stalled => Some(STALLED.to_owned()),
+            Ok(_) => None,
+        };
+        self.publish_status(false, |status| {
+            status.forget_leader();
+            status.problem = problem;
+        });
+        // An error means that openraft has panicked, and has printed why.
+        let _ = raft.shutdown().await;
+        result
+    }
+
+    async fn start_raft(&self, store: &Store, orders: mpsc::UnboundedSender<Order>) -> io::Result<Replica> {
+        let Node { endpoint, turns, config, .. } = &*self.node;
+        let machine = store.machine.clone();
+        let log = machine.log.clone();
+        let watchers = Watchers::default();
+        let from_network = orders.clone();
+        // Without a receiver, the run is over anyway.
+        let on_superseded = move || _ = from_network.send(SUPERSEDED);
+        let network = Network::new(
+            Arc::clone(endpoint),
+            self.key.clone(),
+            log.clone(),
+            watchers.clone(),
+            on_superseded,
+        );
+        let raft = Box::pin(Raft::new(store.replica, Arc::clone(config), network, log, machine.clone()));
+        let raft = raft.await.map_err(|error| io::Error::other(format!("replication has failed {error}")))?;
+        let report = Report { replica: store.replica, has_room: true, ..Report::default() };
+        Ok(Replica {
+            endpoint: Arc::clone(endpoint),
+            turns: Arc::clone(turns),
+            key: self.key.clone(),
+            id: store.replica,
+            disk: store.disk,
+            past: store.past,
+            salvaged: store.salvaged,
+            expects_events: self.try_host().is_some_and(|host| host.expects_events()),
+            raft,
+            machine,
+            orders,
+            report: watch::Sender::new(report),
+            following: watch::Sender::new(Following::Nobody(None)),
+            has_company: Default::default(),
+            is_serving: watch::Sender::new(Some(false)),
+            watchers,
+            rival: Mutex::default(),
+            lease_end: Mutex::new(Instant::now()),
+        })
+    }
+
+    fn start_tasks(&self, run: &mut Run<'_>) {
+        let memory = run.store.stream.memory().empty(Use::Replication);
+        run.spawn(Arc::clone(&run.replica).keep_up(Arc::clone(&self.site), memory));
+        run.spawn(Arc::clone(&run.replica).keep_following(Arc::clone(&self.node)));
+        if run.store.machine.state().is_partial {
+            run.spawn(Arc::clone(&run.replica).finish_catch_up());
+        }
+        if self.key == Key::REGISTRY {
+            run.spawn(Arc::clone(&run.replica).keep_looking_for_rivals());
+        }
+    }
+
+    /// Tries to repair the closed stream.
+    async fn heal(&mut self) {
+        let Some(case) = self.case.clone() else { return };
+        let mut healed = self.healer().heal(&case).await;
+        // Another replica's files must have caught up with the checkpoint that this one has just written.
+        let closed = Instant::now();
+        let is_consumer = matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_));
+        while healed.is_err() && case.opens && is_consumer && closed.elapsed() < PEER_CHECKPOINT_TIME {
+            tokio::time::sleep(PEER_CHECKPOINT_TIME / 10).await;
+            healed = self.healer().heal(&case).await;
+        }
+        match healed {
+            Ok(repair) => {
+                self.add_lines(repair.map(Line::Repair).into_iter().collect());
+                self.note_damage(None, true);
+            }
+            Err(error) => {
+                let node = &self.node.endpoint.settings.node;
+                tracing::warn!(node, group = self.key.name, %error, "cannot heal");
+            }
+        }
+    }
+
+    fn add_lines(&mut self, lines: Vec<Line>) {
+        for line in lines {
+            if let Line::Repair(repair) = &line {
+                self.status_publisher.details.send_modify(|details| details.add_repair(repair));
+            }
+            let (Line::Change(text) | Line::Repair(text)) = line;
+            self.lines.push(text);
+        }
+    }
+}

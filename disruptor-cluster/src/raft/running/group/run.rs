@@ -1,0 +1,203 @@
+//! The state of a group's task during one run, and what that task waits for.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::{Group, Next};
+use crate::lock::lock;
+use crate::raft::formats::types::{DiskId, ReplicaId, Types, next_index};
+use crate::raft::running::node::Node;
+use crate::raft::running::replica::{Order, Replica};
+use crate::raft::storage::store::{Repair, Store};
+use crate::replication::Task;
+
+/// How often an active group looks at its host, and for how long it counts as active.
+pub(super) const TURN_INTERVAL: Duration = Duration::from_millis(20);
+const ACTIVE_TIME: Duration = Duration::from_millis(300);
+
+pub(super) struct Run<'a> {
+    node: &'a Node,
+    pub(super) store: &'a Store,
+    pub(super) replica: Arc<Replica>,
+    orders: mpsc::UnboundedReceiver<Order>,
+    disk: watch::Receiver<DiskId>,
+    metrics: WatchReceiverOf<Types, RaftServerMetrics<Types>>,
+    /// Whether the run has begun a history of its own.
+    pub(super) has_resolved: bool,
+    pub(super) is_restored: bool,
+    /// Since when the host has had a problem.
+    pub(super) host_problem: Option<Instant>,
+    /// The index after the log's last entry at the last turn.
+    known_end: u64,
+    active_until: Instant,
+    resolving: Option<Task>,
+    /// Waits until the stream's damage can be repaired.
+    pub(super) healing: Option<Task>,
+    tasks: Vec<Task>,
+}
+
+/// Also runs if the host panics.
+impl Drop for Run<'_> {
+    fn drop(&mut self) {
+        self.node.replicas.remove(&self.replica);
+        self.replica.is_serving.send_replace(None);
+        self.replica.machine.state().is_closed = true;
+        self.replica.machine.stream.detach();
+    }
+}
+
+impl<'a> Run<'a> {
+    /// Makes the replica known to its node, until the run is dropped.
+    pub(super) fn new(
+        node: &'a Node,
+        store: &'a Store,
+        replica: Arc<Replica>,
+        orders: mpsc::UnboundedReceiver<Order>,
+        disk: watch::Receiver<DiskId>,
+    ) -> Self {
+        node.replicas.insert(Arc::clone(&replica));
+        Self {
+            node,
+            store,
+            metrics: replica.raft.server_metrics(),
+            replica,
+            orders,
+            disk,
+            has_resolved: false,
+            is_restored: false,
+            host_problem: None,
+            known_end: 0,
+            active_until: Instant::now() + ACTIVE_TIME,
+            resolving: None,
+            healing: None,
+            tasks: Vec::new(),
+        }
+    }
+
+    /// Runs a task until the run ends.
+    pub(super) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.push(Task(tokio::spawn(task)));
+    }
+
+    /// Whether the stream has what the applied entries amount to, and no other event.
+    fn is_whole(&self) -> bool {
+        let state = self.store.machine.state();
+        state.applied.last.is_some()
+            && state.installing.is_none()
+            && !state.is_partial
+            && state.applied.next == self.store.stream.committed()
+    }
+
+    /// Makes the next turns come quickly.
+    pub(super) fn hurry(&mut self) {
+        self.active_until = Instant::now() + ACTIVE_TIME;
+    }
+
+    /// Returns whether the group is active.
+    fn is_active(&mut self) -> bool {
+        let end = next_index(self.store.machine.log.state().last());
+        if std::mem::replace(&mut self.known_end, end) != end {
+            self.hurry();
+        }
+        Instant::now() < self.active_until
+    }
+
+    /// Returns why openraft has stopped.
+    fn failure(&self) -> io::Result<Next> {
+        if let Some(first) = self.replica.machine.state().restart_at {
+            return Ok(Next::Open(Repair::Restart(first)));
+        }
+        let cause = self.replica.raft.metrics().borrow_watched().running_state.clone().err();
+        Err(io::Error::other(
+            cause.map_or("Raft has stopped".to_owned(), |cause| format!("replication has failed {cause}")),
+        ))
+    }
+}
+
+/// Why a group's task has woken up.
+pub(super) enum Woken {
+    Turn,
+    HandOver(ReplicaId),
+    End(io::Result<Next>),
+}
+
+impl Group {
+    /// Tells the host once the stream has the notes and states that belong to its events.
+    pub(super) async fn restore(&mut self, run: &mut Run<'_>, is_current: bool) {
+        if !run.is_restored && run.is_whole() && (is_current || !run.store.machine.stream.has_state_ahead()) {
+            self.with_host(|host| host.restored()).await;
+            run.is_restored = true;
+            run.hurry();
+        }
+    }
+
+    /// Forgets the wishes that have expired, and starts the work for the others.
+    fn pursue_wishes(&mut self, run: &mut Run<'_>) {
+        for wish in [&mut self.wishes.promote, &mut self.wishes.resolve] {
+            wish.take_if(|until| Instant::now() >= *until);
+        }
+        if self.wishes.resolve.is_none() {
+            run.resolving = None;
+        } else if run.resolving.is_none() && !run.has_resolved {
+            let replica = Arc::clone(&run.replica);
+            let node = Arc::clone(&self.node);
+            // If it fails, the status shows that this node doesn't lead.
+            run.resolving = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
+        }
+        if std::mem::take(&mut self.wishes.scrub) {
+            self.begin_scrub(Arc::clone(&run.replica));
+        }
+    }
+
+    fn begin_scrub(&self, replica: Arc<Replica>) {
+        let details = self.status_publisher.details.clone();
+        let site = Arc::clone(&self.site);
+        let host = Arc::clone(&self.host);
+        self.node.endpoint.world.run(Box::new(move || {
+            let mut say = |repair: String| {
+                details.send_modify(|details| details.add_repair(&repair));
+                lock(&host).log(&repair);
+            };
+            // The next pass tries again after a failure.
+            if site.scrub(&replica.machine, &mut say).unwrap_or(false) {
+                replica.order(Order::Reopen(Repair::Nothing));
+            }
+        }));
+    }
+
+    /// Waits for the next turn, or for something that ends the run.
+    pub(super) async fn wait(&mut self, run: &mut Run<'_>) -> Woken {
+        self.pursue_wishes(run);
+        let is_active = run.is_active();
+        let turn =
+            run.replica.turns.next(if is_active { TURN_INTERVAL } else { self.node.turns.idle_interval() });
+        tokio::select! {
+            biased;
+            command = self.commands.recv(), if self.wishes.stop.is_none() => {
+                self.handle_command(command);
+                Woken::Turn
+            }
+            Some(order) = run.orders.recv() => match order {
+                Order::Reopen(repair) => Woken::End(Ok(Next::Open(repair))),
+                Order::HandOver(to) => Woken::HandOver(to),
+            },
+            _ = run.disk.changed() => Woken::End(Ok(Next::Open(Repair::Nothing))),
+            changed = run.metrics.changed() => match changed {
+                Ok(()) => Woken::Turn,
+                Err(_) => Woken::End(run.failure()),
+            },
+            () = run.store.machine.log.activity().group.notified(), if !is_active => {
+                run.hurry();
+                Woken::Turn
+            }
+            () = sleep_until(turn) => Woken::Turn,
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Reads and edits the list of pipelines. Each call goes through the list's leader, so it is linearizable.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::node::Node;
+use super::registry::Folded;
+use super::replica::LEADER_TIMEOUT;
+use crate::listing::{List, Listing, Slot};
+use crate::lock::lock;
+use crate::raft::formats::edit::{Edit, Founding};
+use crate::raft::formats::message::Call;
+use crate::raft::formats::types::Key;
+use crate::raft::storage::wal::closed;
+
+/// How often a call looks whether this node's replica of the list has opened.
+const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+impl Node {
+    /// Makes a call that returns a sequence of the list, and folds the list up to there. Calls `read` before
+    /// the list can be dropped again.
+    async fn reach<T>(&self, call: impl Fn() -> Call, read: impl Fn(&Folded) -> T) -> io::Result<T> {
+        let end = self.call_leader(&Key::REGISTRY, call).await?;
+        let attempts = async {
+            loop {
+                {
+                    let folded = lock(&self.registry.folded);
+                    if folded.next >= end {
+                        return Ok(read(&folded));
+                    }
+                }
+                match self.replica(&Key::REGISTRY).map(|it| it.machine.next.subscribe()) {
+                    Ok(mut next) => drop(next.wait_for(|next| *next >= end).await),
+                    Err(_) => tokio::time::sleep(OPEN_POLL_INTERVAL).await,
+                }
+                let registry = Arc::clone(&self.registry);
+                self.endpoint.world.unblock(move || registry.fold(end)).await?;
+            }
+        };
+        tokio::time::timeout(LEADER_TIMEOUT, attempts)
+            .await
+            .map_err(|_| io::Error::other("this server's replica of the list is behind"))?
+    }
+
+    async fn edit<T>(&self, edit: &Edit, read: impl Fn(&Folded) -> T) -> io::Result<T> {
+        let edit = bytes::Bytes::from(serde_json::to_vec(edit)?);
+        self.reach(|| Call::Publish(edit.clone()), read).await
+    }
+
+    /// Brings this node's list up to date.
+    pub(crate) async fn refresh_list(&self) -> io::Result<()> {
+        self.reach(|| Call::ReadIndex, |_| ()).await
+    }
+
+    pub(crate) async fn list(&self, only: Option<&str>) -> io::Result<List> {
+        let read = |folded: &Folded| match only {
+            None => folded.list.clone(),
+            Some(name) => {
+                let slots =
+                    folded.list.slots.get_key_value(name).map(|(name, slot)| (name.clone(), slot.clone()));
+                List {
+                    slots: slots.into_iter().collect(),
+                    tombstones: folded.list.tombstones.clone(),
+                    ..List::default()
+                }
+            }
+        };
+        self.reach(|| Call::ReadIndex, read).await
+    }
+
+    /// The edit may be published twice, so the slot shows whether it has counted.
+    pub(crate) async fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> io::Result<bool> {
+        let edit = Edit::Put { name: name.to_owned(), listing: listing.clone(), revision: slot.revision };
+        self.edit(&edit, |folded| folded.list.slots.get(name).and_then(Slot::listing) == Some(listing)).await
+    }
+
+    pub(crate) async fn put_tombstone(&self, name: &str, id: u64) -> io::Result<()> {
+        self.edit(&Edit::Delete { name: name.to_owned(), id }, |_| ()).await
+    }
+
+    /// Returns the founding that counts, which may be an earlier one.
+    pub(crate) async fn record_founding(&self, group: &Key, founding: Founding) -> io::Result<Founding> {
+        let edit = Edit::Found { group: group.clone(), founding };
+        self.edit(&edit, |folded| folded.foundings.get(group).cloned()).await?.ok_or_else(closed)
+    }
+
+    /// Returns false if the cluster has no voter with this name.
+    pub(crate) async fn remove_voter(&self, name: &str) -> io::Result<bool> {
+        self.refresh_list().await?;
+        if !self.replica(&Key::REGISTRY)?.members().voting().any(|(_, voter)| voter.name == name) {
+            return Ok(false);
+        }
+        self.call_leader(&Key::REGISTRY, || Call::Remove(name.to_owned())).await.map(|_| true)
+    }
+
+    /// Waits until the list has changed since the last call.
+    pub(crate) async fn wait_for_list(&self) {
+        loop {
+            let known = {
+                let mut folded = lock(&self.registry.folded);
+                if std::mem::take(&mut folded.has_changed) {
+                    return;
+                }
+                folded.next
+            };
+            let Ok(mut next) = self.replica(&Key::REGISTRY).map(|it| it.machine.next.subscribe()) else {
+                break;
+            };
+            let registry = Arc::clone(&self.registry);
+            let has_more = next.wait_for(|next| *next > known).await.is_ok();
+            if !has_more {
+                break;
+            }
+            let folded = self.endpoint.world.unblock(move || registry.fold(known + 1)).await;
+            if !matches!(folded, Ok(true)) {
+                break;
+            }
+        }
+        std::future::pending().await
+    }
+}

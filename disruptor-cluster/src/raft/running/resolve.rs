@@ -1,0 +1,30 @@
+//! Makes one replica's history authoritative, at an operator's request.
+
+use std::io;
+
+use super::node::Node;
+use super::replica::{Order, Replica};
+use crate::raft::formats::message::Standing;
+use crate::raft::formats::types::{History, Key};
+use crate::raft::storage::store::Repair;
+use crate::raft::transport::link::lost;
+
+impl Replica {
+    /// Makes this replica the only voter of a history that replaces all others.
+    pub(crate) async fn resolve(&self, node: &Node) -> io::Result<()> {
+        self.endpoint.identity.note_lost_peers();
+        let mut all = self.survey(false).await;
+        let own = self.standing();
+        let cluster = match self.key == Key::REGISTRY {
+            true => own.lineage().map_or_else(|| fastrand::u64(..), |it| it.cluster),
+            false => node.cluster_id().or(own.lineage().map(|it| it.cluster)).ok_or_else(lost)?,
+        };
+        all.push(own);
+        let generation =
+            all.iter().filter_map(Standing::lineage).map(|it| it.generation + 1).max().unwrap_or(1);
+        let term = all.iter().map(|it| it.past.nats_epoch().max(it.vote.term)).max();
+        tracing::debug!(group = self.key.name, generation, "this replica becomes authoritative");
+        self.order(Order::Reopen(Repair::Seed(History::begin(cluster, generation), term.unwrap_or(0))));
+        Ok(())
+    }
+}

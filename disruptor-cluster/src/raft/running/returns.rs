@@ -1,0 +1,54 @@
+//! Lets a leader keep its place across a change of settings, which makes it reopen its replica.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
+
+use crate::lock::lock;
+use crate::raft::formats::message::Request;
+use crate::raft::formats::types::{DiskId, Key};
+use crate::raft::transport::endpoint::Endpoint;
+
+/// How long the other replicas leave the election to a leader that reopens its replica.
+const RETURN_TIME: Duration = Duration::from_secs(5);
+
+/// A leader that is about to stand again.
+#[derive(Clone, Copy)]
+pub(crate) struct Returning {
+    pub(crate) disk: DiskId,
+    /// The term that it has led.
+    pub(crate) term: u64,
+    until: Instant,
+}
+
+/// The leaders that a node's groups wait for.
+#[derive(Default)]
+pub(crate) struct Returns(Mutex<BTreeMap<Key, Returning>>);
+
+impl Returns {
+    pub(crate) fn expect(&self, key: Key, disk: DiskId, term: u64) {
+        let now = Instant::now();
+        let mut all = lock(&self.0);
+        all.retain(|_, returning| now < returning.until);
+        all.insert(key, Returning { disk, term, until: now + RETURN_TIME });
+    }
+
+    /// Asks all replicas to wait for this node's. One that doesn't hear of it may win, which costs only a
+    /// handover.
+    pub(crate) async fn announce(&self, endpoint: &Endpoint, key: &Key, term: u64) {
+        self.expect(key.clone(), endpoint.identity.id(), term);
+        let peers = endpoint.peers.all();
+        let request = Request::Returning(key.clone(), term);
+        join_all(peers.iter().map(|peer| timeout(endpoint.settings.lease, peer.link.call(&request)))).await;
+    }
+
+    /// Returns the leader that a group waits for, unless its server has gone.
+    pub(crate) fn awaited(&self, endpoint: &Endpoint, key: &Key) -> Option<Returning> {
+        let returning = *lock(&self.0).get(key)?;
+        let is_here = returning.disk == endpoint.identity.id() || endpoint.peers.get(returning.disk).is_ok();
+        (is_here && Instant::now() < returning.until).then_some(returning)
+    }
+}

@@ -1,0 +1,115 @@
+//! A leader's side of the calls that its followers keep open. Both sides notice when such a call fails, so an
+//! idle group needs no heartbeats.
+
+use std::io;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use tokio::time::Instant;
+
+use super::replica::{Replica, not_leader};
+use crate::raft::formats::message::{Reply, Report, View};
+use crate::raft::formats::types::{Member, ReplicaId, next_index};
+use crate::raft::transport::watchers::{Watcher, Watchers};
+
+/// A follower that lacks a committed entry for this long is told where the leader's events end.
+const LAG_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Marks a follower as gone when its call ends, even if the connection fails.
+struct Leaving<'a> {
+    watchers: &'a Watchers,
+    follower: ReplicaId,
+    call: u64,
+}
+
+impl Drop for Leaving<'_> {
+    fn drop(&mut self) {
+        self.watchers.send_modify(|all| {
+            if let Some(watcher) = all.get_mut(&self.follower)
+                && watcher.call == self.call
+            {
+                watcher.left = Some(Instant::now());
+            }
+        });
+    }
+}
+
+impl Replica {
+    /// Counts the caller as a follower, until the view differs from the one that it knows.
+    pub(super) async fn hold_watch(
+        &self,
+        caller: &Member,
+        report: Report,
+        known: Option<View>,
+    ) -> io::Result<Reply> {
+        let vote = self.leading().ok_or_else(not_leader)?;
+        let id = report.replica;
+        let call = fastrand::u64(..);
+        // A replica's id never moves to another disk, so the caller is a copy of that member.
+        if self.members().all.get(&id).is_some_and(|member| member.disk != caller.disk) {
+            return Err(io::Error::other("another server has this replica's id"));
+        }
+        self.watchers.send_modify(|all| {
+            // A replica that has taken a new id keeps its connection, so its earlier call would never end.
+            all.retain(|_, it| it.member.disk != caller.disk);
+            all.insert(id, Watcher { member: caller.clone(), report, call, left: None });
+        });
+        let _leaving = Leaving { watchers: &self.watchers, follower: id, call };
+        if known.is_none() {
+            self.greet(id).await?;
+        }
+        let mut metrics = self.raft.server_metrics();
+        let mut serving = self.is_serving.subscribe();
+        let mut watchers = self.watchers.subscribe();
+        let mut peers = self.endpoint.peers.connected.subscribe();
+        while self.leading() == Some(vote)
+            && watchers.borrow_and_update().get(&id).is_some_and(|it| it.call == call)
+        {
+            let is_serving = *serving.borrow_and_update() == Some(true);
+            let is_reached = self.endpoint.peers.get(caller.disk).is_ok();
+            let view = View { is_serving, is_member: self.members().all.contains_key(&id), is_reached };
+            if is_reached && known.is_some_and(|known| !known.is_reached) {
+                // The first greeting found no connection.
+                self.greet(id).await?;
+            }
+            if Some(view) != known {
+                return Ok(Reply::View(view, self.machine.stream.committed()));
+            }
+            tokio::select! {
+                biased;
+                changed = metrics.changed() => changed.map_err(|_| not_leader())?,
+                _ = serving.changed() => {}
+                _ = watchers.changed() => {}
+                _ = peers.changed() => {}
+            }
+        }
+        Err(not_leader())
+    }
+
+    /// Returns the end of this leader's events, as soon as the follower falls behind.
+    pub(super) async fn hold_lag_watch(&self, follower: ReplicaId) -> io::Result<Reply> {
+        let mut applied = self.machine.next.subscribe();
+        let mut serving = self.is_serving.subscribe();
+        while self.leading().is_some() {
+            applied.mark_unchanged();
+            let committed = next_index(self.machine.log.state().committed);
+            tokio::time::sleep(LAG_INTERVAL).await;
+            if self.matched().get(&follower).is_none_or(|next| *next < committed) {
+                return Ok(Reply::Sequence(self.machine.stream.committed()));
+            }
+            tokio::select! {
+                biased;
+                _ = serving.wait_for(Option::is_none) => {}
+                () = self.wait_until(|| self.leading().is_none()) => {}
+                _ = applied.changed() => {}
+            }
+        }
+        Err(not_leader())
+    }
+
+    /// Sends a heartbeat, because the follower may have missed or lost entries, or have a higher vote.
+    async fn greet(&self, follower: ReplicaId) -> io::Result<()> {
+        self.raft.trigger().reset_backoff([follower]).await.map_err(io::Error::other)?;
+        self.raft.trigger().heartbeat().await.map_err(io::Error::other)
+    }
+}

@@ -1,0 +1,82 @@
+//! Examines a damaged replica's files, and takes the last resort on them. Nothing is erased. Everything here
+//! waits for the disk.
+
+use std::io;
+
+use disruptor_engine::{Damage, files};
+use disruptor_journal::Error as JournalError;
+use disruptor_journal::tools::{Gap, Truncation};
+
+use super::site::Site;
+use crate::raft::formats::checkpoint::Checkpoint;
+use crate::replication::move_aside;
+use crate::replication::repair::{self, Part};
+
+/// What the disk says about some damage.
+#[derive(Clone)]
+pub(crate) struct Diagnosis {
+    pub(crate) part: Part,
+    pub(crate) checkpoint: Checkpoint,
+    /// For a journal: its gap, or `None` if it has none. An error means that too little is left to tell.
+    pub(crate) gap: Result<Option<Gap>, ()>,
+}
+
+impl Site {
+    pub(crate) fn diagnose(&self, damage: &Damage) -> io::Result<Diagnosis> {
+        let part = Part::of(&self.directory, damage);
+        let checkpoint = self.checkpoint()?;
+        let gap = match part.journal(&self.directory) {
+            Some(journal) => repair::find_gap(&journal, damage).map_err(drop),
+            None => Ok(None),
+        };
+        Ok(Diagnosis { part, checkpoint, gap })
+    }
+
+    /// Does without the damaged part, and returns the end of a line for the log that says so.
+    pub(crate) fn give_up(&self, diagnosis: &Diagnosis, is_recovery: bool) -> io::Result<String> {
+        let path = match &diagnosis.part {
+            Part::Events => return self.cut(is_recovery),
+            // Only an empty replica gets the leader's timers, unless its own log still has them all.
+            Part::Timers if !is_recovery && !diagnosis.checkpoint.is_blank() => return self.begin_again(),
+            Part::Timers => self.directory.join("timers"),
+            Part::DeadLetters => self.directory.join("dead"),
+            Part::Consumer(name) => self.directory.join("consumers").join(name),
+        };
+        // The vote goes first, because nothing else shows afterwards that the part is missing. Before the first
+        // checkpoint, the log brings the part back, and may have entries that a majority needs.
+        if !diagnosis.checkpoint.is_blank() {
+            self.write_checkpoint(&diagnosis.checkpoint.renewed())?;
+        }
+        files::remove_witness(&path)?;
+        if !path.exists() {
+            return Ok("does without it until it has caught up".to_owned());
+        }
+        Ok(format!("does without it until it has caught up; it is now in {}", move_aside(&path)?.display()))
+    }
+
+    /// Cuts the journal at its damage. If it then lacks what the checkpoint covers, [`Site::open`] takes the
+    /// replica's vote. A journal whose oldest events are lost is of use only if it `may_begin_later`.
+    fn cut(&self, may_begin_later: bool) -> io::Result<String> {
+        let journal = self.directory.join("journal");
+        let truncation = match Truncation::plan(&journal, None) {
+            Err(JournalError::Damaged(_) | JournalError::NoJournal { .. }) => return self.begin_again(),
+            Err(JournalError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                return self.begin_again();
+            }
+            planned => planned.map_err(io::Error::other)?,
+        };
+        let lacks_start = truncation
+            .damage()
+            .is_some_and(|damage| *damage.path < *truncation.place().0 && !damage.path.exists());
+        if lacks_start && !may_begin_later {
+            return self.begin_again();
+        }
+        let end = truncation.end();
+        truncation.apply().map_err(io::Error::other)?;
+        Ok(format!("gets the events from {end} on again; it keeps the old ones as *.cut"))
+    }
+
+    fn begin_again(&self) -> io::Result<String> {
+        Ok(format!("is fetched again; the old one is in {}", move_aside(&self.directory)?.display()))
+    }
+}

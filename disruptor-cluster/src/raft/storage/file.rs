@@ -1,0 +1,37 @@
+//! Small files with a checksum, which are replaced as a whole.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use disruptor_engine::files;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::raft::formats::types::encode;
+
+const FORMAT: u8 = 1;
+
+/// Replaces a file with the CRC-32C of the rest, the format, and the value.
+pub(crate) fn write_file(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let mut bytes = encode(value, vec![0, 0, 0, 0, FORMAT]);
+    let checksum = crc32c::crc32c(&bytes[4..]);
+    bytes[..4].copy_from_slice(&checksum.to_le_bytes());
+    files::replace(path, &bytes)
+}
+
+/// Returns `None` if there is no such file, and [`ErrorKind::InvalidData`] if it is damaged.
+pub(crate) fn read_file<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read?,
+    };
+    let damaged = || io::Error::new(ErrorKind::InvalidData, format!("{} is damaged", path.display()));
+    let intact = bytes.split_first_chunk().filter(|(sum, rest)| crc32c::crc32c(rest).to_le_bytes() == **sum);
+    match intact.ok_or_else(damaged)?.1 {
+        [FORMAT, value @ ..] => postcard::from_bytes(value).map(Some).map_err(|_| damaged()),
+        _ => {
+            Err(io::Error::other(format!("a newer version wrote {}, so upgrade this server", path.display())))
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Where a replica's files are, whether or not they are open.
+//!
+//! | in the stream's directory | content |
+//! |---|---|
+//! | `raft/checkpoint` | a [`Checkpoint`] |
+//! | `raft/log-ID/` | the log of the replica with this id |
+//! | `raft/partial` | empty; it exists from the beginning of a catch-up to its end |
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use disruptor_engine::Options;
+use tokio::time::Instant;
+
+use super::file::{read_file, write_file};
+use super::identity::Identity;
+use crate::lock::lock;
+use crate::raft::formats::checkpoint::Checkpoint;
+use crate::raft::formats::types::{Key, ReplicaId};
+use crate::raft::world::World;
+use crate::replication::checkpoint::RAFT_DIRECTORY;
+
+/// How long a recovery waits for damaged replicas to open.
+pub(crate) const HEALING_TIME: Duration = Duration::from_secs(10);
+
+/// What the sites of a node share.
+pub(crate) struct Storage {
+    pub(crate) world: Arc<dyn World>,
+    pub(crate) identity: Arc<Identity>,
+    /// Each open log has a clone.
+    pub(crate) open_logs: Arc<()>,
+}
+
+/// Where a replica is stored.
+pub(crate) struct Site {
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) key: Key,
+    pub(crate) directory: PathBuf,
+    pub(crate) options: Options,
+    /// Until when an operator lets the replica do without what is damaged.
+    gives_up_until: Mutex<Option<Instant>>,
+}
+
+pub(crate) fn log_name(replica: ReplicaId) -> String {
+    format!("log-{replica:016x}")
+}
+
+impl Site {
+    pub(crate) fn new(storage: Arc<Storage>, key: Key, directory: PathBuf, options: Options) -> Self {
+        Self { storage, key, directory, options, gives_up_until: Mutex::default() }
+    }
+
+    pub(crate) fn raft(&self) -> PathBuf {
+        self.directory.join(RAFT_DIRECTORY)
+    }
+
+    pub(crate) fn checkpoint_path(&self) -> PathBuf {
+        self.raft().join("checkpoint")
+    }
+
+    pub(crate) fn partial_path(&self) -> PathBuf {
+        self.raft().join("partial")
+    }
+
+    /// Runs a job that waits for the disk.
+    pub(crate) fn unblock<T: Send + 'static, F: FnOnce(&Self) -> T + Send + 'static>(
+        self: &Arc<Self>,
+        job: F,
+    ) -> impl Future<Output = T> + Send + use<T, F> {
+        let site = Arc::clone(self);
+        self.storage.world.unblock(move || job(&site))
+    }
+
+    pub(crate) fn checkpoint(&self) -> io::Result<Checkpoint> {
+        read_file(&self.checkpoint_path())?.ok_or_else(|| ErrorKind::NotFound.into())
+    }
+
+    pub(crate) fn write_checkpoint(&self, checkpoint: &Checkpoint) -> io::Result<()> {
+        write_file(&self.checkpoint_path(), checkpoint)
+    }
+
+    /// Whether a catch-up has begun and not ended, so that the stream may lack consumers, timers or dead
+    /// letters.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.partial_path().exists()
+    }
+
+    /// Lets the replica do without what is damaged, if no other replica has it.
+    pub(crate) fn let_give_up(&self) {
+        *lock(&self.gives_up_until) = Some(Instant::now() + 2 * HEALING_TIME);
+    }
+
+    pub(crate) fn may_give_up(&self) -> bool {
+        lock(&self.gives_up_until).is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Removes the logs of the ids that the replica had before.
+    pub(crate) fn remove_old_logs(&self, replica: ReplicaId) {
+        for log in self.logs().iter().filter(|log| !log.ends_with(log_name(replica))) {
+            // A log that stays only wastes space.
+            let _ = fs::remove_dir_all(log);
+        }
+    }
+
+    /// Returns the directories of the logs that can be listed.
+    pub(crate) fn logs(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.raft()).into_iter().flatten().flatten();
+        let logs = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("log-"));
+        logs.map(|entry| entry.path()).collect()
+    }
+}

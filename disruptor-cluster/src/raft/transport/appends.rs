@@ -1,0 +1,249 @@
+//! Sends a leader's entries and commits to one follower.
+//!
+//! Appends don't wait for replies, but arrive in their order, because they share a connection. Any error ends
+//! the stream of appends, and openraft then begins another one from what the follower has confirmed.
+//!
+//! Announcing a commit costs the follower a wake-up, so that is delayed. The last commit must still be
+//! announced, so only a request whose own entries will cause another one may leave it out.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, Stream, StreamExt};
+use openraft::errors::RPCError;
+use openraft::network::{NetStreamAppend, RPCOption};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, Sleep};
+
+use super::link::{Link, Pending, unexpected};
+use super::network::{Client, Network, unreachable};
+use crate::raft::formats::message::{Protocol, Reply};
+use crate::raft::formats::types::{Ballot, Types, content_bytes};
+
+/// From this size on, the cost of a batch depends more on its bytes than on what each append costs anyway.
+pub(crate) const BULK_BYTES: usize = 8 << 10;
+
+/// Followers hear of commits at most this often, so that they apply several entries with each wake-up. Only
+/// a linearizable query on a follower waits for that. An append without entries only announces a commit, so it
+/// waits for one with entries.
+const COMMIT_DELAY: Duration = Duration::from_millis(5);
+
+/// The same while appends of [`BULK_BYTES`] follow each other. A follower's stages then find more in their caches.
+const BULK_COMMIT_DELAY: Duration = Duration::from_millis(20);
+
+/// After an append of this size, a follower doesn't [trail](Trailing), because larger ones would save little.
+const MAX_TRAILING_BYTES: usize = 512 << 10;
+
+const MAX_IN_FLIGHT_APPENDS: usize = 64;
+const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
+
+/// How long an append may take, plus a microsecond for each byte. openraft purges no entry that is in flight,
+/// so a follower with a hung disk would otherwise fill the leader's memory.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Appended = Result<AppendResult<Types>, RPCError<Types>>;
+
+impl NetStreamAppend<Types> for Client {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RPCError<Types>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+    {
+        Box::pin(async move {
+            // openraft waits out its backoff before it yields the first request.
+            let mut input = input.fuse();
+            let Some(first) = input.next().await else { return Ok(futures_util::stream::empty().boxed()) };
+            let mut appends = Appends {
+                client: self,
+                link: self.link().map_err(unreachable)?,
+                input,
+                flights: VecDeque::new(),
+                bytes: 0,
+                heard: Instant::now(),
+                held: None,
+                announced: None,
+                trailing: None,
+                timer: Box::pin(tokio::time::sleep(APPEND_TIMEOUT)),
+                has_failed: false,
+            };
+            appends.send(first);
+            Ok(appends.boxed())
+        })
+    }
+}
+
+struct Flight {
+    reply: Pending,
+    vote: Ballot,
+    /// What the follower had acknowledged when the request was sent.
+    acknowledged: u64,
+    bytes: usize,
+}
+
+/// If the leader has few cores, one follower that commits don't need gets its entries only as often as it hears
+/// of commits. It then syncs and replies once for several batches. If another replica stalls, a commit waits for
+/// up to that delay, after which this follower is needed, and stops trailing.
+struct Trailing<'a> {
+    _permit: SemaphorePermit<'a>,
+    /// It gets no entries before this time.
+    until: Option<Instant>,
+}
+
+/// A request without entries, which waits for one with entries to replace it.
+struct Held {
+    request: AppendEntriesRequest<Types>,
+    due: Instant,
+}
+
+/// Sends appends without waiting for replies, and yields the replies in order.
+struct Appends<'a, S> {
+    client: &'a Client,
+    link: Arc<Link>,
+    input: futures_util::stream::Fuse<S>,
+    flights: VecDeque<Flight>,
+    bytes: usize,
+    /// When the oldest flight became the oldest.
+    heard: Instant,
+    held: Option<Held>,
+    /// When a request last announced a commit.
+    announced: Option<Instant>,
+    trailing: Option<Trailing<'a>>,
+    timer: Pin<Box<Sleep>>,
+    /// An error ends the stream. A former leader's openraft polls it to its end, and purges nothing before
+    /// that.
+    has_failed: bool,
+}
+
+impl<S> Appends<'_, S> {
+    fn send(&mut self, request: AppendEntriesRequest<Types>) {
+        let vote = request.vote.into();
+        let bytes = request.entries.iter().map(content_bytes).sum();
+        let is_bulk = request.entries.iter().any(|entry| content_bytes(entry) >= BULK_BYTES);
+        let now = Instant::now();
+        // The commit of this request's own entries causes another request, so the last commit is announced.
+        let is_uncommitted = request.entries.last().map(|it| it.log_id) > request.leader_commit;
+        let delay = if is_bulk { BULK_COMMIT_DELAY } else { COMMIT_DELAY };
+        let log = &self.client.network.log;
+        if let Some(trailing) = &mut self.trailing {
+            let has_all =
+                request.entries.last().is_some_and(|it| Some(it.log_id.into()) == log.state().last());
+            trailing.until = (has_all && bytes < MAX_TRAILING_BYTES).then(|| now + delay);
+        }
+        let announces = !is_uncommitted || self.announced.is_none_or(|at| now - at >= delay);
+        if announces {
+            self.announced = Some(now);
+        }
+        let previous = request.prev_log_id.map(Into::into);
+        let committed = if announces { request.leader_commit.map(Into::into) } else { None };
+        let entries = request.entries.into_iter().map(Into::into).collect();
+        let checked = log.stream().checked();
+        let reply =
+            self.client.send(&self.link, Protocol::Append { vote, previous, entries, committed, checked });
+        if self.flights.is_empty() {
+            self.heard = now;
+        }
+        self.flights.push_back(Flight { reply, vote, acknowledged: self.client.acknowledged(vote), bytes });
+        self.bytes = self.bytes + bytes;
+        self.held = None;
+    }
+
+    fn fail(&mut self, error: io::Error) -> RPCError<Types> {
+        self.has_failed = true;
+        unreachable(error).into()
+    }
+
+    fn trails_until(&self) -> Option<Instant> {
+        self.trailing.as_ref()?.until
+    }
+
+    fn settle(&mut self, reply: io::Result<Reply>) -> io::Result<AppendResult<Types>> {
+        let Flight { vote, acknowledged, bytes, .. } = self.flights.pop_front().expect("it has replied");
+        self.bytes = self.bytes - bytes;
+        self.heard = Instant::now();
+        assert!(self.bytes == 0 || !self.flights.is_empty(), "only appends in flight count as bytes");
+        match self.client.check(reply?)? {
+            Reply::Appended(last) => {
+                self.client.acknowledge(vote, last);
+                let Network { endpoint, log, trailing, .. } = &self.client.network;
+                // The other replicas have committed these entries, so they are a majority without this one.
+                let is_spare = endpoint.has_few_cores && last <= log.state().committed;
+                if !is_spare {
+                    self.trailing = None;
+                } else if let Ok(_permit) = trailing.try_acquire() {
+                    self.trailing = Some(Trailing { _permit, until: None });
+                }
+                Ok(Ok(last.map(Into::into)))
+            }
+            // openraft must not hear of this: it would panic, or count on a replica that forgets.
+            Reply::Conflict(id) if id.index < acknowledged => {
+                drop(self.client.send(&self.link, Protocol::Forgot));
+                Err(io::Error::other("the follower has lost entries that it had acknowledged"))
+            }
+            Reply::Conflict(id) => Ok(Err(AppendError::Conflict { log_id: id.into(), hint: None })),
+            Reply::Vote(higher) => Ok(Err(AppendError::HigherVote(higher.into()))),
+            _ => Err(unexpected()),
+        }
+    }
+}
+
+impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'_, S> {
+    type Item = Appended;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Appended>> {
+        let this = &mut *self;
+        if this.has_failed {
+            return Poll::Ready(None);
+        }
+        loop {
+            while this.trails_until().is_none()
+                && this.flights.len() < MAX_IN_FLIGHT_APPENDS
+                && this.bytes < MAX_IN_FLIGHT_BYTES
+                && let Poll::Ready(Some(request)) = this.input.poll_next_unpin(context)
+            {
+                if request.entries.is_empty() {
+                    let due = this.held.take().map_or_else(|| Instant::now() + COMMIT_DELAY, |held| held.due);
+                    this.held = Some(Held { request, due });
+                } else {
+                    this.send(request);
+                }
+            }
+            if let Some(Poll::Ready(reply)) = this.flights.front_mut().map(|it| it.reply.poll_unpin(context))
+            {
+                return Poll::Ready(Some(this.settle(reply).map_err(|error| this.fail(error))));
+            }
+            let timeout = this
+                .flights
+                .front()
+                .map(|it| this.heard + APPEND_TIMEOUT + Duration::from_micros(it.bytes as u64));
+            let dues = [timeout, this.held.as_ref().map(|held| held.due), this.trails_until()];
+            let Some(due) = dues.into_iter().flatten().min() else {
+                return if this.input.is_done() { Poll::Ready(None) } else { Poll::Pending };
+            };
+            // A timer that is too early stays as it is, because setting it costs a system call.
+            if due < this.timer.deadline() || this.timer.is_elapsed() && due > this.timer.deadline() {
+                this.timer.as_mut().reset(due);
+            }
+            ready!(this.timer.as_mut().poll(context));
+            let now = Instant::now();
+            if timeout.is_some_and(|timeout| timeout <= now) {
+                return Poll::Ready(Some(Err(this.fail(io::ErrorKind::TimedOut.into()))));
+            }
+            if let Some(trailing) = &mut this.trailing {
+                trailing.until.take_if(|until| *until <= now);
+            }
+            if let Some(held) = this.held.take_if(|held| held.due <= now) {
+                this.send(held.request);
+            }
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Dials and accepts the connections of a node.
+//!
+//! Each node dials every address that it knows: those in its settings, those of the nodes that dial it, and
+//! those that its peers know. So a new node, or one with a new address, only has to reach one peer.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use disruptor_engine::supervise::Backoff;
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::endpoint::Endpoint;
+use super::greeting::{Greeting, read_greeting, write_greeting};
+use super::link::{Link, PING, lost};
+use super::peers::{Address, Peer};
+use crate::lock::lock;
+use crate::raft::formats::types::Member;
+use crate::raft::world::{Opening, Socket};
+
+/// The limits for connections whose peer isn't authenticated yet.
+const MAX_OPENING: usize = 256;
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A connection for bulk data decides no election, so it may be silent for longer.
+const BULK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long an address is dialled in vain, unless it is in the settings or belongs to a member.
+const ADDRESS_LIFETIME: Duration = Duration::from_secs(60);
+
+const DIAL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+
+/// A request from another node.
+pub(crate) struct Incoming {
+    pub(crate) caller: Arc<Member>,
+    /// Takes the reply, under the same number.
+    pub(crate) link: Arc<Link>,
+    pub(crate) number: u64,
+    pub(crate) request: Bytes,
+}
+
+impl Endpoint {
+    /// Starts the tasks that keep the connections. Each request gets a task that runs `respond`.
+    pub(crate) fn start<R, F>(self: &Arc<Self>, respond: R)
+    where
+        R: Fn(Incoming) -> F + Clone + Send + Sync + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.spawn(Arc::clone(self).keep_accepting(respond));
+        let learned = lock(&self.learned).peers.clone();
+        for address in self.settings.peers.values().chain(learned.values()) {
+            self.add_address(address);
+        }
+        self.spawn(Arc::clone(self).keep_learning());
+    }
+
+    /// Keeps a connection to this address.
+    fn add_address(self: &Arc<Self>, address: &str) {
+        let mut addresses = lock(&self.peers.addresses);
+        if address != self.address && !addresses.contains_key(address) {
+            let retry = Arc::clone(&addresses.entry(address.to_owned()).or_default().retry);
+            self.spawn(Arc::clone(self).keep_dialling(address.to_owned(), retry));
+        }
+    }
+
+    async fn keep_dialling(self: Arc<Self>, address: String, retry: Arc<Notify>) {
+        let is_configured = self.settings.peers.values().any(|known| *known == address);
+        let mut backoff = DIAL_BACKOFF;
+        let mut useful_at = Instant::now();
+        while is_configured || useful_at.elapsed() < ADDRESS_LIFETIME || self.has_member_at(&address) {
+            match self.dial(&address, self.settings.lease).await {
+                Ok((socket, greeting)) => {
+                    self.keep_peer(&address, socket, &greeting).await;
+                    backoff = DIAL_BACKOFF;
+                    useful_at = Instant::now();
+                }
+                Err(error) => self.peers.update(&address, |it| it.failure = Some(error)),
+            }
+            let _ = timeout(backoff.next_delay(), retry.notified()).await;
+        }
+        lock(&self.peers.addresses).remove(&address);
+    }
+
+    /// Lets this node call a peer that it has dialled, until the connection fails.
+    async fn keep_peer(&self, address: &str, socket: Socket, greeting: &Greeting) {
+        let link = Arc::<Link>::default();
+        tracing::info!(node = self.settings.node, peer = greeting.name, "connected");
+        let peer = Peer {
+            member: greeting.member(),
+            url: greeting.url.clone(),
+            link: Arc::clone(&link),
+            address: address.to_owned(),
+            bulk: Default::default(),
+        };
+        self.peers.update(address, |it| it.failure = None);
+        self.peers.connected.send_modify(|all| _ = all.insert(address.to_owned(), Arc::new(peer)));
+        let error = self.run_link(&link, socket, greeting, |number, reply| link.settle(number, reply)).await;
+        self.peers.connected.send_modify(|all| _ = all.remove(address));
+        *lock(&self.peers.last_loss) = Some(Instant::now());
+        tracing::info!(node = self.settings.node, peer = greeting.name, %error, "disconnected");
+    }
+
+    fn greeting(&self, timeout: Duration, is_outdated: bool) -> Greeting {
+        let connected = self.peers.connected.borrow();
+        let is_alive = |(address, it): &(&String, &Address)| {
+            connected.contains_key(*address) || it.heard.is_some_and(|at| at.elapsed() < ADDRESS_LIFETIME)
+        };
+        let known = lock(&self.peers.addresses).iter().filter(is_alive).map(|it| it.0.clone()).collect();
+        Greeting {
+            cluster: self.settings.cluster.clone(),
+            name: self.settings.node.clone(),
+            url: self.settings.url.clone(),
+            address: self.address.clone(),
+            lineage: self.identity.lineage(),
+            known,
+            timeout,
+            is_outdated,
+        }
+    }
+
+    async fn dial(self: &Arc<Self>, address: &str, silence: Duration) -> io::Result<(Socket, Greeting)> {
+        let opening = self.world.dial(address).await?;
+        let own = self.greeting(silence, false);
+        let open = async {
+            let mut socket = opening.await?;
+            write_greeting(&mut socket, &own).await?;
+            read_greeting(&mut socket).await.map(|greeting| (socket, greeting))
+        };
+        let silent = |_| io::Error::new(ErrorKind::TimedOut, "it doesn't respond");
+        let (socket, greeting) = timeout(OPEN_TIMEOUT, open).await.map_err(silent)??;
+        self.check(&greeting)?;
+        if greeting.is_outdated {
+            self.identity.renew(own.lineage.disk);
+        }
+        // An outdated peer learns that when it dials this node.
+        if !self.identity.admit(&greeting.lineage) || own.lineage.disk != self.identity.id() {
+            return Err(io::Error::other("one of the two disks is an outdated copy"));
+        }
+        self.identity.add_voucher(greeting.lineage.disk);
+        for address in &greeting.known {
+            self.add_address(address);
+        }
+        Ok((socket, greeting))
+    }
+
+    fn check(&self, peer: &Greeting) -> io::Result<()> {
+        if peer.cluster != self.settings.cluster {
+            let reason = format!("it belongs to the cluster `{}`", peer.cluster.escape_debug());
+            return Err(io::Error::new(ErrorKind::InvalidData, reason));
+        }
+        if peer.lineage.disk == self.identity.id() {
+            // A clone that knows it is a copy gives way. Otherwise, the other nodes tell it from its original.
+            if peer.name != self.settings.node && self.identity.is_in_doubt() {
+                self.identity.renew(peer.lineage.disk);
+            }
+            return Err(io::Error::other("it is this server, or a clone of it"));
+        }
+        Ok(())
+    }
+
+    /// Runs a connection until it fails, or this node takes a new id.
+    async fn run_link(
+        &self,
+        link: &Link,
+        socket: Socket,
+        peer: &Greeting,
+        mut receive: impl FnMut(u64, Bytes),
+    ) -> io::Error {
+        let receive = |number, body: Bytes| match number {
+            PING => {
+                if let Ok(stamp) = postcard::from_bytes(&body) {
+                    self.identity.note(peer.lineage.disk, stamp);
+                }
+            }
+            _ => receive(number, body),
+        };
+        let mut disk = self.identity.disk.subscribe();
+        let silence = peer.timeout.max(self.settings.lease);
+        tokio::select! {
+            biased;
+            error = link.run(socket, silence, || self.identity.stamp(), receive) => error,
+            _ = disk.changed() => io::Error::other("this server has a new id"),
+        }
+    }
+
+    /// Returns the connection for bulk data to a peer.
+    pub(crate) async fn bulk(self: &Arc<Self>, peer: &Peer) -> io::Result<Arc<Link>> {
+        let mut bulk = peer.bulk.lock().await;
+        if let Some(link) = bulk.as_ref().filter(|link| !link.is_closed()) {
+            return Ok(Arc::clone(link));
+        }
+        let (socket, greeting) = self.dial(&peer.address, BULK_TIMEOUT).await?;
+        if greeting.lineage.disk != peer.member.disk {
+            return Err(lost());
+        }
+        let endpoint = Arc::clone(self);
+        let link = Arc::clone(bulk.insert(Arc::default()));
+        let running = Arc::clone(&link);
+        self.spawn(async move {
+            let settle = |number, reply| running.settle(number, reply);
+            // It ends with the peer's entry, unless a transfer still uses it.
+            let is_unused = async {
+                while Arc::strong_count(&running) > 1 {
+                    tokio::time::sleep(BULK_TIMEOUT).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = endpoint.run_link(&running, socket, &greeting, settle) => {}
+                () = is_unused => {}
+            }
+        });
+        Ok(link)
+    }
+
+    async fn keep_accepting<R, F>(self: Arc<Self>, respond: R)
+    where
+        R: Fn(Incoming) -> F + Clone + Send + Sync + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let opening = Arc::new(Semaphore::new(MAX_OPENING));
+        loop {
+            let permit = Arc::clone(&opening).acquire_owned().await.expect("it is never closed");
+            let Ok(socket) = self.world.accept().await else {
+                // The process has run out of files.
+                tokio::time::sleep(self.settings.lease).await;
+                continue;
+            };
+            let endpoint = Arc::clone(&self);
+            let respond = respond.clone();
+            self.spawn(async move {
+                let greeted = timeout(OPEN_TIMEOUT, endpoint.greet(socket)).await;
+                drop(permit);
+                if let Ok(Ok((socket, greeting))) = greeted {
+                    endpoint.answer(socket, &greeting, respond).await;
+                }
+            });
+        }
+    }
+
+    async fn greet(self: &Arc<Self>, socket: Opening) -> io::Result<(Socket, Greeting)> {
+        let mut socket = socket.await?;
+        let peer = read_greeting(&mut socket).await?;
+        let checked = self.check(&peer);
+        let is_outdated = checked.is_ok() && !self.identity.admit(&peer.lineage);
+        let own = self.greeting(peer.timeout.max(self.settings.lease), is_outdated);
+        write_greeting(&mut socket, &own).await?;
+        checked?;
+        self.add_address(&peer.address);
+        self.peers.update(&peer.address, |it| {
+            it.heard = Some(Instant::now());
+            // An outdated pair would otherwise wake each other without end.
+            if !is_outdated {
+                it.retry.notify_one();
+            }
+        });
+        if is_outdated || own.lineage.disk != self.identity.id() { Err(lost()) } else { Ok((socket, peer)) }
+    }
+
+    async fn answer<F>(&self, socket: Socket, peer: &Greeting, respond: impl Fn(Incoming) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let link = Arc::<Link>::default();
+        let caller = Arc::new(peer.member());
+        let mut calls = JoinSet::new();
+        // The runtime has one thread, and starts tasks in order. So appends reach openraft in order.
+        let receive = |number, request| {
+            while calls.try_join_next().is_some() {}
+            let incoming = Incoming { caller: Arc::clone(&caller), link: Arc::clone(&link), number, request };
+            calls.spawn(respond(incoming));
+        };
+        self.run_link(&link, socket, peer, receive).await;
+    }
+}

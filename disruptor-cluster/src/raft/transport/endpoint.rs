@@ -1,0 +1,125 @@
+//! A node's end of its connections. Its replicas reach the other nodes through it.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::join_all;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use super::addresses::Learned;
+use super::peers::Peers;
+use crate::lock::lock;
+use crate::raft::formats::message::{Call, Reply, Request, Standing};
+use crate::raft::formats::types::{DiskId, History, Key, Member};
+use crate::raft::settings::RaftSettings;
+use crate::raft::storage::identity::Identity;
+use crate::raft::world::World;
+
+/// Returns whether a disk belongs to the cluster, or the list of pipelines can't tell now.
+pub(crate) type MayBeMember = Box<dyn Fn(DiskId) -> bool + Send + Sync>;
+
+pub(crate) struct Endpoint {
+    pub(crate) settings: RaftSettings,
+    /// Where the peers reach this node.
+    pub(crate) address: String,
+    pub(crate) world: Arc<dyn World>,
+    /// See [`World::has_few_cores`], which reads files.
+    pub(crate) has_few_cores: bool,
+    pub(crate) identity: Arc<Identity>,
+    pub(crate) peers: Peers,
+    pub(super) learned: Mutex<Learned>,
+    may_be_member: MayBeMember,
+    pub(crate) runtime: Handle,
+    is_closed: watch::Sender<bool>,
+}
+
+impl Endpoint {
+    /// Opens and locks the node's directory.
+    pub(crate) fn open(
+        settings: RaftSettings,
+        world: Arc<dyn World>,
+        runtime: Handle,
+        may_be_member: MayBeMember,
+    ) -> io::Result<Self> {
+        let address = settings.peers[&settings.node].clone();
+        let learned = Learned::read(&settings.directory, &address);
+        Ok(Self {
+            address,
+            has_few_cores: world.has_few_cores(),
+            identity: Arc::new(Identity::open(&settings.directory, &*world)?),
+            settings,
+            world,
+            peers: Peers::default(),
+            learned: Mutex::new(learned),
+            may_be_member,
+            runtime,
+            is_closed: watch::Sender::default(),
+        })
+    }
+
+    /// Runs a task until the node is closed.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut is_closed = self.is_closed.subscribe();
+        self.runtime.spawn(async move {
+            tokio::select! {
+                biased;
+                () = task => {}
+                _ = is_closed.wait_for(|is_closed| *is_closed) => {}
+            }
+        });
+    }
+
+    /// Ends the connections, and all other tasks that were [spawned](Self::spawn) here.
+    pub(crate) fn close(&self) {
+        self.is_closed.send_replace(true);
+    }
+
+    pub(crate) fn member(&self) -> Member {
+        Member { disk: self.identity.id(), name: self.settings.node.clone() }
+    }
+
+    /// Asks all connected nodes about their replicas of a group.
+    pub(crate) async fn survey(&self, key: &Key, history: Option<History>, is_first: bool) -> Vec<Standing> {
+        let peers = self.peers.all();
+        let request = Request::Group(key.clone(), history, Call::Survey { is_first });
+        let calls =
+            peers.iter().map(|peer| tokio::time::timeout(self.settings.lease, peer.link.call(&request)));
+        let standing = |reply| if let Ok(Ok(Reply::Standing(it))) = reply { Some(*it) } else { None };
+        join_all(calls).await.into_iter().filter_map(standing).collect()
+    }
+
+    /// Adds to a problem why this node lacks connections.
+    pub(crate) fn with_causes(&self, problem: String) -> String {
+        let mut causes = Vec::from_iter(self.world.obstacle());
+        causes.extend(self.peers.failures(|_| true));
+        if causes.is_empty() { problem } else { format!("{problem} ({})", causes.join("; ")) }
+    }
+
+    pub(super) fn has_member_at(&self, address: &str) -> bool {
+        let learned = lock(&self.learned).peers.clone();
+        learned.into_iter().any(|(disk, known)| known == address && (self.may_be_member)(disk))
+    }
+
+    /// Stores the addresses of the members that the settings lack. Runs for as long as the node does.
+    pub(super) async fn keep_learning(self: Arc<Self>) {
+        let mut connected = self.peers.connected.subscribe();
+        let mut stored = lock(&self.learned).clone();
+        loop {
+            let mut learned = lock(&self.learned).clone();
+            learned.peers.retain(|disk, _| (self.may_be_member)(*disk));
+            learned
+                .peers
+                .extend(self.peers.all().iter().map(|peer| (peer.member.disk, peer.address.clone())));
+            learned.peers.retain(|_, address| !self.settings.peers.values().any(|known| known == address));
+            lock(&self.learned).clone_from(&learned);
+            if learned != stored {
+                let directory = self.settings.directory.clone();
+                let write = move || learned.write(&directory).map(|()| learned);
+                // After a failure, the next change of a connection tries again.
+                stored = self.world.unblock(write).await.unwrap_or(stored);
+            }
+            connected.changed().await.expect("the node has the sender");
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! How a connection begins: with the [`MAGIC`] and a [`Greeting`] from each side.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::raft::formats::types::{Member, encode};
+use crate::raft::storage::identity::Lineage;
+use crate::raft::world::Socket;
+
+/// The protocol and its version.
+const MAGIC: [u8; 8] = *b"DPRaft\0\x02";
+
+const MAX_GREETING_BYTES: u32 = 1 << 20;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Greeting {
+    pub(crate) cluster: String,
+    pub(crate) name: String,
+    pub(crate) url: String,
+    pub(crate) address: String,
+    pub(crate) lineage: Lineage,
+    /// The addresses of the nodes that this one has heard from lately.
+    pub(crate) known: Vec<String>,
+    /// How long the sender waits for a sign of life. Both sides use the longer time.
+    pub(crate) timeout: Duration,
+    /// In a response: the caller's disk has forgotten something, and must take a new id.
+    pub(crate) is_outdated: bool,
+}
+
+impl Greeting {
+    pub(crate) fn member(&self) -> Member {
+        Member { disk: self.lineage.disk, name: self.name.clone() }
+    }
+}
+
+pub(crate) async fn write_greeting(socket: &mut Socket, greeting: &Greeting) -> io::Result<()> {
+    let body = encode(greeting, Vec::new());
+    socket.write_all(&[&MAGIC[..], &(body.len() as u32).to_le_bytes(), &body].concat()).await?;
+    socket.flush().await
+}
+
+pub(crate) async fn read_greeting(socket: &mut Socket) -> io::Result<Greeting> {
+    let foreign = || {
+        let reason = "it speaks another protocol; check the port, the version, and that both servers have `secrets` or neither";
+        io::Error::new(ErrorKind::InvalidData, reason)
+    };
+    let mut head = [0; 12];
+    // One byte shows a TLS record, whose sender waits for a response.
+    for (index, byte) in head.iter_mut().enumerate() {
+        *byte = socket.read_u8().await?;
+        if MAGIC.get(index).is_some_and(|magic| magic != byte) {
+            // Let the other side find out, too.
+            let _ = socket.write_all(&MAGIC).await;
+            return Err(foreign());
+        }
+    }
+    let length = u32::from_le_bytes(*head.last_chunk().expect("it has four more bytes"));
+    if length > MAX_GREETING_BYTES {
+        return Err(foreign());
+    }
+    let mut body = vec![0; length as usize];
+    socket.read_exact(&mut body).await?;
+    postcard::from_bytes(&body).map_err(|_| foreign())
+}

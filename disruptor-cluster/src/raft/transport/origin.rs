@@ -1,0 +1,151 @@
+//! Brings a replica up to date from the leader's stream, when the leader's log no longer has its entries.
+//!
+//! Every stream has only committed events, so a replica keeps its events, and fetches those after them. The
+//! leader goes on meanwhile. What it returns is at least as new as the snapshot, and the entries after the
+//! snapshot make the two replicas equal.
+//!
+//! The order of the copy matters:
+//!
+//! 1. The stream is marked as partial, so that a crash can't pass an unfinished copy off as a whole one.
+//! 2. The timers come before the events, because those may show that a timer has fired.
+//! 3. The consumers are fetched next, but written last, after the events and dead letters that the leader has
+//!    added meanwhile. So no position passes anything that the replica lacks.
+
+use std::io;
+use std::sync::Arc;
+
+use disruptor_engine::Sequence;
+
+use super::link::{Link, decode_reply, unexpected};
+use crate::raft::formats::message::{Call, Consumers, Fetch, Reply, Request};
+use crate::raft::formats::types::{Events, History, Key};
+use crate::raft::storage::catch_up::PAGE_BYTES;
+use crate::raft::storage::machine::{CopyStream, Machine, Shared};
+use crate::raft::storage::wal::closed;
+
+/// A leader's stream, and the connection to it.
+pub(crate) struct Origin {
+    pub(crate) link: Arc<Link>,
+    pub(crate) key: Key,
+    pub(crate) history: History,
+}
+
+impl Origin {
+    /// Passes the leader's reply to a job that may wait for the disk. Decoding a large reply takes long, too.
+    async fn fetch<T: Send + 'static>(
+        &self,
+        machine: &Machine,
+        fetch: Fetch,
+        job: impl FnOnce(&Shared, Reply) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let request = Request::Group(self.key.clone(), Some(self.history), Call::Fetch(fetch));
+        let reply = self.link.call(&request).raw().await?;
+        let decode_and_run = move |machine: &Shared| {
+            if machine.state().is_closed {
+                return Err(closed());
+            }
+            job(machine, decode_reply(&reply)?)
+        };
+        machine.unblock(decode_and_run).await
+    }
+
+    /// Returns the sequence of the leader's oldest event.
+    pub(crate) async fn first_sequence(&self, machine: &Machine) -> io::Result<Sequence> {
+        let first = |_: &Shared, reply| {
+            if let Reply::Events(it, _) = reply { Ok(it.0.first()) } else { Err(unexpected()) }
+        };
+        self.fetch(machine, Fetch::Events(0, 0), first).await
+    }
+
+    /// Whether this stream is the beginning of the leader's. Each event includes its time, so streams that have
+    /// diverged never match again, and comparing the last event is enough.
+    pub(crate) async fn continues(&self, machine: &Machine) -> io::Result<bool> {
+        let last = machine.stream.committed() - 1;
+        let compare = move |machine: &Shared, reply| {
+            let Reply::Events(theirs, _) = reply else { return Err(unexpected()) };
+            let own = machine.read_events(last, 0)?;
+            Ok(own.get(last).is_some_and(|own| Some(own) == theirs.0.get(last)))
+        };
+        // A new leader may not have applied all committed events yet.
+        self.link.call(&Request::Group(self.key.clone(), Some(self.history), Call::ReadIndex)).await?;
+        // The other history's retention may have removed more than the leader's.
+        let own_first = machine.unblock(|machine| machine.read(|source| source.first_stored())).await?;
+        if own_first > self.first_sequence(machine).await? {
+            return Ok(false);
+        }
+        self.fetch(machine, Fetch::Events(last, 0), compare).await
+    }
+
+    /// Returns the copy as a part of a snapshot, for the machine that installs it.
+    pub(crate) fn into_copy(self) -> CopyStream {
+        Box::new(move |machine| Box::pin(async move { self.copy_to(&machine).await }))
+    }
+
+    /// Copies what the stream lacks. The stream stays partial until the caller ends the catch-up.
+    pub(crate) async fn copy_to(&self, machine: &Machine) -> io::Result<()> {
+        let oldest = self.first_sequence(machine).await?;
+        tracing::debug!(group = self.key.name, oldest, "copying the leader's stream");
+        machine.unblock(Shared::begin_catch_up).await?;
+        // A stream with events has its timers already.
+        let is_empty = machine.unblock(|machine| machine.read_events(0, 0)).await?.ends().is_empty();
+        if is_empty && oldest > 0 {
+            self.copy_timers(machine).await?;
+        }
+        self.copy_events(machine, oldest).await?;
+        let consumers = self.fetch_consumers(machine).await?;
+        // No position may pass an event or a dead letter that this replica lacks.
+        self.copy_events(machine, oldest).await?;
+        self.copy_dead_letters(machine).await?;
+        machine.unblock(|machine| machine.replace_consumers(consumers)).await
+    }
+
+    async fn copy_timers(&self, machine: &Machine) -> io::Result<()> {
+        let add = |machine: &Shared, reply| {
+            let Reply::Timers(timers) = reply else { return Err(unexpected()) };
+            machine.consumers.add_timers(&timers).map_err(io::Error::other)
+        };
+        self.fetch(machine, Fetch::Timers, add).await
+    }
+
+    async fn fetch_consumers(&self, machine: &Machine) -> io::Result<Consumers> {
+        let known = machine.unblock(Shared::fingerprints).await?;
+        let take =
+            |_: &Shared, reply| if let Reply::Consumers(it) = reply { Ok(it) } else { Err(unexpected()) };
+        self.fetch(machine, Fetch::Consumers(known), take).await
+    }
+
+    async fn copy_dead_letters(&self, machine: &Machine) -> io::Result<()> {
+        let add = |machine: &Shared, reply| {
+            let Reply::DeadLetters(letters) = reply else { return Err(unexpected()) };
+            for letter in &letters {
+                machine.add_dead_letter(letter)?;
+            }
+            Ok(letters.len())
+        };
+        let mut from = 0;
+        loop {
+            match self.fetch(machine, Fetch::DeadLetters(from), add).await? {
+                0 => return Ok(()),
+                count => from += count as Sequence,
+            }
+        }
+    }
+
+    /// Copies events until the stream has those that the leader had at the last request. `oldest` is the first
+    /// event that the leader still has.
+    async fn copy_events(&self, machine: &Machine, oldest: Sequence) -> io::Result<()> {
+        let add = move |machine: &Shared, reply| {
+            let Reply::Events(Events(batch), end) = reply else { return Err(unexpected()) };
+            machine.state().installing = Some(end);
+            machine.add_page(&batch, oldest)?;
+            Ok(batch.end() >= end)
+        };
+        loop {
+            let page = Fetch::Events(machine.stream.committed(), PAGE_BYTES);
+            let has_all = self.fetch(machine, page, add).await?;
+            if has_all {
+                return Ok(());
+            }
+        }
+    }
+}

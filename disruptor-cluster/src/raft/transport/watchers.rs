@@ -1,0 +1,33 @@
+//! The followers of a leader. Each keeps a call open to it, so the leader notices when one is gone.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::raft::formats::message::Report;
+use crate::raft::formats::types::{Member, ReplicaId};
+
+/// A follower counts as present for this long after a call, because its next one may be on the way.
+const WATCH_GAP: Duration = Duration::from_millis(100);
+
+/// A follower, as its leader knows it.
+#[derive(Clone, Debug)]
+pub(crate) struct Watcher {
+    pub(crate) member: Member,
+    pub(crate) report: Report,
+    /// Identifies its latest call.
+    pub(crate) call: u64,
+    /// When that call ended.
+    pub(crate) left: Option<Instant>,
+}
+
+impl Watcher {
+    pub(crate) fn is_present(&self) -> bool {
+        self.left.is_none_or(|left| left.elapsed() < WATCH_GAP)
+    }
+}
+
+pub(crate) type Watchers = watch::Sender<BTreeMap<ReplicaId, Watcher>>;

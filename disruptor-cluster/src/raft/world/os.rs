@@ -1,0 +1,106 @@
+//! The real machine: TCP, the name server, and tokio's threads for blocking jobs.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, select_ok};
+use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::runtime::Handle;
+
+use super::tls::Tls;
+use super::{Opening, Socket, World};
+use crate::lock::lock;
+
+pub(crate) struct Os {
+    listener: TcpListener,
+    /// Without TLS, connections stay on loopback.
+    tls: Option<Arc<Tls>>,
+    runtime: Handle,
+    /// The last successful lookup of each address, for the time in which no name server responds.
+    resolved: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
+    /// Relaxed: the flag guards no other data.
+    has_accepted: AtomicBool,
+}
+
+impl Os {
+    pub(crate) fn new(listener: TcpListener, tls: Option<Tls>, runtime: Handle) -> Self {
+        let tls = tls.map(Arc::new);
+        Self { listener, tls, runtime, resolved: Mutex::default(), has_accepted: AtomicBool::new(false) }
+    }
+
+    /// Updates [`Self::resolved`].
+    async fn look_up(&self, address: &str) -> io::Result<()> {
+        let failed =
+            |error| io::Error::new(io::ErrorKind::NotFound, format!("its name doesn't resolve: {error}"));
+        let found = lookup_host(address).await.map_err(failed)?;
+        lock(&self.resolved).insert(address.to_owned(), found.collect());
+        Ok(())
+    }
+}
+
+impl World for Os {
+    fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Opening>> {
+        Box::pin(async move {
+            let lookup_error = self.look_up(address).await.err();
+            let found = lock(&self.resolved).get(address).cloned().unwrap_or_default();
+            if found.is_empty() {
+                return Err(lookup_error.unwrap_or_else(|| io::Error::other("its name has no address")));
+            }
+            let tls = self.tls.clone();
+            if tls.is_none() && found.iter().any(|address| !address.ip().is_loopback()) {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "it isn't on loopback, so set `secrets`",
+                ));
+            }
+            let open = async move {
+                // In turn, an address that swallows packets would use up the time of the others.
+                let attempts = found.into_iter().map(|address| TcpStream::connect(address).boxed());
+                let (socket, _) = select_ok(attempts).await.map_err(|error| lookup_error.unwrap_or(error))?;
+                socket.set_nodelay(true)?;
+                match tls {
+                    Some(tls) => tls.connect(socket).await,
+                    None => Ok(Box::new(socket) as Socket),
+                }
+            };
+            Ok(open.boxed())
+        })
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        let own = self.listener.local_addr().ok()?.ip();
+        let has_remote_peer = lock(&self.resolved).values().flatten().any(|it| !it.ip().is_loopback());
+        // A proxy on this machine may pass the connections on.
+        let is_hidden = own.is_loopback() && has_remote_peer && !self.has_accepted.load(Ordering::Relaxed);
+        is_hidden.then(|| {
+            format!(
+                "this server listens on the loopback address {own}, which other machines can't reach; make its \
+                 name in `peers` resolve to its network address, for example in /etc/hosts"
+            )
+        })
+    }
+
+    fn accept(&self) -> BoxFuture<'_, io::Result<Opening>> {
+        Box::pin(async {
+            let socket = self.listener.accept().await?.0;
+            let tls = self.tls.clone();
+            self.has_accepted.store(true, Ordering::Relaxed);
+            let open = async move {
+                socket.set_nodelay(true)?;
+                match tls {
+                    Some(tls) => tls.accept(socket).await,
+                    None => Ok(Box::new(socket) as Socket),
+                }
+            };
+            Ok(open.boxed())
+        })
+    }
+
+    fn run(&self, job: Box<dyn FnOnce() + Send>) {
+        self.runtime.spawn_blocking(job);
+    }
+}
