@@ -1,16 +1,6 @@
 //! How a node logs in to the NATS servers, and which certificates it uses.
 
-use std::fmt::Display;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-
-use async_nats::rustls::pki_types::pem::PemObject;
-use async_nats::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use async_nats::rustls::{ClientConfig, RootCertStore, crypto};
-use async_nats::{ConnectOptions, ServerAddr};
-use percent_encoding::percent_decode_str;
-
-use crate::Error;
+use std::path::PathBuf;
 
 /// The files with which a node [connects](crate::Cluster::connect_with) to NATS. They are read once.
 #[derive(Clone, Debug, Default)]
@@ -35,138 +25,27 @@ pub struct Access {
 #[must_use]
 pub fn hide_login(address: &str) -> String {
     match split(address) {
-        (scheme, Some(_), host) => format!("{scheme}***@{host}"),
+        Address { scheme, login: Some(_), host } => format!("{scheme}***@{host}"),
         _ => address.to_owned(),
     }
 }
 
-/// Splits a URL into the scheme (including `://`), the credentials, and the rest. Unlike a URL parser, this
-/// allows `/`, `#` and `@` in passwords. Otherwise part of such a password would be parsed as the host name
-/// and leak into error messages.
-fn split(address: &str) -> (&str, Option<&str>, &str) {
+/// The URL of a NATS server.
+pub(crate) struct Address<'a> {
+    /// With its `://`, or empty.
+    pub(crate) scheme: &'a str,
+    pub(crate) login: Option<&'a str>,
+    pub(crate) host: &'a str,
+}
+
+/// Unlike a URL parser, this allows `/`, `#` and `@` in passwords. Otherwise part of such a password would be
+/// parsed as the host name and leak into error messages.
+pub(crate) fn split(address: &str) -> Address<'_> {
     let is_scheme = |end: &usize| address[..*end].bytes().all(|byte| byte.is_ascii_alphabetic());
     let (scheme, rest) = address.split_at(address.find("://").filter(is_scheme).map_or(0, |end| end + 3));
     match rest.rsplit_once('@') {
-        Some((login, host)) => (scheme, Some(login), host),
-        None => (scheme, None, rest),
-    }
-}
-
-impl Access {
-    /// Moves the credentials from the URLs into connect options, and returns both. The NATS client ignores
-    /// credentials in a URL.
-    pub(crate) fn options(&self, addresses: &[String]) -> Result<(Vec<ServerAddr>, ConnectOptions), Error> {
-        let (mut servers, mut first_login) = (Vec::new(), None);
-        for address in addresses {
-            let wrong = |remedy| Error::Setting { setting: "nats", value: hide_login(address), remedy };
-            let (scheme, login, host) = split(address.trim());
-            if login.is_some_and(|login| *first_login.get_or_insert(login) != login) {
-                return Err(wrong(
-                    "put the same login in every address, or put it only in the first address",
-                ));
-            }
-            let server = format!("{scheme}{host}").parse();
-            servers.push(server.map_err(|error| {
-                Error::nats("connect to the NATS servers", format_args!("{}: {error}", hide_login(address)))
-            })?);
-        }
-        let mut options = self.login(first_login)?;
-        if self.ca_file.is_some() || self.certificate_file.is_some() || self.key_file.is_some() {
-            options = options.tls_client_config(self.tls()?).require_tls(true);
-        }
-        Ok((servers, options))
-    }
-
-    fn login(&self, in_address: Option<&str>) -> Result<ConnectOptions, Error> {
-        let options = ConnectOptions::new();
-        let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
-        match (in_address, &self.token_file, &self.credentials_file, &self.nkey_file) {
-            (None, None, None, None) => Ok(options),
-            (Some(login), None, None, None) => Ok(match login.split_once(':') {
-                Some((user, password)) => options.user_and_password(decode(user), decode(password)),
-                None => options.token(decode(login)),
-            }),
-            (None, Some(path), None, None) => {
-                let file = File("read `nats_token_file`", path, "specify a file that contains the token");
-                Ok(options.token(file.read()?))
-            }
-            (None, None, Some(path), None) => {
-                let file =
-                    File("read `nats_credentials_file`", path, "specify a `.creds` file created by `nsc`");
-                // The client's parser needs a trailing newline.
-                options.credentials(&(file.read()? + "\n")).map_err(|error| file.error(error))
-            }
-            (None, None, None, Some(path)) => {
-                let file =
-                    File("read `nats_nkey_file`", path, "specify a file with a line that starts with `SU`");
-                let text = file.read()?;
-                let seed = text.lines().map(str::trim).find(|line| line.starts_with("SU"));
-                Ok(options.nkey(seed.ok_or_else(|| file.error("the file contains no user seed"))?.to_owned()))
-            }
-            _ => Err(Error::Refused {
-                action: "log in to NATS",
-                reason: "more than one login is configured".to_owned(),
-                remedy: "keep only one of these: the login in the address, `nats_token_file`, \
-                         `nats_credentials_file` or `nats_nkey_file`",
-            }),
-        }
-    }
-
-    /// The client could read these files itself, but it fails on a BOM, and doesn't report which file is
-    /// wrong.
-    fn tls(&self) -> Result<ClientConfig, Error> {
-        const PEM: &str = "specify a file in PEM format";
-        let mut roots = RootCertStore::empty();
-        if let Some(path) = &self.ca_file {
-            let file = File("read `nats_ca_file`", path, PEM);
-            for certificate in file.certificates()? {
-                roots.add(certificate).map_err(|error| file.error(error))?;
-            }
-        } else {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        #[expect(deprecated, reason = "the other provider takes minutes to build")]
-        let provider = Arc::new(crypto::ring::default_provider());
-        let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let config = config.map_err(|error| Error::nats("set up TLS", error))?.with_root_certificates(roots);
-        match (&self.certificate_file, &self.key_file) {
-            (None, None) => Ok(config.with_no_client_auth()),
-            (Some(certificate), Some(key)) => {
-                let chain = File("read `nats_certificate_file`", certificate, PEM).certificates()?;
-                let file =
-                    File("read `nats_key_file`", key, "specify the certificate's private key, in PEM format");
-                // Discard the parser's error, because it can quote the key file.
-                let key = PrivateKeyDer::from_pem_slice(file.read()?.as_bytes());
-                let key = key.map_err(|_| file.error("the file contains no private key"))?;
-                config.with_client_auth_cert(chain, key).map_err(|error| file.error(error))
-            }
-            _ => Err(Error::Refused {
-                action: "set up TLS",
-                reason: "a client certificate needs two files".to_owned(),
-                remedy: "set both `nats_certificate_file` and `nats_key_file`",
-            }),
-        }
-    }
-}
-
-/// A file named in the settings: the action (for error messages), the path, and a hint.
-struct File<'a>(&'static str, &'a Path, &'static str);
-
-impl File<'_> {
-    fn error(&self, error: impl Display) -> Error {
-        Error::Refused { action: self.0, reason: format!("{}: {error}", self.1.display()), remedy: self.2 }
-    }
-
-    /// Returns the file's text without a BOM or surrounding whitespace.
-    fn read(&self) -> Result<String, Error> {
-        let text = std::fs::read_to_string(self.1).map_err(|error| self.error(error))?;
-        let text = text.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n");
-        if text.is_empty() { Err(self.error("it is empty")) } else { Ok(text) }
-    }
-
-    fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
-        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.read()?.as_bytes()).collect();
-        all.ok().filter(|all| !all.is_empty()).ok_or_else(|| self.error("the file contains no certificate"))
+        Some((login, host)) => Address { scheme, login: Some(login), host },
+        None => Address { scheme, login: None, host: rest },
     }
 }
 
@@ -183,27 +62,5 @@ mod tests {
         assert_eq!(hide_login("nats://host"), "nats://host");
         let servers = vec!["nats://me:secret@host".to_owned()];
         assert!(!format!("{:?}", crate::Settings { servers, ..Default::default() }).contains("secret"));
-    }
-
-    #[test]
-    fn mistakes_name_the_setting_and_no_secret() {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let file = Some(scratch.path().join("file"));
-        std::fs::write(scratch.path().join("file"), "secret").expect("written");
-        let none = Access::default;
-        for (access, addresses, expected) in [
-            (none(), "nats://a:secret@x nats://b:secret@y", "the same login"),
-            (none(), "nats://a:secret@x:port", "nats://***@x:port"),
-            (Access { token_file: file.clone(), ..none() }, "nats://secret@x", "more than one login"),
-            (Access { token_file: Some(scratch.path().join("no")), ..none() }, "x", "`nats_token_file`"),
-            (Access { credentials_file: file.clone(), ..none() }, "x", "`nats_credentials_file`"),
-            (Access { nkey_file: file.clone(), ..none() }, "x", "no user seed"),
-            (Access { ca_file: file.clone(), ..none() }, "x", "no certificate"),
-            (Access { key_file: file, ..none() }, "x", "set both"),
-        ] {
-            let addresses: Vec<_> = addresses.split(' ').map(str::to_owned).collect();
-            let error = access.options(&addresses).map(drop).expect_err(expected).to_string();
-            assert!(error.contains(expected) && !error.contains("secret"), "{error}");
-        }
     }
 }

@@ -8,7 +8,7 @@ use disruptor_engine::{Options, Sequence};
 
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
-use crate::nats::connection::Nats;
+use crate::nats::{self, Nats, ReplicaSettings};
 use crate::raft::{Embedded, Key, RaftSettings, Recovered, RecoveryPlan};
 use crate::replication::{Consistency, Details, Host, Replication};
 use crate::{Access, Error, Settings};
@@ -329,14 +329,16 @@ impl Replication {
     ) -> Result<Self, Error> {
         let started = match &cluster.0 {
             Backend::Raft(raft) => raft.replicate(Key::new(name, id), directory, options, Box::new(host)),
-            Backend::Nats(nats) => Self::on_nats(
-                (nats, Arc::<Cluster>::clone(cluster)),
-                (name, id),
-                directory,
-                options,
-                consistency,
-                Box::new(host),
-            )?,
+            Backend::Nats(nats) => {
+                let replica = ReplicaSettings {
+                    name: name.to_owned(),
+                    id,
+                    directory: directory.to_owned(),
+                    options,
+                    consistency,
+                };
+                nats::replicate(nats, Arc::<Cluster>::clone(cluster), replica, Box::new(host))?
+            }
         };
         Ok(started.keeping(Arc::<Cluster>::clone(cluster)))
     }

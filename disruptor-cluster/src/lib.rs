@@ -81,7 +81,7 @@ pub use error::Error;
 pub use listing::{Content, List, Listing, Slot};
 #[cfg(feature = "_fuzzing")]
 #[doc(hidden)]
-pub use nats::record::check::check_record;
+pub use nats::check_record;
 pub use raft::{RaftSettings, Recovered, RecoveryPlan, Survivor};
 pub use settings::Settings;
 

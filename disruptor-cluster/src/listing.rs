@@ -3,12 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-use async_nats::jetstream::message::StreamMessage;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
-
-/// The header that makes a message a delete marker.
-pub(crate) const OPERATION: &str = "KV-Operation";
 
 /// A [declaration](crate::Declaration), with the data needed to restore it if NATS loses it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,21 +86,6 @@ impl Slot {
             _ => None,
         }
     }
-
-    pub(crate) fn read(message: &StreamMessage) -> Result<Self, serde_json::Error> {
-        let written_micros = (message.time.unix_timestamp_nanos() / 1000) as u64;
-        let slot = Self { written_micros, revision: message.sequence, ..Self::default() };
-        if message.headers.get(OPERATION).is_some_and(|operation| operation.as_str() != "PUT") {
-            let marker: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
-            return Ok(Self { content: Content::Deleted(marker["id"].as_u64()), ..slot });
-        }
-        let value: Value = serde_json::from_slice(&message.payload)?;
-        let (is_legacy, mut listing) = (value["changed_micros"].is_null(), Listing::deserialize(value)?);
-        if is_legacy {
-            listing.changed_micros = written_micros;
-        }
-        Ok(Self { content: Content::Declared(listing), is_legacy, ..slot })
-    }
 }
 
 /// The list of a cluster's pipelines.
@@ -118,9 +98,16 @@ pub struct List {
     pub tombstones: BTreeSet<(String, u64)>,
     /// When NATS created the list, in microseconds since 1970.
     pub created_micros: u64,
-    /// Used to detect changes of the list, including a rollback: the number of keys, and the revision and
-    /// time of the last write.
-    pub(crate) version: (u64, u64, i128),
+    pub(crate) version: Version,
+}
+
+/// Differs after any change of the list in NATS, including a rollback.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Version {
+    pub(crate) keys: u64,
+    /// The revision and the time of the last write.
+    pub(crate) revision: u64,
+    pub(crate) written_nanos: i128,
 }
 
 /// Omits the definitions, which can contain secrets.

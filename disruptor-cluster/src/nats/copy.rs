@@ -1,16 +1,18 @@
 //! Writes records into the stream of a standby.
 
+use std::fmt::Debug;
+
 use disruptor_engine::replica::{Batch, Replica, SavedState, Source};
 use disruptor_engine::{Sequence, Stream};
 
 use super::node::Next;
-use super::record::{Extension, Leader, Record, StatePart, fill};
+use super::record::{Extension, Record, fill};
 use super::snapshot::Snapshot;
 use super::stamp::Stamp;
 use crate::Error;
-use crate::replication::backlog::is_awaited;
 use crate::replication::checkpoint::NatsCheckpoint;
-use crate::replication::checkpoint::term::{History, MIN_QUORUM_VOTERS, Term};
+use crate::replication::checkpoint::term::{History, Leader, MIN_QUORUM_VOTERS, Term};
+use crate::replication::consumers::{StatePart, is_awaited};
 
 /// A standby's stream, with its position in the log.
 pub(super) struct StreamCopy<'a> {
@@ -50,13 +52,14 @@ impl<'a> StreamCopy<'a> {
         // The replica has fewer events than its checkpoint says, which happens if a truncation was
         // interrupted, or an operator has truncated it. It must catch up from the leader.
         if replica.next_sequence() < checkpoint.next {
-            (checkpoint.next, checkpoint.needs_snapshot) = (replica.next_sequence(), true);
+            checkpoint.next = replica.next_sequence();
+            checkpoint.needs_snapshot = true;
             checkpoint.forget_rank();
         }
         // A stream that has events but has never had a leader was local until now. Its events aren't in the
         // log, so it also needs a snapshot.
         checkpoint.needs_snapshot |= checkpoint.leader.is_none() && replica.next_sequence() > 0;
-        let (parts, event_parts, large_events, batch) = Default::default();
+
         Ok(Self {
             stream,
             source,
@@ -64,10 +67,10 @@ impl<'a> StreamCopy<'a> {
             checkpoint,
             is_quorum,
             snapshot: None,
-            parts,
-            event_parts,
-            large_events,
-            batch,
+            parts: SavedState::default(),
+            event_parts: SavedState::default(),
+            large_events: None,
+            batch: Batch::default(),
         })
     }
 
@@ -85,8 +88,11 @@ impl<'a> StreamCopy<'a> {
     /// Applies the next record, which must [count](NatsCheckpoint::counts).
     pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
         let ends_large = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
-        let large = self.large_events.take().filter(|_| ends_large);
-        let record = large.as_ref().unwrap_or(record);
+        let large = self.large_events.take();
+        let record = match &large {
+            Some(large) if ends_large => large,
+            _ => record,
+        };
         let is_own = match record {
             Record::Leader(leader) => leader.instance == self.checkpoint.instance,
             _ => self.checkpoint.is_leader(),

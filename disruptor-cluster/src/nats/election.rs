@@ -1,6 +1,7 @@
 //! Before a node claims leadership in the log, it polls the other replicas for their histories.
 
 use std::cmp::Ordering;
+use std::fmt::Debug;
 use std::time::Duration;
 
 use disruptor_engine::Sequence;
@@ -208,7 +209,10 @@ impl Candidate {
         let is_few = self.voters.len() < MIN_QUORUM_VOTERS;
         let present = |voter: &str| self.holder(voter, responses).filter(|it| it.is_attached || !is_few);
         let absent = self.voters.names.iter().filter(|voter| is_few && present(voter).is_none());
-        let kept = absent.fold(self.voters.clone(), |kept, voter| kept.without(voter));
+        let mut kept = self.voters.clone();
+        for voter in absent {
+            kept = kept.without(voter);
+        }
         let next = kept.renamed(|voter| Some(&present(voter)?.node));
         assert!(is_few || next.len() == self.voters.len(), "an election must not change the majority");
         if is_few { next.with(&self.own.node, self.own.instance) } else { next }
@@ -238,8 +242,10 @@ mod tests {
     fn standing(node: &str, epoch: u64, end: Sequence) -> Standing {
         let ballot = Ballot { generation: 0, epoch };
         let history = History { ballot, end };
-        let (instance, record) = (node.chars().next().map(u64::from), Some(20));
-        let (node, divergence) = (node.into(), None);
+        let instance = node.chars().next().map(u64::from);
+        let record = Some(20);
+        let node = node.into();
+        let divergence = None;
         Standing {
             node,
             ballot,
@@ -273,7 +279,8 @@ mod tests {
 
     #[test]
     fn a_poll_does_not_wait_for_an_exited_leader_and_does_not_count_it() {
-        let (b, ahead) = (candidate(standing("b", 2, 10), &["a", "b", "c"]), [standing("c", 2, 11)]);
+        let b = candidate(standing("b", 2, 10), &["a", "b", "c"]);
+        let ahead = [standing("c", 2, 11)];
         assert!(!b.is_decided(&ahead));
         let b = Candidate { exited: Some("a".into()), ..b };
         assert_eq!((b.is_decided(&ahead), b.judge(&ahead)), (true, Verdict::Defer));
@@ -314,7 +321,8 @@ mod tests {
 
     #[test]
     fn a_vote_stays_with_its_disk() {
-        let (b, missing) = (candidate(standing("b", 2, 10), &["a", "b", "c"]), vec!["a".into(), "c".into()]);
+        let b = candidate(standing("b", 2, 10), &["a", "b", "c"]);
+        let missing = vec!["a".into(), "c".into()];
         for emptied in [Standing { instance: Some(1), ..standing("c", 2, 10) }, standing("c", 0, 0)] {
             assert_eq!(b.judge(&[emptied]), Verdict::Missing(missing.clone()));
         }

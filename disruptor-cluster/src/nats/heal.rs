@@ -9,28 +9,20 @@
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use disruptor_engine::replica::Batch;
-use disruptor_engine::{ConsumeError, Damage, Sequence, Stream, files};
+use disruptor_engine::{Damage, Sequence, files};
 use tokio::time::Instant;
 
 use super::node::Node;
 use super::record::{Record, fill};
-use super::room::serving_term;
 use super::rpc::{Ask, Rpc, TermBeat};
 use super::salvage;
 use super::snapshot::download;
 use crate::Error;
 use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::repair::{self, Part};
-use crate::replication::{REPLICATE, Readiness, move_aside};
-
-/// A replica that opens despite its damage keeps working for this long between two attempts.
-const ATTEMPT_INTERVAL: Duration = Duration::from_secs(3);
-
-/// A leader without a successor interrupts its clients for an attempt, so it waits longer between two.
-const LEADER_ATTEMPT_INTERVAL: Duration = Duration::from_secs(60);
+use crate::replication::{REPLICATE, move_aside};
 
 enum Cure {
     /// The journal's gap is filled.
@@ -40,71 +32,11 @@ enum Cure {
     Refetch,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Healing {
-    stream: Option<Stream>,
-    /// What was found while the stream was last open, or what kept it from opening.
-    damage: Option<Damage>,
-    opens: bool,
-    attempted: Option<Instant>,
-    /// Why the last attempt has failed, as it was logged.
-    failure: Option<String>,
-}
-
-pub(super) fn damage_of(error: &Error) -> Option<Damage> {
-    match error {
-        Error::Stream(error) | Error::Read(ConsumeError::Stream(error)) => error.damage(),
-        _ => None,
-    }
-}
-
-impl Healing {
-    /// Notes what has kept the stream from being truncated or opened.
-    pub(super) fn fail(&mut self, error: &Error) {
-        if let Error::Stream(error) | Error::Read(ConsumeError::Stream(error)) = error {
-            (self.damage, self.opens) = (error.damage(), false);
-        }
-    }
-
-    pub(super) fn watch(&mut self, stream: &Stream) {
-        self.damage.take().filter(|_| self.opens).into_iter().for_each(|it| stream.report_damage(it));
-        (self.stream, self.opens) = (Some(stream.clone()), true);
-    }
-
-    pub(super) fn is_due_on_leader(&self) -> bool {
-        self.attempted.is_none_or(|at| at.elapsed() >= LEADER_ATTEMPT_INTERVAL)
-    }
-
-    pub(super) fn release(&mut self) {
-        self.damage = self.damage();
-        self.stream = None;
-    }
-
-    pub(super) fn damage(&self) -> Option<Damage> {
-        let damage = self.stream.as_ref().map_or_else(|| self.damage.clone(), Stream::damage);
-        // A new leader sends all states again.
-        damage.filter(|damage| !damage.may_be_torn)
-    }
-}
-
 impl Node {
-    pub(super) fn readiness(&self) -> Readiness {
-        match (self.host.readiness(), self.healing.damage()) {
-            (Readiness::Ready, Some(damage)) => Readiness::NotReady(damage.message),
-            (readiness, _) => readiness,
-        }
-    }
-
-    /// Whether a standby should close its stream, so that it can be repaired.
-    pub(super) fn should_heal(&self) -> bool {
-        self.healing.attempted.is_none_or(|at| at.elapsed() >= ATTEMPT_INTERVAL)
-            && self.healing.damage().is_some()
-    }
-
     /// Repairs the closed stream. Returns true if it has emptied the stream instead, to fetch it again.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let damaged_checkpoint = NatsCheckpoint::find_damaged(self.directory());
-        let damage = self.healing.damage().filter(|_| damaged_checkpoint.is_none());
+        let damage = if damaged_checkpoint.is_none() { self.healing.damage() } else { None };
         let Some(path) = damaged_checkpoint.or(damage.as_ref().map(|it| it.path.clone())) else {
             return Ok(false);
         };
@@ -129,8 +61,7 @@ impl Node {
         let repair = format!("{} was damaged, so this replica {done}", path.display());
         self.host.log(&repair);
         self.status_publisher.details.send_modify(|details| details.add_repair(&repair));
-        self.healing.damage = None;
-        self.healing.failure = None;
+        self.healing.note_repair();
         Ok(matches!(cure, Cure::Refetch) && damage.is_some())
     }
 
@@ -138,8 +69,9 @@ impl Node {
     /// checkpoint is damaged.
     async fn find_cure(&self, damage: Option<&Damage>) -> io::Result<Cure> {
         let part = damage.map(|damage| Part::of(self.directory(), damage));
-        let leader = serving_term(&self.rpc, 2 * self.lease()).await.ok().flatten();
-        if let Some(damage) = damage.filter(|_| part == Some(Part::Events))
+        let leader = self.rpc.serving_term(2 * self.lease()).await.ok().flatten();
+        if let Some(damage) = damage
+            && part == Some(Part::Events)
             && self.patch(damage, leader).await?
         {
             return Ok(Cure::Patched);
@@ -200,7 +132,8 @@ impl Node {
             Ok(None) => return Ok(self.healing.opens),
             Err(_) => return Ok(false),
         };
-        let (lost, term) = (gap.events(), leader.map_or(0, |it| it.term));
+        let lost = gap.events();
+        let term = leader.map_or(0, |it| it.term);
         let after = repair::salvage_events(&journal, lost.end)?;
         let Some(own) = after.get(lost.end) else { return Ok(false) };
         // Each event includes its time, so the event after the gap shows whether the history is the same.

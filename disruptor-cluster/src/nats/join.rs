@@ -1,10 +1,16 @@
 //! Catches a replica up directly from the leader. This is needed if the replica is too far behind for the
 //! log, or if the log was rebuilt.
 //!
-//! The replica compares its events with the leader's, discards those that differ, and fetches the rest.
+//! The replica compares its events with the leader's, discards those that differ, and fetches the rest. It
+//! never discards an acknowledged event by itself: it reports a divergence, or moves its stream aside.
+//!
+//! The checkpoint says that a snapshot is needed until the last step, so a restart begins again. Positions are
+//! written last, so that none passes an event or a dead letter that the replica lacks.
 
+use std::fmt::Debug;
 use std::ops::Range;
 
+use bytes::Bytes;
 use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Batch, Progress, SavedState};
 
@@ -12,9 +18,10 @@ use super::copy::{StreamCopy, Taken};
 use super::node::Next;
 use super::record::{Record, fill};
 use super::rpc::{Ask, Rpc};
-use super::snapshot::{Letters, Snapshot, download};
+use super::snapshot::{Snapshot, download};
 use crate::Error;
 use crate::replication::checkpoint::term::{Divergence, MIN_QUORUM_VOTERS};
+use crate::replication::consumers::Letters;
 
 /// How many events are compared at each step of the search for the first difference.
 const PROBE_EVENTS: Sequence = 16;
@@ -31,6 +38,13 @@ pub(super) enum Step {
     Diverged(u64, Divergence),
 }
 
+/// Events with consecutive sequences, as the leader has sent them.
+struct Page {
+    first: Sequence,
+    lengths: Vec<u32>,
+    bytes: Bytes,
+}
+
 impl StreamCopy<'_> {
     fn gap(&self) -> Error {
         Error::Gap { next: self.checkpoint.next }
@@ -42,7 +56,9 @@ impl StreamCopy<'_> {
         let from = self.checkpoint.next;
         if from == snapshot.next {
             if let Some((from, term)) = snapshot.next_letter.zip(snapshot.term.as_mut()) {
-                term.dead_letters.iter().try_for_each(|letter| self.add_dead_letter(letter))?;
+                for letter in &term.dead_letters {
+                    self.add_dead_letter(letter)?;
+                }
                 let page = download(rpc, &Ask::DeadLetters { term: term.term.id, from }).await;
                 let page: Letters =
                     page.and_then(|it| postcard::from_bytes(&it).ok()).ok_or_else(|| self.gap())?;
@@ -53,7 +69,7 @@ impl StreamCopy<'_> {
             }
             return self.finish_join(snapshot).map(|()| Step::Joined);
         }
-        let (first, lengths, bytes) = self.fetch(rpc, &snapshot, from..snapshot.next).await?;
+        let Page { first, lengths, bytes } = self.fetch(rpc, &snapshot, from..snapshot.next).await?;
         if first > from && first <= snapshot.next {
             return Ok(Step::After(Next::Reset(first)));
         }
@@ -72,7 +88,8 @@ impl StreamCopy<'_> {
     async fn begin_join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let snapshot =
             Snapshot::fetch(rpc).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
-        let (end, term) = (self.replica.next_sequence(), snapshot.term.as_ref().map(|it| &it.term));
+        let end = self.replica.next_sequence();
+        let term = snapshot.term.as_ref().map(|it| &it.term);
         let common = self.common_end(rpc, &snapshot).await?;
         let is_adopted = self.checkpoint.leader.is_none() && end > 0;
         if common < end && is_adopted {
@@ -94,7 +111,8 @@ impl StreamCopy<'_> {
         if common < end && may_be_acknowledged {
             return Ok(Step::After(Next::Reset(0)));
         }
-        (self.checkpoint.next, self.checkpoint.needs_snapshot) = (common.min(snapshot.next), true);
+        self.checkpoint.next = common.min(snapshot.next);
+        self.checkpoint.needs_snapshot = true;
         if common < end {
             return Ok(Step::After(Next::Cut(common)));
         }
@@ -123,12 +141,13 @@ impl StreamCopy<'_> {
         let mut high = self.replica.next_sequence().min(theirs);
         let mut low = self.stream.first_sequence()?.min(high);
         // Invariant: the events below `low` match, and the event at `high` differs or is missing.
-        let (mut end, mut batch) = (high, Batch::default());
+        let mut end = high;
+        let mut batch = Batch::default();
         while low < high {
             let mut from = low.max(end - PROBE_EVENTS);
             let mut difference = None;
             while from < end && difference.is_none() {
-                let (first, lengths, bytes) = self.fetch(rpc, snapshot, from..end).await?;
+                let Page { first, lengths, bytes } = self.fetch(rpc, snapshot, from..end).await?;
                 fill(&mut batch, first, &lengths, &bytes, first);
                 difference = self.first_difference(&batch)?;
                 // Events that the leader's retention has removed can't be compared.
@@ -143,14 +162,13 @@ impl StreamCopy<'_> {
         Ok(high)
     }
 
-    /// Fetches the leader's first events in this range. Returns their first sequence, their lengths and their
-    /// bytes.
+    /// Fetches the leader's first events in this range.
     async fn fetch(
         &self,
         rpc: &Rpc,
         snapshot: &Snapshot,
         Range { start: from, end: to }: Range<Sequence>,
-    ) -> Result<(Sequence, Vec<u32>, bytes::Bytes), Error> {
+    ) -> Result<Page, Error> {
         let response = match &snapshot.term {
             Some(it) => download(rpc, &Ask::Stored { term: it.term.id, from, to }).await.map(Into::into),
             None => rpc.ask(&Ask::Events { from }).await,
@@ -161,7 +179,7 @@ impl StreamCopy<'_> {
             return Err(self.gap());
         };
         lengths.truncate((to - first).max(0) as usize);
-        Ok((first, lengths, bytes))
+        Ok(Page { first, lengths, bytes })
     }
 
     /// Applies the rest of a snapshot once its events are stored.

@@ -10,6 +10,7 @@
 //! leader's epoch, and `NatsCheckpoint::counts` tells readers which records to skip.
 //! For the same reason, a leader never sends two records with the same number in one epoch.
 
+use std::fmt::Debug;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,13 +2,15 @@
 //! JetStream, which saves a round trip before each ack.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex};
 
 use disruptor_engine::memory::{Account, Reservation, Use};
 use futures_util::StreamExt;
 
 use super::log::{Log, Stored};
 use crate::Error;
+use crate::lock::lock;
 use crate::replication::Task;
 
 const MAX_RECORDS: usize = 256;
@@ -50,7 +52,7 @@ impl Recent {
         // limit while the standby waits for its disk.
         let listener = tokio::spawn(async move {
             while let Some(message) = sent.next().await {
-                let mut cache = shared.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut cache = lock(&shared);
                 cache.records.push_back(Stored::new(message.payload, &message.headers.unwrap_or_default()));
                 cache.fit();
             }
@@ -62,9 +64,10 @@ impl Recent {
     /// only checksums of records that JetStream has accepted, and each checksum also covers all earlier
     /// records.
     pub(super) fn take(&self, from: u32, to: u32, count: u64) -> Option<Vec<Stored>> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = lock(&self.cache);
         let last = cache.records.iter().rposition(|it| it.stamp.checksum() == Some(to))?;
-        let (mut chain, mut wanted) = (Vec::new(), to);
+        let mut chain = Vec::new();
+        let mut wanted = to;
         for record in cache.records.drain(..=last).rev() {
             if let Some(link) = record.stamp.link.filter(|link| link.own == wanted && wanted != from) {
                 wanted = link.previous;

@@ -3,15 +3,23 @@
 //! Messages are encoded with `postcard`. Earlier versions ignore trailing bytes, so newer fields are appended
 //! as a second value.
 
+use std::fmt::Debug;
+use std::time::Duration;
+
 use async_nats::{HeaderMap, Message, Subscriber};
 use bytes::Bytes;
 use disruptor_engine::Sequence;
+use futures_util::StreamExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::time::error::Elapsed;
 
 use super::connection::Nats;
 use crate::Error;
 use crate::replication::checkpoint::term::{Ballot, Divergence};
+
+/// The delay before a retry, after NATS or another node has failed.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The header with the id of the log. It keeps two pipelines with the same name apart on shared subjects.
 const LOG_ID: &str = "Disruptor-Log";
@@ -41,6 +49,14 @@ pub(super) struct TermBeat {
     pub(super) committed: Sequence,
 }
 
+/// All that a leader's heartbeat says.
+pub(super) struct Heartbeat {
+    pub(super) beat: Beat,
+    /// Earlier versions don't send this.
+    pub(super) term: Option<TermBeat>,
+    pub(super) divergence: Option<Divergence>,
+}
+
 /// What a standby has synced to disk. The standby sends this after every heartbeat that changes its progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ack {
@@ -60,7 +76,7 @@ pub(super) struct Ack {
     /// This and the following fields are encoded as a second value, which earlier versions don't send.
     #[serde(skip)]
     pub(super) instance: Option<u64>,
-    /// Whether its host isn't [complete](super::Host::is_complete).
+    /// Whether its host isn't [complete](crate::replication::Host::is_complete).
     #[serde(skip)]
     pub(super) is_incomplete: bool,
     #[serde(skip)]
@@ -184,14 +200,27 @@ impl Rpc {
     }
 
     /// Reads a heartbeat of this pipeline.
-    pub(super) fn read_beat(
-        &self,
-        message: &Message,
-    ) -> Option<(Beat, Option<TermBeat>, Option<Divergence>)> {
-        let (beat, rest) =
-            postcard::take_from_bytes(&message.payload).ok().filter(|_| self.is_own(message))?;
+    pub(super) fn read_beat(&self, message: &Message) -> Option<Heartbeat> {
+        if !self.is_own(message) {
+            return None;
+        }
+        let (beat, rest) = postcard::take_from_bytes(&message.payload).ok()?;
         let (term, divergence) = decode_both(rest).unzip();
-        Some((beat, term, divergence.flatten().flatten()))
+        Some(Heartbeat { beat, term, divergence: divergence.flatten().flatten() })
+    }
+
+    /// Waits for the heartbeat of a leader that serves. Returns `None` if NATS fails.
+    pub(super) async fn serving_term(&self, lease: Duration) -> Result<Option<TermBeat>, Elapsed> {
+        let serving = async {
+            let mut beats = self.subscribe_beats().await.ok()?;
+            loop {
+                let term = self.read_beat(&beats.next().await?).and_then(|heartbeat| heartbeat.term);
+                if let Some(term) = term.filter(|it| it.is_serving) {
+                    return Some(term);
+                }
+            }
+        };
+        tokio::time::timeout(lease / 2, serving).await
     }
 
     pub(super) async fn ack(&self, ack: &Ack) {

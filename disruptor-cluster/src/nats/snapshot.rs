@@ -1,23 +1,21 @@
 //! The snapshot that lets a replica start in the middle of the log, and how the leader serves it.
 
 use std::collections::HashMap;
+use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use disruptor_engine::Sequence;
 use disruptor_engine::replica::Source;
 use serde::{Deserialize, Serialize};
 
-use super::record::{ConsumerProgress, Leader};
 use super::rpc::{self, Ask, Rpc};
 use crate::Error;
 use crate::replication::checkpoint::NatsCheckpoint;
-use crate::replication::checkpoint::term::Term;
+use crate::replication::checkpoint::term::{Leader, Term};
+use crate::replication::consumers::{ConsumerProgress, Letters};
 
 /// How long the leader keeps an idle download.
 const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How many bytes of dead letters are read into memory at once. Clients can cause any number of dead letters.
-const LETTERS_PAGE_BYTES: usize = 1 << 20;
 
 /// The second value of a request for a snapshot. Leaders of earlier versions ignore that value.
 const WANTS_PAGES: bool = true;
@@ -42,21 +40,6 @@ pub(super) struct Snapshot {
     /// value, and only for a standby that has asked for pages.
     #[serde(skip)]
     pub(super) next_letter: Option<Sequence>,
-}
-
-/// A page of dead letters in their stored format.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Letters {
-    pub(crate) stored: Vec<Vec<u8>>,
-    pub(crate) has_more: bool,
-}
-
-impl Letters {
-    pub(crate) fn read(source: &Source, from: Sequence) -> Result<Self, Error> {
-        let stored = source.dead_letters(from, LETTERS_PAGE_BYTES)?;
-        let next = from + stored.len() as Sequence;
-        Ok(Self { has_more: next > from && !source.dead_letters(next, 1)?.is_empty(), stored })
-    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -135,7 +118,8 @@ impl Snapshot {
 
 /// Fetches all parts of the leader's response to `ask`.
 pub(super) async fn download(rpc: &Rpc, ask: &(impl Serialize + Sync)) -> Option<Vec<u8>> {
-    let (mut bytes, mut response) = (Vec::new(), rpc.ask(ask).await?);
+    let mut bytes = Vec::new();
+    let mut response = rpc.ask(ask).await?;
     loop {
         let part: Part<'_> = postcard::from_bytes(&response).ok()?;
         bytes.extend_from_slice(part.bytes);
@@ -146,22 +130,29 @@ pub(super) async fn download(rpc: &Rpc, ask: &(impl Serialize + Sync)) -> Option
     }
 }
 
-/// The downloads in progress, each with the time of its last request.
+/// The downloads in progress.
 #[derive(Debug, Default)]
-pub(super) struct Downloads(HashMap<u64, (Vec<u8>, Instant)>);
+pub(super) struct Downloads(HashMap<u64, Download>);
+
+#[derive(Debug)]
+struct Download {
+    bytes: Vec<u8>,
+    /// The time of its last request.
+    asked: Instant,
+}
 
 impl Downloads {
     /// Caches a response, and returns its first chunk. The id is random so that it can't collide with a
     /// download that a former leader is still serving.
     pub(super) fn begin(&mut self, bytes: Vec<u8>, size: usize) -> Option<Vec<u8>> {
         let id = fastrand::u64(..);
-        self.0.insert(id, (bytes, Instant::now()));
+        self.0.insert(id, Download { bytes, asked: Instant::now() });
         self.part(id, 0, size)
     }
 
     /// Returns a message with up to `size` bytes of a response, if this node has it.
     pub(super) fn part(&mut self, id: u64, offset: usize, size: usize) -> Option<Vec<u8>> {
-        let (bytes, asked) = self.0.get_mut(&id)?;
+        let Download { bytes, asked } = self.0.get_mut(&id)?;
         *asked = Instant::now();
         let rest = bytes.get(offset..)?;
         let is_last = rest.len() <= size;
@@ -173,10 +164,10 @@ impl Downloads {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.0.values().map(|(bytes, _)| bytes.len()).sum()
+        self.0.values().map(|download| download.bytes.len()).sum()
     }
 
     pub(super) fn forget_old(&mut self) {
-        self.0.retain(|_, (_, asked)| asked.elapsed() < DOWNLOAD_IDLE_TIMEOUT);
+        self.0.retain(|_, download| download.asked.elapsed() < DOWNLOAD_IDLE_TIMEOUT);
     }
 }

@@ -3,13 +3,15 @@
 //! | header | value |
 //! |---|---|
 //! | `Disruptor-Epoch` | the epoch of the leader that wrote the record |
-//! | `Disruptor-Generation` | its [generation](super::term::Ballot::generation), unless that is 0 |
+//! | `Disruptor-Generation` | its generation, unless that is 0 |
 //! | `Disruptor-Committed` | under `quorum`: the fields of a [`Commit`], such as `17 true` |
 //! | `Disruptor-Checksum` | that of the record that it continues, and its own: 8 hexadecimal digits each |
 //! | `Disruptor-Term` | in the first record of an epoch: the [`Term`] as JSON |
 //!
 //! A checksum is the CRC-32C of the previous checksum (4 bytes), the epoch (8 bytes), the term's JSON and the
 //! message. So two replicas with the same checksum have read the same records.
+
+use std::fmt::Debug;
 
 use async_nats::HeaderMap;
 use disruptor_engine::Sequence;
@@ -27,6 +29,14 @@ const TERM: &str = "Disruptor-Term";
 pub(crate) struct Link {
     pub(crate) previous: u32,
     pub(crate) own: u32,
+}
+
+/// A record of the log.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Mark {
+    pub(crate) number: u64,
+    /// Earlier versions write no checksums, and JetStream doesn't report them.
+    pub(crate) checksum: Option<u32>,
 }
 
 /// What was acknowledged when a record was sent. A replica that can't read up to that record still learns
@@ -68,7 +78,8 @@ impl Stamp {
     }
 
     fn compute(&self, previous: u32, message: &[u8]) -> u32 {
-        let (previous, epoch) = (previous.to_le_bytes(), self.epoch.unwrap_or(0).to_le_bytes());
+        let previous = previous.to_le_bytes();
+        let epoch = self.epoch.unwrap_or(0).to_le_bytes();
         let term = self.term.as_deref().unwrap_or_default().as_bytes();
         [&previous[..], &epoch, term, message].into_iter().fold(0, crc32c::crc32c_append)
     }
@@ -98,7 +109,8 @@ impl Stamp {
             Some(Commit { next: next.parse().ok()?, has_majority: has_majority.parse().ok()? })
         });
         let number = |name| text(name).and_then(|digits| digits.parse().ok());
-        let (epoch, generation) = (number(EPOCH), number(GENERATION).unwrap_or(0));
+        let epoch = number(EPOCH);
+        let generation = number(GENERATION).unwrap_or(0);
         Self { epoch, generation, commit, link, term: text(TERM).map(str::to_owned) }
     }
 

@@ -1,6 +1,7 @@
 //! The leader's view of the other replicas: how far each has synced, and which are voters.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::time::Duration;
 
 use disruptor_engine::Sequence;
@@ -18,12 +19,19 @@ const SURPLUS_LEASES: u32 = 2;
 struct Peer {
     ack: Ack,
     heard: Instant,
-    /// When this replica was first heard under its node's name, and the log's last record at that time.
-    appeared: (Instant, u64),
+    appeared: Appearance,
     /// When the replica was last caught up, or last made progress.
     kept_up: Instant,
     /// The most that it has acknowledged. A replica that fails and reopens gets there again and again.
     furthest: Option<Sequence>,
+}
+
+/// When a replica was first heard under its node's name.
+#[derive(Clone, Copy, Debug)]
+struct Appearance {
+    at: Instant,
+    /// The log's last record at that time.
+    log: u64,
 }
 
 /// The replicas of one term.
@@ -43,7 +51,7 @@ impl Voters {
     }
 
     /// Handles an ack. The log has the events below `next`, and ends with the record `log`.
-    pub(super) fn handle_ack(&mut self, ack: Ack, (next, log): (Sequence, u64), now: Instant) {
+    pub(super) fn handle_ack(&mut self, ack: Ack, next: Sequence, log: u64, now: Instant) {
         let before = self.peers.get(&ack.node).filter(|peer| peer.ack.instance == ack.instance);
         let furthest = before.and_then(|peer| peer.furthest);
         let has_moved = ack.next > furthest || ack.next >= Some(next);
@@ -52,7 +60,7 @@ impl Voters {
         } else {
             before.map_or(self.since, |peer| peer.kept_up)
         };
-        let appeared = before.map_or((now, log), |peer| peer.appeared);
+        let appeared = before.map_or(Appearance { at: now, log }, |peer| peer.appeared);
         let furthest = furthest.max(ack.next);
         self.peers.insert(ack.node.clone(), Peer { ack, heard: now, appeared, kept_up, furthest });
     }
@@ -181,7 +189,8 @@ impl Voters {
 
     /// Returns the voters with a replica that has caught up, or `None` if that replica must wait.
     fn admit(&self, voters: &Roster, ack: &Ack, lease: Duration, now: Instant) -> Option<Roster> {
-        let (node, (appeared, log)) = (ack.node.as_str(), self.peers[&ack.node].appeared);
+        let node = ack.node.as_str();
+        let Appearance { at: appeared, log } = self.peers[node].appeared;
         // A replica that takes over another's vote must have all that the other can have confirmed. The
         // delay keeps two running nodes with one name from taking turns.
         let may_inherit = ack.log >= log && now - appeared >= lease / 2;
@@ -189,16 +198,22 @@ impl Voters {
             voter == self.own || self.holder(voters, voter).is_some_and(|peer| peer.heard > appeared)
         };
         let was_replaced_by = |voter: &str| {
-            self.peers.get(voter).is_some_and(|successor| successor.appeared.0 >= self.peers[node].heard)
+            self.peers.get(voter).is_some_and(|successor| successor.appeared.at >= self.peers[node].heard)
         };
         // A replica with another voter's name inherits that vote, so that only one vote changes.
-        let others = match voters.former_name(node, ack.instance).filter(|_| !voters.has_name(node)) {
+        let former_name = if voters.has_name(node) { None } else { voters.former_name(node, ack.instance) };
+        let others = match former_name {
             _ if voters.has(node, ack.instance) => voters.clone(),
             _ if ack.is_incomplete => return None,
             // This is the voter itself, as it was last heard under its former name.
             Some(voter) if was_replaced_by(voter) => return None,
             // If the voter runs beside this replica, this is a clone, and gets a vote of its own.
-            Some(voter) if !is_running(voter) => may_inherit.then(|| voters.clone().without(voter))?,
+            Some(voter) if !is_running(voter) => {
+                if !may_inherit {
+                    return None;
+                }
+                voters.clone().without(voter)
+            }
             _ if voters.has_name(node) && !may_inherit => return None,
             _ => voters.clone(),
         };
@@ -214,7 +229,8 @@ mod tests {
     const LEASE: Duration = Duration::from_secs(1);
 
     /// The end of the log: the sequence after its last event, and its last record.
-    const END: (Sequence, u64) = (10, 20);
+    const NEXT: Sequence = 10;
+    const LOG: u64 = 20;
 
     fn leader(now: Instant) -> Voters {
         Voters::new("a".into(), 'a'.into(), 7, now)
@@ -222,38 +238,40 @@ mod tests {
 
     fn ack(node: &str, term: u64, next: Option<Sequence>) -> Ack {
         let instance = node.chars().next().map(u64::from);
-        Ack { node: node.into(), term, next, instance, log: END.1, ..Ack::default() }
+        Ack { node: node.into(), term, next, instance, log: LOG, ..Ack::default() }
     }
 
     #[test]
     fn only_voters_of_this_term_that_have_caught_up_count() {
-        let (now, all) = (Instant::now(), names("abc"));
+        let now = Instant::now();
+        let all = names("abc");
         let mut voters = leader(now);
         for other in [ack("b", 6, Some(10)), ack("d", 7, Some(10)), ack("a", 7, Some(10))] {
-            voters.handle_ack(other, END, now);
+            voters.handle_ack(other, NEXT, LOG, now);
         }
         assert!(!voters.is_established(&all));
-        voters.handle_ack(ack("b", 7, None), END, now);
+        voters.handle_ack(ack("b", 7, None), NEXT, LOG, now);
         assert_eq!((voters.is_established(&all), voters.synced(&all, 10)), (true, None));
-        voters.handle_ack(ack("b", 7, Some(4)), END, now);
-        voters.handle_ack(ack("c", 7, Some(6)), END, now);
+        voters.handle_ack(ack("b", 7, Some(4)), NEXT, LOG, now);
+        voters.handle_ack(ack("c", 7, Some(6)), NEXT, LOG, now);
         assert_eq!((voters.synced(&all, 10), voters.synced(&names("abcd"), 10)), (Some(6), Some(6)));
     }
 
     #[test]
     fn silent_voters_are_dropped_but_never_from_three() {
         let start = Instant::now();
-        let (mut voters, later) = (leader(start), start + LEASE * 60);
+        let mut voters = leader(start);
+        let later = start + LEASE * 60;
         assert_eq!(voters.change(&names("ab"), 0, LEASE, start), None);
         assert_eq!(voters.change(&names("ab"), 0, LEASE, later), Some(names("a")));
         assert_eq!(voters.change(&names("abc"), 0, LEASE, later), None);
         assert_eq!(voters.missing(&names("abc"), LEASE, later), Some(names("bc").names));
-        voters.handle_ack(ack("b", 7, Some(10)), END, later);
-        voters.handle_ack(ack("d", 7, Some(9)), END, later);
+        voters.handle_ack(ack("b", 7, Some(10)), NEXT, LOG, later);
+        voters.handle_ack(ack("d", 7, Some(9)), NEXT, LOG, later);
         assert_eq!(voters.change(&names("abc"), 10, LEASE, later), None);
         assert_eq!(voters.change(&names("abc"), 9, LEASE, later), Some(names("abcd")));
         assert_eq!(voters.change(&names("abcd"), 9, LEASE, later), Some(names("abd")));
-        voters.handle_ack(Ack { is_leaving: true, ..ack("d", 7, Some(10)) }, END, later);
+        voters.handle_ack(Ack { is_leaving: true, ..ack("d", 7, Some(10)) }, NEXT, LOG, later);
         assert_eq!(voters.change(&names("abd"), 9, LEASE, later), Some(names("ab")));
     }
 
@@ -263,7 +281,7 @@ mod tests {
         let mut voters = leader(start);
         for leases in 0..3 {
             for next in [None, Some(4), Some(9)] {
-                voters.handle_ack(ack("b", 7, next), END, start + LEASE * leases);
+                voters.handle_ack(ack("b", 7, next), NEXT, LOG, start + LEASE * leases);
             }
         }
         assert_eq!(voters.lapsed(&names("ab"), LEASE, start + LEASE * 2), ["b"]);
@@ -271,39 +289,44 @@ mod tests {
 
     #[test]
     fn an_emptied_replica_inherits_the_vote_of_its_name_once_it_has_everything() {
-        let (start, all) = (Instant::now(), names("abc"));
-        let (mut voters, later) = (leader(start), start + LEASE);
+        let start = Instant::now();
+        let all = names("abc");
+        let mut voters = leader(start);
+        let later = start + LEASE;
         let emptied = Ack { instance: Some(1), ..ack("b", 7, Some(10)) };
-        voters.handle_ack(emptied.clone(), END, start);
+        voters.handle_ack(emptied.clone(), NEXT, LOG, start);
         assert!(!voters.is_established(&all));
         for unfit in [Ack { log: 19, ..emptied.clone() }, Ack { is_incomplete: true, ..emptied.clone() }] {
-            voters.handle_ack(unfit, END, later);
+            voters.handle_ack(unfit, NEXT, LOG, later);
             assert_eq!(voters.change(&all, 10, LEASE, later), None);
         }
-        voters.handle_ack(emptied, END, later);
+        voters.handle_ack(emptied, NEXT, LOG, later);
         assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("abc").with("b", Some(1))));
     }
 
     #[test]
     fn the_last_ack_under_a_former_name_gets_no_vote() {
         let start = Instant::now();
-        let (mut voters, renamed) = (leader(start), Ack { node: "new".into(), ..ack("c", 7, Some(10)) });
-        voters.handle_ack(ack("c", 7, Some(10)), END, start);
-        voters.handle_ack(renamed.clone(), END, start + LEASE / 10);
+        let mut voters = leader(start);
+        let renamed = Ack { node: "new".into(), ..ack("c", 7, Some(10)) };
+        voters.handle_ack(ack("c", 7, Some(10)), NEXT, LOG, start);
+        voters.handle_ack(renamed.clone(), NEXT, LOG, start + LEASE / 10);
         let roster = names("ab").with("new", renamed.instance);
         assert_eq!(voters.change(&roster, 10, LEASE, start + LEASE), None);
     }
 
     #[test]
     fn a_renamed_replica_keeps_its_vote_and_a_clone_gets_its_own() {
-        let (start, all) = (Instant::now(), names("abc"));
-        let (mut voters, later) = (leader(start), start + LEASE);
+        let start = Instant::now();
+        let all = names("abc");
+        let mut voters = leader(start);
+        let later = start + LEASE;
         let copy = Ack { node: "new".into(), ..ack("c", 7, Some(10)) };
-        voters.handle_ack(copy.clone(), END, start);
+        voters.handle_ack(copy.clone(), NEXT, LOG, start);
         assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("ab").with("new", copy.instance)));
-        voters.handle_ack(ack("c", 7, Some(10)), END, later);
+        voters.handle_ack(ack("c", 7, Some(10)), NEXT, LOG, later);
         let later = later + LEASE / 10;
-        voters.handle_ack(copy.clone(), END, later);
+        voters.handle_ack(copy.clone(), NEXT, LOG, later);
         assert_eq!(voters.change(&all, 10, LEASE, later), Some(names("abc").with("new", copy.instance)));
     }
 }

@@ -1,25 +1,24 @@
 //! The leader's queue of consumer progress, saved states and dead letters.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
 
 use disruptor_engine::replica::{Progress, SavedState, Source};
 use disruptor_engine::{HOLD_PREFIX, Sequence};
 
+use super::consumers::{Letters, StatePart, Update, is_awaited};
 use crate::Error;
-use crate::error::SNAPSHOT_NOTE_PREFIX;
-use crate::nats::record::{Extension, Record, StatePart};
-use crate::nats::snapshot::Letters;
 
 /// The maximum size of a consumer's progress, excluding its name and outcomes.
 const MAX_PROGRESS_BYTES: usize = 32;
 
-/// The queue of consumer records that haven't been sent to the log yet.
+/// The queue of consumer updates that haven't been sent to the log yet.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
-    records: VecDeque<Record>,
-    /// The records that wait until the remaining dead letters have been read from the disk and sent. `None`
+    updates: VecDeque<Update>,
+    /// The updates that wait until the remaining dead letters have been read from the disk and sent. `None`
     /// if no dead letters remain.
-    after_letters: Option<VecDeque<Record>>,
+    after_letters: Option<VecDeque<Update>>,
     /// The consumers whose last state was too large for the log, with that state's size.
     too_large: BTreeMap<String, u64>,
     /// The number of the next dead letter to add to the queue.
@@ -32,11 +31,11 @@ impl Backlog {
         Self { dead_letters, ..Self::default() }
     }
 
-    /// Queues new changes as records of at most about `size` bytes. `keep` is the log's retention in bytes.
+    /// Queues new changes as updates of at most about `size` bytes. `keep` is the log's retention in bytes.
     pub(crate) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
         for consumer in source.removed_consumers() {
             self.too_large.remove(&consumer);
-            self.queue().push_back(Record::Extension(Extension::Removed(consumer)));
+            self.queue().push_back(Update::Removed(consumer));
         }
         // Read the states, then the positions, then the dead letters, and queue them in the opposite order.
         // Each later read covers at least as many events as the earlier ones, which gives two guarantees.
@@ -45,7 +44,7 @@ impl Backlog {
         // handle the event again.
         let states = source.new_states()?;
         // Don't clamp the positions to the events that are already in the log, because a consumer's outcome
-        // counts are valid only for its exact position. Instead, the record waits in the queue until the log
+        // counts are valid only for its exact position. Instead, the update waits in the queue until the log
         // has caught up.
         let progress = source.progress(Sequence::MAX, usize::MAX);
         if self.after_letters.is_none() && self.add_letters(source, size)? {
@@ -57,15 +56,15 @@ impl Backlog {
 
     /// Queues the next page of dead letters, once the previous page has been sent.
     pub(crate) fn refill(&mut self, source: &Source, size: usize) -> Result<(), Error> {
-        if self.after_letters.is_some() && self.records.is_empty() && !self.add_letters(source, size)? {
-            self.records.extend(self.after_letters.take().into_iter().flatten());
+        if self.after_letters.is_some() && self.updates.is_empty() && !self.add_letters(source, size)? {
+            self.updates.extend(self.after_letters.take().into_iter().flatten());
         }
         Ok(())
     }
 
-    /// Returns the queue to which new records are appended.
-    fn queue(&mut self) -> &mut VecDeque<Record> {
-        self.after_letters.as_mut().unwrap_or(&mut self.records)
+    /// Returns the queue to which new updates are appended.
+    fn queue(&mut self) -> &mut VecDeque<Update> {
+        self.after_letters.as_mut().unwrap_or(&mut self.updates)
     }
 
     /// Queues a page of dead letters, and returns whether more dead letters remain.
@@ -73,7 +72,7 @@ impl Backlog {
         let page = Letters::read(source, self.dead_letters)?;
         for bytes in page.stored {
             let letter = SavedState { consumer: String::new(), next: self.dead_letters, bytes };
-            self.records.extend(split(&whole(letter), size).map(dead_letter));
+            self.updates.extend(StatePart::whole(letter).split(size).map(Update::DeadLetter));
             self.dead_letters += 1;
         }
         Ok(page.has_more)
@@ -91,7 +90,9 @@ impl Backlog {
         states.retain(|SavedState { consumer, bytes, .. }| {
             self.too_large.remove(consumer);
             let fits = bytes.len() as u64 <= keep / 4 || is_awaited(consumer);
-            self.too_large.extend((!fits).then(|| (consumer.clone(), bytes.len() as u64)));
+            if !fits {
+                self.too_large.insert(consumer.clone(), bytes.len() as u64);
+            }
             fits
         });
         // A service advances its hold after a snapshot. Standbys that lack the snapshot still need the events
@@ -101,7 +102,7 @@ impl Backlog {
         // The log rejects a record that exceeds its retention.
         let size = size.min(usize::try_from(keep / 4).unwrap_or(size).max(1));
         for state in states {
-            self.queue().extend(split(&whole(state), size).map(Record::State));
+            self.queue().extend(StatePart::whole(state).split(size).map(Update::State));
         }
     }
 
@@ -110,9 +111,9 @@ impl Backlog {
         for progress in all {
             let bytes = MAX_PROGRESS_BYTES + progress.consumer.len() + progress.outcomes.len();
             match self.queue().back_mut() {
-                Some(Record::Progress(consumers)) if bytes <= room => consumers.push(progress.into()),
+                Some(Update::Progress(consumers)) if bytes <= room => consumers.push(progress.into()),
                 _ => {
-                    self.queue().push_back(Record::Progress(vec![progress.into()]));
+                    self.queue().push_back(Update::Progress(vec![progress.into()]));
                     room = size;
                 }
             }
@@ -121,39 +122,41 @@ impl Backlog {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.after_letters.is_none()
+        self.updates.is_empty() && self.after_letters.is_none()
     }
 
-    /// Returns the size of the queued states and dead letters. All other records are small.
+    /// Returns the size of the queued states and dead letters. All other updates are small.
     pub(crate) fn bytes(&self) -> usize {
-        let bytes = |record: &Record| match record {
-            Record::State(part) | Record::Extension(Extension::DeadLetter(part)) => part.bytes.len(),
+        let bytes = |update: &Update| match update {
+            Update::State(part) | Update::DeadLetter(part) => part.bytes.len(),
             _ => 0,
         };
-        self.records.iter().chain(self.after_letters.iter().flatten()).map(bytes).sum()
+        self.updates.iter().chain(self.after_letters.iter().flatten()).map(bytes).sum()
     }
 
-    /// Removes the first record, unless it refers to events at or after `sent`. Those events must reach the
+    /// Removes the first update, unless it refers to events at or after `sent`. Those events must reach the
     /// log first.
-    pub(crate) fn take(&mut self, sent: Sequence) -> Option<Record> {
-        if self.records.front()?.needs() <= sent { self.records.pop_front() } else { None }
+    pub(crate) fn take(&mut self, sent: Sequence) -> Option<Update> {
+        if self.updates.front()?.needs() <= sent { self.updates.pop_front() } else { None }
     }
 
-    /// Returns a lost record to the front of the backlog. It is split if it exceeds about `size` bytes, which
+    /// Returns a lost update to the front of the backlog. It is split if it exceeds about `size` bytes, which
     /// happens when NATS has lowered its limit.
-    pub(crate) fn put_back(&mut self, record: Record, size: usize) {
-        let smaller: Vec<_> = match record {
-            Record::State(part) => split(&part, size).map(Record::State).collect(),
-            Record::Extension(Extension::DeadLetter(part)) => split(&part, size).map(dead_letter).collect(),
-            Record::Progress(consumers) => {
+    pub(crate) fn put_back(&mut self, update: Update, size: usize) {
+        let smaller: Vec<_> = match update {
+            Update::State(part) => part.split(size).map(Update::State).collect(),
+            Update::DeadLetter(part) => part.split(size).map(Update::DeadLetter).collect(),
+            Update::Progress(consumers) => {
                 let mut again = Self::default();
                 let parts = consumers.into_iter().flat_map(|it| Progress::from(it).split(size / 2));
                 again.add_progress(parts.collect(), size);
-                again.records.into()
+                again.updates.into()
             }
-            other => vec![other],
+            removed @ Update::Removed(_) => vec![removed],
         };
-        smaller.into_iter().rev().for_each(|record| self.records.push_front(record));
+        for update in smaller.into_iter().rev() {
+            self.updates.push_front(update);
+        }
     }
 
     /// Returns why a state isn't replicated.
@@ -161,39 +164,6 @@ impl Backlog {
         let (consumer, bytes) = self.too_large.first_key_value()?;
         Some(Error::State { consumer: consumer.clone(), bytes: *bytes })
     }
-}
-
-/// Whether this consumer is a group or a note, whose changes are acknowledged only once they are replicated.
-/// A service's snapshot is the exception, because a standby can compute it from the events.
-pub(crate) fn is_awaited(consumer: &str) -> bool {
-    consumer.starts_with("_group-")
-        || consumer.starts_with("_note-") && !consumer.starts_with(SNAPSHOT_NOTE_PREFIX)
-}
-
-/// Returns the records that carry the message of a [large record](Extension::Events) with the events below
-/// `end`.
-pub(crate) fn split_events(message: Vec<u8>, end: Sequence, size: usize) -> VecDeque<Record> {
-    let all = whole(SavedState { consumer: String::new(), next: end, bytes: message });
-    let last = Record::Events { first: end, lengths: Vec::new(), bytes: Default::default() };
-    split(&all, size).map(|part| Record::Extension(Extension::Events(part))).chain([last]).collect()
-}
-
-fn whole(SavedState { consumer, next, bytes }: SavedState) -> StatePart {
-    StatePart { consumer, next, offset: 0, total: bytes.len(), bytes }
-}
-
-fn split(part: &StatePart, size: usize) -> impl Iterator<Item = StatePart> {
-    let length = part.bytes.len();
-    (0..length.max(1)).step_by(size).map(move |from| StatePart {
-        consumer: part.consumer.clone(),
-        offset: part.offset + from,
-        bytes: part.bytes[from..length.min(from + size)].to_vec(),
-        ..*part
-    })
-}
-
-fn dead_letter(part: StatePart) -> Record {
-    Record::Extension(Extension::DeadLetter(part))
 }
 
 #[cfg(test)]
@@ -206,7 +176,7 @@ mod tests {
             |position| Progress { consumer: "risk".into(), from: 0, position, outcomes: vec![0; 400] };
         let mut backlog = Backlog::default();
         backlog.add_progress((1..=5).map(progress).collect(), 1_000);
-        let mut take = |sent| backlog.take(sent).map(|record| record.needs());
+        let mut take = |sent| backlog.take(sent).map(|update| update.needs());
         assert_eq!([1, 2, 3, 5, 5, 5].map(&mut take), [None, Some(2), None, Some(4), Some(5), None]);
     }
 
@@ -218,7 +188,7 @@ mod tests {
             let hold = Progress { consumer, from: 0, position: 7, outcomes: Vec::new() };
             let state = SavedState { consumer: "snapshot".into(), next: 7, bytes: vec![0; state_bytes] };
             backlog.add_consumers(vec![hold], vec![state], 1_000, 400);
-            let has_hold = std::iter::from_fn(|| backlog.take(7)).any(|it| matches!(it, Record::Progress(_)));
+            let has_hold = std::iter::from_fn(|| backlog.take(7)).any(|it| matches!(it, Update::Progress(_)));
             (has_hold, backlog.problem().is_some())
         };
         assert_eq!([101, 100].map(&mut replicates_hold), [(false, true), (true, false)]);

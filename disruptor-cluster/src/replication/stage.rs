@@ -72,7 +72,8 @@ impl Replicate {
 
     /// Publishes the buffered events, and waits until they are committed.
     fn commit(&mut self) -> Result<(), BoxError> {
-        let (start, limit) = (Instant::now(), self.limit);
+        let start = Instant::now();
+        let limit = self.limit;
         let late = || {
             format!(
                 "events weren't committed in {limit:?}, but may still be committed later: see `problem` in \

@@ -11,21 +11,25 @@
 //! could return a stale value, which would look as if the list had been rolled back.
 
 use async_nats::jetstream::context::PublishErrorKind;
-use async_nats::jetstream::message::PublishMessage;
+use async_nats::jetstream::message::{PublishMessage, StreamMessage};
 use async_nats::jetstream::stream::{Info, LastRawMessageErrorKind};
 use async_nats::jetstream::{self, ErrorCode};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Nats;
 use super::api::explain;
 use super::provision::{PARALLEL_REQUESTS, list_name, list_subject};
 use crate::Error;
-use crate::listing::{Content, List, Listing, OPERATION, Slot};
+use crate::listing::{Content, List, Listing, Slot, Version};
 use crate::lock::lock;
 
 /// The key prefix of tombstones.
 const TOMBSTONE: &str = "deleted/";
+
+/// The header that makes a message a delete marker.
+const OPERATION: &str = "KV-Operation";
 
 const READ: &str = "read the list of pipelines";
 
@@ -38,7 +42,11 @@ impl Nats {
             };
             let mut list = List {
                 created_micros: (created.unix_timestamp_nanos() / 1000) as u64,
-                version: (state.messages, state.last_sequence, state.last_timestamp.unix_timestamp_nanos()),
+                version: Version {
+                    keys: state.messages,
+                    revision: state.last_sequence,
+                    written_nanos: state.last_timestamp.unix_timestamp_nanos(),
+                },
                 ..List::default()
             };
             if let Some(last) = lock(&self.last_list).as_ref().filter(|last| last.version == list.version) {
@@ -114,8 +122,8 @@ impl Nats {
     }
 
     async fn keys(&self) -> Result<Vec<String>, Error> {
-        let (subject, prefix) =
-            (format!("STREAM.INFO.{}", list_name(self.settings())), list_subject(self.settings(), ""));
+        let subject = format!("STREAM.INFO.{}", list_name(self.settings()));
+        let prefix = list_subject(self.settings(), "");
         let mut keys = Vec::new();
         loop {
             let page = json!({"subjects_filter": ">", "offset": keys.len()});
@@ -133,7 +141,7 @@ impl Nats {
         let stream = self.context().get_stream_no_info(list_name(self.settings())).await;
         let stream = stream.map_err(|error| Error::nats(READ, error))?;
         match stream.get_last_raw_message_by_subject(&list_subject(self.settings(), key)).await {
-            Ok(message) => Slot::read(&message).map_err(|error| Error::Refused {
+            Ok(message) => read_slot(&message).map_err(|error| Error::Refused {
                 action: READ,
                 reason: format!("the key `{key}` has no declaration: {error}"),
                 remedy: "delete that key from the bucket in NATS",
@@ -160,6 +168,22 @@ impl Nats {
             None => Err(self.unanswered(action, error)),
         }
     }
+}
+
+fn read_slot(message: &StreamMessage) -> Result<Slot, serde_json::Error> {
+    let written_micros = (message.time.unix_timestamp_nanos() / 1000) as u64;
+    let slot = Slot { written_micros, revision: message.sequence, ..Slot::default() };
+    if message.headers.get(OPERATION).is_some_and(|operation| operation.as_str() != "PUT") {
+        let marker: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+        return Ok(Slot { content: Content::Deleted(marker["id"].as_u64()), ..slot });
+    }
+    let value: Value = serde_json::from_slice(&message.payload)?;
+    let is_legacy = value["changed_micros"].is_null();
+    let mut listing = Listing::deserialize(value)?;
+    if is_legacy {
+        listing.changed_micros = written_micros;
+    }
+    Ok(Slot { content: Content::Declared(listing), is_legacy, ..slot })
 }
 
 fn tombstone_key(name: &str, id: u64) -> String {

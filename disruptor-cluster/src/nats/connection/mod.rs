@@ -1,12 +1,22 @@
 //! A node's connection to the NATS servers.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `login` | credentials and certificates |
+//! | `api`, `provision` | requests to JetStream, and the streams that they create |
+//! | `list` | the list of pipelines |
+//! | `requests` | requests from one node to another |
+//! | `presence`, `echo` | whether another node's process has exited, and how late messages arrive |
 
 mod api;
 mod echo;
 mod list;
+mod login;
 pub(super) mod presence;
 pub(super) mod provision;
 mod requests;
 
+use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -34,7 +44,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// The initial and maximum delay between checks of whether the nearest server is back.
-const NEAREST_SERVER_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+const MIN_NEAREST_DELAY: Duration = Duration::from_secs(2);
+const MAX_NEAREST_DELAY: Duration = Duration::from_secs(300);
 
 /// How often a disconnected node probes the servers to find the cause.
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,11 +71,18 @@ pub(crate) struct Nats {
 struct Link {
     /// The name of the server at the first URL in the settings.
     nearest: Option<String>,
-    /// Why there is no connection, with a hint if the cause is permanent.
-    fault: Option<(String, Option<&'static str>)>,
+    fault: Option<Fault>,
     /// The last permission violation that NATS reported. A request that violates permissions gets no
     /// response.
     denial: Option<(String, Instant)>,
+}
+
+/// Why there is no connection.
+#[derive(Clone, Debug)]
+struct Fault {
+    reason: String,
+    /// Set if the cause is permanent.
+    remedy: Option<&'static str>,
 }
 
 impl Nats {
@@ -80,32 +98,7 @@ impl Nats {
             .build()
             .map_err(Error::Thread)?;
         let (disconnects, watched) = watch::channel(0);
-        let told = Arc::clone(&link);
-        let options = login
-            .clone()
-            .retry_on_initial_connect()
-            // Prefer the first server: it is usually local, so losing another machine doesn't break the
-            // connection.
-            .retain_servers_order()
-            .request_timeout(Some(REQUEST_TIMEOUT))
-            .event_callback(move |event| {
-                match event {
-                    Event::Disconnected => disconnects.send_modify(|count| *count += 1),
-                    Event::ServerError(ServerError::Other(text)) if text.starts_with("Permissions") => {
-                        lock(&told).denial = Some((text, Instant::now()));
-                    }
-                    _ => {}
-                }
-                std::future::ready(())
-            })
-            // Two unanswered pings close the connection to a dead server.
-            .ping_interval(Duration::from_secs(1))
-            // The first two attempts have no delay. If the local NATS server fails, a leader therefore
-            // connects to another server before the standbys conclude that the leader's process has exited.
-            .reconnect_delay_callback(|attempts| {
-                let delayed = attempts.saturating_sub(2).min(100) as u32;
-                (Duration::from_millis(20) * delayed).min(MAX_RECONNECT_DELAY)
-            });
+        let options = lasting_options(login.clone(), disconnects, Arc::clone(&link));
         let client = runtime
             .block_on(options.connect(servers.clone()))
             .map_err(|error| Error::nats("connect to the NATS servers", error))?;
@@ -116,9 +109,11 @@ impl Nats {
             runtime.spawn(stay_near(client.clone(), login.clone(), first.clone(), Arc::clone(&link)));
         }
         runtime.spawn(diagnose(client.clone(), login, servers, Arc::clone(&link)));
-        let (disconnects, last_list) = (Disconnects(watched), Mutex::default());
+        let disconnects = Disconnects(watched);
+        let last_list = Mutex::default();
         let echo = Echo::start(&client, runtime.handle());
-        let (presence, runtime) = (Presence::start(&client, runtime.handle(), &settings), Some(runtime));
+        let presence = Presence::start(&client, runtime.handle(), &settings);
+        let runtime = Some(runtime);
         Ok(Arc::new(Self {
             settings,
             client,
@@ -143,8 +138,8 @@ impl Nats {
         while self.client.connection_state() != State::Connected {
             if Instant::now() >= deadline {
                 return Err(match lock(&self.link).fault.clone() {
-                    Some((reason, Some(remedy))) => Error::Refused { action, reason, remedy },
-                    Some((reason, None)) => Error::nats(action, reason),
+                    Some(Fault { reason, remedy: Some(remedy) }) => Error::Refused { action, reason, remedy },
+                    Some(Fault { reason, remedy: None }) => Error::nats(action, reason),
                     None => Error::nats(action, "no NATS server answers"),
                 });
             }
@@ -223,6 +218,38 @@ impl Nats {
     }
 }
 
+/// Returns the options of a connection that keeps reconnecting, and reports what happens to it.
+fn lasting_options(
+    login: ConnectOptions,
+    disconnects: watch::Sender<u64>,
+    link: Arc<Mutex<Link>>,
+) -> ConnectOptions {
+    login
+        .retry_on_initial_connect()
+        // Prefer the first server: it is usually local, so losing another machine doesn't break the
+        // connection.
+        .retain_servers_order()
+        .request_timeout(Some(REQUEST_TIMEOUT))
+        .event_callback(move |event| {
+            match event {
+                Event::Disconnected => disconnects.send_modify(|count| *count += 1),
+                Event::ServerError(ServerError::Other(text)) if text.starts_with("Permissions") => {
+                    lock(&link).denial = Some((text, Instant::now()));
+                }
+                _ => {}
+            }
+            std::future::ready(())
+        })
+        // Two unanswered pings close the connection to a dead server.
+        .ping_interval(Duration::from_secs(1))
+        // The first two attempts have no delay. If the local NATS server fails, a leader therefore
+        // connects to another server before the standbys conclude that the leader's process has exited.
+        .reconnect_delay_callback(|attempts| {
+            let delayed = attempts.saturating_sub(2).min(100) as u32;
+            (Duration::from_millis(20) * delayed).min(MAX_RECONNECT_DELAY)
+        })
+}
+
 /// Signals when the connection to a NATS server is lost.
 #[derive(Clone, Debug)]
 pub(crate) struct Disconnects(watch::Receiver<u64>);
@@ -243,14 +270,14 @@ impl Disconnects {
 /// Identifies the server at the first URL, and reconnects to it after an outage. That server is preferred
 /// because it shares this node's machine.
 async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, link: Arc<Mutex<Link>>) {
-    let mut backoff = Backoff::new(2 * NEAREST_SERVER_BACKOFF.0, NEAREST_SERVER_BACKOFF.1);
-    let mut pause = NEAREST_SERVER_BACKOFF.0;
+    let mut backoff = Backoff::new(2 * MIN_NEAREST_DELAY, MAX_NEAREST_DELAY);
+    let mut pause = MIN_NEAREST_DELAY;
     loop {
         let known = lock(&link).nearest.clone();
         let present = client.server_info().server_name;
         if known.as_ref() == Some(&present) {
             backoff.reset();
-            pause = NEAREST_SERVER_BACKOFF.0;
+            pause = MIN_NEAREST_DELAY;
         } else if let Ok(first) = login.clone().connect(address.clone()).await {
             let name = first.server_info().server_name;
             lock(&link).nearest = Some(name.clone());
@@ -277,13 +304,13 @@ async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr
         if client.connection_state() != State::Connected {
             let attempts = servers.iter().map(|address| async {
                 let error = login.clone().connect(address.clone()).await.err()?;
-                Some((format!("{}: {error}", address.as_url_str()), hint(&error)))
+                Some(Fault { reason: format!("{}: {error}", address.as_url_str()), remedy: hint(&error) })
             });
             faults.extend(futures_util::future::join_all(attempts).await.into_iter().flatten());
         }
         // Prefer to report a server that rejected us over a server that is down, because the rejection is
         // more informative.
-        lock(&link).fault = faults.into_iter().min_by_key(|(_, remedy)| remedy.is_none());
+        lock(&link).fault = faults.into_iter().min_by_key(|fault| fault.remedy.is_none());
     }
 }
 

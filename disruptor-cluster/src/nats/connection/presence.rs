@@ -7,8 +7,9 @@
 //! The result is a hint. A node that is reconnecting to NATS can be mistaken for a node that has exited.
 
 use std::collections::HashMap;
+use std::fmt::Debug;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use async_nats::connection::State;
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::Settings;
+use crate::lock::lock;
 
 /// How often a watched node is pinged.
 const PING_INTERVAL: Duration = Duration::from_millis(40);
@@ -78,7 +80,7 @@ impl Presence {
     }
 
     pub(crate) fn watch(&self, node: &str) -> ExitWatch {
-        let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watches = lock(&self.watches);
         watches.retain(|_, watch| watch.strong_count() > 0);
         let shared = watches.get(node).and_then(Weak::upgrade).unwrap_or_else(|| {
             let (sender, receiver) = watch::channel(false);
@@ -100,7 +102,8 @@ async fn respond(client: Client, subject: String) -> Option<()> {
 }
 
 async fn ping(client: Client, subject: String, lease: Duration, exited: watch::Sender<bool>) -> Option<()> {
-    let (inbox, statistics) = (client.new_inbox(), client.statistics());
+    let inbox = client.new_inbox();
+    let statistics = client.statistics();
     let mut responses = client.subscribe(inbox.clone()).await.ok()?;
     let mut ticks = tokio::time::interval(PING_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -154,7 +157,8 @@ mod tests {
     /// Returns the verdict after each response. Each response consists of whether the node is absent, and the
     /// number of the connection.
     fn verdicts<const N: usize>(responses: [(bool, u64); N]) -> [bool; N] {
-        let (mut evidence, mut now) = (Evidence::default(), Instant::now());
+        let mut evidence = Evidence::default();
+        let mut now = Instant::now();
         responses.map(|(is_absent, connection)| {
             now += PING_INTERVAL;
             evidence.add(is_absent, connection, PING_INTERVAL * 3, now)

@@ -22,6 +22,15 @@ const SILENCE_NANOS: u64 = 10_000_000_000;
 /// The maximum number of concurrent requests when many streams or keys are read.
 pub(crate) const PARALLEL_REQUESTS: usize = 16;
 
+/// A stream that should exist.
+struct Expected {
+    /// What a warning calls it.
+    title: String,
+    name: String,
+    /// The least size limit that it should have.
+    bytes: i64,
+}
+
 impl Nats {
     /// Opens a pipeline's log. Creates the log if it is missing, unless the pipeline list shows that the
     /// pipeline was deleted or replaced.
@@ -78,12 +87,15 @@ impl Nats {
 
     pub(crate) fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         let settings = self.settings();
-        let list = ("the list of pipelines".to_owned(), list_name(settings), 0);
-        let logs = pipelines.iter().map(|(name, id)| {
-            (format!("the log of `{name}`"), log_name(settings, name, *id), self.keep_bytes())
+        let list =
+            Expected { title: "the list of pipelines".to_owned(), name: list_name(settings), bytes: 0 };
+        let logs = pipelines.iter().map(|(name, id)| Expected {
+            title: format!("the log of `{name}`"),
+            name: log_name(settings, name, *id),
+            bytes: self.keep_bytes(),
         });
-        let checks = stream::iter([list].into_iter().chain(logs)).map(|(title, name, bytes)| async move {
-            self.check_stream(&name, bytes).await.map(|cause| (cause, title))
+        let checks = stream::iter([list].into_iter().chain(logs)).map(|expected| async move {
+            self.check_stream(&expected.name, expected.bytes).await.map(|cause| (cause, expected.title))
         });
         let found: Vec<_> = self.block_on(async || checks.buffered(PARALLEL_REQUESTS).collect().await);
         let mut causes = BTreeMap::<_, Vec<_>>::new();
@@ -101,7 +113,8 @@ impl Nats {
     async fn check_stream(&self, name: &str, bytes: i64) -> Option<String> {
         // A missing or unresponsive stream is reported by the code that uses it.
         let mut info: Value = self.stream_info("check a stream", name).await.ok()??;
-        let (has, wanted) = (info["config"]["num_replicas"].as_u64()? as usize, self.replicas());
+        let has = info["config"]["num_replicas"].as_u64()? as usize;
+        let wanted = self.replicas();
         let config = &mut info["config"];
         if has < wanted {
             config["num_replicas"] = wanted.into();

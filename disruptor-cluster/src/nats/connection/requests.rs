@@ -14,14 +14,16 @@ impl Nats {
         &self,
         respond: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static,
     ) -> Result<(), Error> {
-        let (client, respond) = (self.client().clone(), Arc::new(respond));
+        let client = self.client().clone();
+        let respond = Arc::new(respond);
         let subject = self.request_subject(&self.settings().node);
         let subscribed = self.block_on(async || client.subscribe(subject).await);
         let mut requests = subscribed.map_err(|error| Error::nats("listen to other nodes", error))?;
         self.runtime().spawn(async move {
             while let Some(request) = requests.next().await {
                 let Some(reply) = request.reply else { continue };
-                let (client, respond) = (client.clone(), Arc::clone(&respond));
+                let client = client.clone();
+                let respond = Arc::clone(&respond);
                 tokio::spawn(async move {
                     // If `respond` panics, no response is sent, and the requesting node times out.
                     if let Ok(response) = tokio::task::spawn_blocking(move || respond(&request.payload)).await

@@ -1,12 +1,19 @@
 //! When a leader commits events, and when it must stop accepting them.
+//!
+//! JetStream can lose what it has acknowledged. Under `quorum`, an event is therefore committed only once it
+//! is in the log, and a majority of the voters has synced it in this term. Before the first commit, a majority
+//! must have stored the term, so that no earlier leader can commit any more. A change of the voters is on the
+//! leader's disk before the next commit, and the next change waits until a majority has stored it.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Leading;
+use super::{Leading, LoggedNotes, Sample};
 use crate::Error;
+use crate::nats::node::Next;
 use crate::nats::rpc::{Ack, Beat, TermBeat};
+use crate::nats::stamp::Mark;
 use crate::replication::Role;
 use crate::replication::checkpoint::roster::Roster;
 use crate::replication::checkpoint::term::{Divergence, MIN_QUORUM_VOTERS};
@@ -30,7 +37,7 @@ impl Leading<'_> {
         let nodes = || [ack.node.clone(), self.node.own_name().to_owned()];
         let reported = ack.diverges_at.map(|from| Divergence { nodes: nodes(), from, ballot: ack.ballot });
         self.must_store |= self.checkpoint.remember(ack.divergence.as_ref().or(reported.as_ref()));
-        self.voters.handle_ack(ack, (self.checkpoint.next, self.checkpoint.log), Instant::now());
+        self.voters.handle_ack(ack, self.checkpoint.next, self.checkpoint.log, Instant::now());
         is_current
     }
 
@@ -40,7 +47,8 @@ impl Leading<'_> {
         if self.must_store {
             self.store().await?;
         }
-        let (voters, is_quorum) = (&self.term.voters, self.node.is_quorum());
+        let voters = &self.term.voters;
+        let is_quorum = self.node.is_quorum();
         if self.checkpoint.divergence.is_some() {
             return Ok(());
         }
@@ -48,6 +56,11 @@ impl Leading<'_> {
             if is_quorum && !self.voters.is_established(voters) {
                 return Ok(());
             }
+            tracing::debug!(
+                pipeline = self.node.name,
+                epoch = self.term.ballot.epoch,
+                "the term is established"
+            );
             self.checkpoint.set_ranked();
             self.store().await?;
             self.beat().await;
@@ -81,8 +94,9 @@ impl Leading<'_> {
     /// Confirms the notes in the log, once every majority of the voters has a replica that would elect no
     /// leader without them.
     fn commit_notes(&mut self) {
-        let Some((count, number)) = self.logged_notes else { return };
-        let (voters, is_quorum) = (&self.term.voters, self.node.is_quorum());
+        let Some(LoggedNotes { count, record: number }) = self.logged_notes else { return };
+        let voters = &self.term.voters;
+        let is_quorum = self.node.is_quorum();
         // After a crash, an election sees only the stored checkpoint.
         let own = if is_quorum && voters.len() >= MIN_QUORUM_VOTERS { self.stored_log } else { number };
         if !is_quorum || self.voters.has_record(voters, own, number) {
@@ -96,7 +110,8 @@ impl Leading<'_> {
     /// Refuses events while they would have to be stored in the [reserve](crate::nats::room) of a
     /// voter. Acks go on, so that retention can make room.
     pub(super) fn refuse_events_without_room(&mut self) {
-        let (voters, own) = (&self.term.voters, self.node.room.uses_reserve);
+        let voters = &self.term.voters;
+        let own = self.node.room.uses_reserve;
         let full = match self.node.is_quorum() && voters.len() >= MIN_QUORUM_VOTERS {
             true => self.voters.needed_full(voters, own, self.isolation_timeout(), Instant::now()),
             false => Vec::new(),
@@ -124,7 +139,8 @@ impl Leading<'_> {
 
     /// Returns why no events can be acknowledged now.
     pub(super) fn obstacle(&self) -> Option<String> {
-        let (timeout, now) = (self.isolation_timeout(), Instant::now());
+        let timeout = self.isolation_timeout();
+        let now = Instant::now();
         if self.is_isolated() {
             let silent = || Error::nats("reach the log", "JetStream doesn't respond").to_string();
             return Some(self.last_error.clone().unwrap_or_else(silent));
@@ -132,8 +148,10 @@ impl Leading<'_> {
         if let Some(divergence) = &self.checkpoint.divergence {
             return Some(divergence.error(&self.node.name).to_string());
         }
-        let missing =
-            self.voters.missing(&self.term.voters, timeout, now).filter(|_| self.node.is_quorum())?;
+        if !self.node.is_quorum() {
+            return None;
+        }
+        let missing = self.voters.missing(&self.term.voters, timeout, now)?;
         Some(Error::NoQuorum { pipeline: self.node.name.clone(), missing }.to_string())
     }
 
@@ -146,7 +164,8 @@ impl Leading<'_> {
         }
         // Wait a little before handing over. The application may be about to fail on the standbys for the
         // same reason, and they need time to report that.
-        let not_ready = not_ready.filter(|_| self.was_ready.elapsed() >= self.node.lease() * 2 / 3);
+        let has_waited = self.was_ready.elapsed() >= self.node.lease() * 2 / 3;
+        let not_ready = if has_waited { not_ready } else { None };
         if self.end.is_none()
             && let Some(reason) = self.stream.unavailable().or_else(|| self.node.host.problem()).or(not_ready)
             && let Some(successor) = self.voters.successor(self.node.lease(), Instant::now())
@@ -156,13 +175,14 @@ impl Leading<'_> {
             // Otherwise, full replicas would keep handing over to each other.
             self.node.room.uses_reserve |= self.stream.unavailable().is_some();
             self.node.check_room();
-            self.begin_end(Some(successor), self.node.lease() * 4, super::Next::Open);
+            self.begin_end(Some(successor), self.node.lease() * 4, Next::Open);
         }
     }
 
     /// Schedules adding or removing a voter, once a majority has stored the previous voter change.
     pub(super) fn check_voters(&mut self) {
-        let (voters, now) = (&self.term.voters, Instant::now());
+        let voters = &self.term.voters;
+        let now = Instant::now();
         self.notes.save_whole_groups(self.voters.has_earlier_version(voters, self.node.lease(), now));
         self.voters_record.take_if(|number| self.voters.has_record(voters, self.stored_log, *number));
         // With two voters, don't wait for a majority. That would need the ack of the other voter, which could
@@ -173,32 +193,33 @@ impl Leading<'_> {
         // election alone, so it may also remove that voter and continue alone.
         let may_continue_alone = |next: &Roster| next.len() == 1 && !self.term.is_rebuild;
         if is_settled && self.end.is_none() && !self.is_lost {
-            let next = self.voters.change(voters, self.recent.1, self.node.lease(), now);
+            let next = self.voters.change(voters, self.recent.next, self.node.lease(), now);
             self.next_voters = next.filter(|next| self.checkpoint.is_ranked() || may_continue_alone(next));
         }
-        if now - self.recent.0 >= self.node.lease() / 5 {
-            self.recent = (now, self.checkpoint.next);
+        if now - self.recent.at >= self.node.lease() / 5 {
+            self.recent = Sample { at: now, next: self.checkpoint.next };
         }
     }
 
     pub(super) async fn beat(&mut self) {
-        self.beat_at(self.checkpoint.log, self.checkpoint.checksum).await;
+        self.beat_at(self.checkpoint.mark()).await;
     }
 
     /// Sends a heartbeat that announces this record.
-    pub(super) async fn beat_at(&mut self, log: u64, checksum: Option<u32>) {
+    pub(super) async fn beat_at(&mut self, record: Mark) {
         // Send no heartbeats while cut off from JetStream. They would keep the standbys from taking over,
         // although this leader can't write.
         if !self.is_isolated() {
             let term = TermBeat {
                 ballot: self.term.ballot,
                 term: self.term.id,
-                checksum,
+                checksum: record.checksum,
                 is_established: self.checkpoint.is_ranked(),
                 is_serving: self.is_serving,
                 committed: self.stream.committed(),
             };
-            let beat = Beat { epoch: self.checkpoint.epoch(), log, next: self.checkpoint.next };
+            let beat =
+                Beat { epoch: self.checkpoint.epoch(), log: record.number, next: self.checkpoint.next };
             self.node.rpc.beat(beat, term, self.checkpoint.divergence.as_ref()).await;
         }
     }
@@ -219,14 +240,16 @@ impl Leading<'_> {
         let full = self.full_disks();
         self.node.warnings = full.iter().chain(&too_large).cloned().chain(lapsed).collect();
         let problem = obstacle.or_else(|| self.last_error.clone()).or(full).or(too_large);
-        let leader = self.checkpoint.leader.as_ref().filter(|_| self.is_serving);
+        let leader = if self.is_serving { self.checkpoint.leader.as_ref() } else { None };
         let next = if self.node.is_quorum() { self.stream.committed() } else { self.checkpoint.next };
         self.node.show(self.checkpoint, self.source.limit(), true);
         self.node.publish_status(self.is_serving, |status| {
             status.role = if leader.is_some() { Role::Leader } else { Role::Standby };
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
-            (status.epoch, status.next, status.lag, status.problem) =
-                (self.checkpoint.epoch(), next, 0, problem);
+            status.epoch = self.checkpoint.epoch();
+            status.next = next;
+            status.lag = 0;
+            status.problem = problem;
         });
     }
 }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Content, End, Leading, Next};
+use super::{Content, End, Leading};
+use crate::nats::node::Next;
 use crate::nats::record::Record;
 
 impl Leading<'_> {

@@ -1,4 +1,14 @@
 //! A node that leads: it writes the events of its stream to the log.
+//!
+//! Records are sent without waiting for responses. Each names its predecessor, so after a lost record none of
+//! the later ones counts. The leader then reads back what the log has, and begins a new epoch.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `commit` | when events are committed, and when the leader must stop accepting them |
+//! | `recovery` | reads the log back after a lost record |
+//! | `requests` | responds to standbys |
+//! | `handover` | steps down |
 
 mod commit;
 mod handover;
@@ -8,6 +18,7 @@ mod requests;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use async_nats::Subscriber;
 use async_nats::jetstream::context::PublishError;
 use async_nats::jetstream::publish::PublishAck;
 use bytes::Bytes;
@@ -22,17 +33,18 @@ use tokio::time::Instant;
 
 use super::log::{Log, PendingAck};
 use super::node::{Next, Node};
-use super::record::{Encoder, Record};
-use super::rpc::Ack;
+use super::record::{Encoder, Record, split_events};
+use super::rpc::{Ack, Heartbeat};
 use super::snapshot::Downloads;
-use super::stamp::{Commit, Stamp};
+use super::stamp::{Commit, Mark, Stamp};
 use super::voters::Voters;
 use crate::Error;
 use crate::replication::Command;
-use crate::replication::backlog::{Backlog, split_events};
+use crate::replication::backlog::Backlog;
 use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::checkpoint::roster::Roster;
 use crate::replication::checkpoint::term::Term;
+use crate::replication::consumers::Update;
 
 /// A message's overhead beyond its events: the record's header and the NATS headers.
 const OVERHEAD_BYTES: usize = 1024;
@@ -50,7 +62,7 @@ const MAX_IN_FLIGHT_RECORDS: usize = 64;
 /// need nearly as long to process a small record as a large record.
 const MAX_PARTIAL_RECORDS: usize = 2;
 
-/// How many events may wait for the log under [`Quorum`](super::Consistency::Quorum) before publishers block.
+/// How many events may wait for the log under [`Quorum`](crate::replication::Consistency::Quorum) before publishers block.
 const MAX_PENDING_EVENTS: u32 = 1 << 17;
 
 /// The minimum interval between ticks. The leader ticks at this rate while it has something to announce.
@@ -83,6 +95,48 @@ enum Content {
     Handover,
 }
 
+impl Content {
+    /// Returns what the backlog must send again if this record is lost.
+    fn into_update(self) -> Option<Update> {
+        if let Self::Consumers(record) = self { record.into_update() } else { None }
+    }
+}
+
+/// A periodic sample of the log's end. A replica that has reached it counts as caught up.
+struct Sample {
+    at: Instant,
+    /// The sequence after the log's last event.
+    next: Sequence,
+}
+
+#[derive(Clone, Copy)]
+struct LoggedNotes {
+    count: u64,
+    /// The number of a record that follows those notes.
+    record: u64,
+}
+
+/// A request for the number of the log's last record, with which an idle leader checks the log.
+struct Probe<'a> {
+    last: LocalBoxFuture<'a, Result<u64, Error>>,
+    /// The lowest number that an intact log can return.
+    known: u64,
+}
+
+/// When the leader last ticked, and its last record and commit at that time.
+struct Tick {
+    at: Instant,
+    log: u64,
+    committed: Sequence,
+}
+
+/// The messages from the other replicas.
+struct Inboxes {
+    asks: Subscriber,
+    beats: Subscriber,
+    acks: Subscriber,
+}
+
 type Storing = JoinHandle<Result<u64, Error>>;
 
 /// A step-down in progress.
@@ -107,8 +161,8 @@ struct Leading<'a> {
     memory: Reservation,
     /// Whether replication exceeds its share of the memory budget. If so, only one record is in flight.
     is_over_budget: bool,
-    /// The number and the checksum of the last record that was sent.
-    sent: (u64, Option<u32>),
+    /// The last record that was sent.
+    sent: Mark,
     /// The term as recorded in the log.
     term: Term,
     voters: Voters,
@@ -118,9 +172,7 @@ struct Leading<'a> {
     next_voters: Option<Roster>,
     /// Whether a majority has caught up with this term.
     has_majority: bool,
-    /// A periodic sample of the sequence after the log's last event, with the time of the sample. A replica
-    /// that has reached this sequence counts as caught up.
-    recent: (Instant, Sequence),
+    recent: Sample,
     /// Whether the host was told to lead, and whether events are being accepted.
     has_begun: bool,
     is_serving: bool,
@@ -133,15 +185,12 @@ struct Leading<'a> {
     /// How many saved notes have been added to the backlog, and how many have been sent from it.
     gathered_notes: u64,
     sent_notes: u64,
-    /// `None` until the first `sent_notes` notes are in the log. After that, it holds that count and the
-    /// number of a log record that follows those notes.
-    logged_notes: Option<(u64, u64)>,
+    /// Set once the first `sent_notes` notes are in the log, until they are confirmed.
+    logged_notes: Option<LoggedNotes>,
     /// When JetStream last responded, and any error since then.
     contact: Instant,
     last_error: Option<String>,
-    /// A pending request for the number of the log's last record, which an idle leader sends to check the
-    /// log. The second value is the lowest number that an intact log can return.
-    probe: Option<(LocalBoxFuture<'a, Result<u64, Error>>, u64)>,
+    probe: Option<Probe<'a>>,
     backlog: Backlog,
     /// The unsent records that carry a large record of events. No other record is sent until they are.
     event_parts: VecDeque<Record>,
@@ -156,15 +205,15 @@ struct Leading<'a> {
     /// Whether the stream is closed and was read to its end.
     has_all: bool,
     /// When the checkpoint was stored, and the bytes sent since.
-    stored: (Instant, u64),
+    stored_at: Instant,
+    unstored_bytes: u64,
     /// Whether the checkpoint must be stored before the next commit.
     must_store: bool,
     /// The task that stores the checkpoint, and returns its last record.
     storing: Option<Storing>,
     /// The last record in the stored checkpoint.
     stored_log: u64,
-    /// The time of the last tick, and the last record and commit at that time.
-    ticked: (Instant, u64, Sequence),
+    ticked: Tick,
     /// When to check next which NATS server leads the log.
     next_leader_check: Instant,
     /// The events of the last record.
@@ -181,24 +230,49 @@ impl Node {
         checkpoint: &mut NatsCheckpoint,
         notes: NoteWatch,
     ) -> Result<Next, Error> {
-        let (term, now) = (checkpoint.term.clone().expect("the log names this node"), Instant::now());
+        let mut leading = Leading::new(self, log, stream, source, checkpoint, notes);
+        let result = leading.run().await;
+        let stored = leading.store().await;
+        // When stopping, ignore a failure to store the checkpoint. Otherwise a full disk would prevent the
+        // node from stopping.
+        match leading.end {
+            Some(End { then: Next::Stop, .. }) => Ok(Next::Stop),
+            _ => result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) }),
+        }
+    }
+}
+
+impl<'a> Leading<'a> {
+    /// Makes the source continue where the log ends.
+    fn new(
+        node: &'a mut Node,
+        log: &'a Log,
+        stream: &'a Stream,
+        source: &'a mut Source,
+        checkpoint: &'a mut NatsCheckpoint,
+        notes: NoteWatch,
+    ) -> Self {
+        let term = checkpoint.term.clone().expect("the log names this node");
+        let now = Instant::now();
         source.seek(checkpoint.next);
         source.resume_progress(checkpoint.positions.clone());
         // Don't resend the large states that were already replicated. This is also safe after the log was
         // rebuilt, because the standbys then get all states in a snapshot.
-        checkpoint.large_states.iter().for_each(|(consumer, next)| source.skip_state(consumer, *next));
-        if self.is_quorum() {
+        for (consumer, next) in &checkpoint.large_states {
+            source.skip_state(consumer, *next);
+        }
+        if node.is_quorum() {
             source.hold(MAX_PENDING_EVENTS);
         }
         notes.save_whole_groups(term.voters.has_earlier_version());
-        let mut leading = Leading {
-            sent: (checkpoint.log, checkpoint.checksum),
+        Self {
+            sent: checkpoint.mark(),
             is_lost: checkpoint.is_interrupted,
-            voters: Voters::new(self.own_name().to_owned(), checkpoint.instance, term.id, now),
+            voters: Voters::new(node.own_name().to_owned(), checkpoint.instance, term.id, now),
             voters_record: Some(checkpoint.log),
             has_majority: false,
             next_voters: None,
-            recent: (now, checkpoint.next),
+            recent: Sample { at: now, next: checkpoint.next },
             has_begun: false,
             is_serving: false,
             has_handed_over: false,
@@ -219,43 +293,35 @@ impl Node {
             event_parts: VecDeque::new(),
             downloads: Downloads::default(),
             encoder: Encoder::default(),
-            backoff: Backoff::new(MIN_TICK_INTERVAL, self.lease() / 10),
+            backoff: Backoff::new(MIN_TICK_INTERVAL, node.lease() / 10),
             end: None,
             has_all: false,
-            stored: (now, 0),
+            stored_at: now,
+            unstored_bytes: 0,
             must_store: false,
             storing: None,
             stored_log: 0,
-            ticked: (now, 0, 0),
+            ticked: Tick { at: now, log: 0, committed: 0 },
             // Delay the first check after a failover, because the NATS servers may not have detected yet
             // which of their peers are down.
             next_leader_check: now
                 + if term.ballot.epoch == 1 { Duration::ZERO } else { LEADER_CHECK_INTERVAL / 2 },
             batch: Batch::default(),
             term,
-            node: self,
+            node,
             log,
             stream,
             source,
             checkpoint,
-        };
-        let result = leading.run().await;
-        let stored = leading.store().await;
-        // When stopping, ignore a failure to store the checkpoint. Otherwise a full disk would prevent the
-        // node from stopping.
-        match leading.end {
-            Some(End { then: Next::Stop, .. }) => Ok(Next::Stop),
-            _ => result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) }),
         }
     }
-}
 
-impl Leading<'_> {
     async fn run(&mut self) -> Result<Next, Error> {
-        let mut asks = self.node.rpc.subscribe_asks().await?;
-        let mut beats = self.node.rpc.subscribe_beats().await?;
-        let mut acks = self.node.rpc.subscribe_acks().await?;
-        let interval = self.node.lease() / 5;
+        let mut inboxes = Inboxes {
+            asks: self.node.rpc.subscribe_asks().await?,
+            beats: self.node.rpc.subscribe_beats().await?,
+            acks: self.node.rpc.subscribe_acks().await?,
+        };
         self.beat().await;
         loop {
             // Each event must fit into one NATS message. Set the limit in every iteration, because NATS may
@@ -275,7 +341,7 @@ impl Leading<'_> {
             let drains =
                 !has_parts && (Instant::now() >= self.next_leader_check || self.next_voters.is_some());
             if drains && self.flights.is_empty() && !self.is_lost {
-                self.use_quiet_moment(interval).await;
+                self.use_quiet_moment(self.beat_interval()).await;
                 continue;
             }
             if !drains && !has_parts {
@@ -286,67 +352,90 @@ impl Leading<'_> {
                 && self.has_room()
                 && !self.has_all
                 && (self.event_flights() < MAX_PARTIAL_RECORDS || self.has_full_record());
-            let has_news = (self.ticked.1, self.ticked.2) != (self.checkpoint.log, self.stream.committed());
-            let tick = self.ticked.0 + if has_news { MIN_TICK_INTERVAL } else { interval };
-            let hands_over = self.end.is_some() && self.has_all;
-            tokio::select! {
-                response = first_response(&mut self.flights), if !self.is_lost => {
-                    if self.handle_publish_ack(response) {
-                        // Announce the handover record with a last heartbeat, so that the next leader reads
-                        // it immediately.
-                        self.beat_at(self.sent.0, self.sent.1).await;
-                        return Ok(self.after_end());
-                    }
-                    // The commit depends on the standbys' acks, so notify them now instead of at the next
-                    // tick.
-                    if self.node.is_quorum() && self.term.voters.len() > 1 {
-                        self.beat().await;
-                    }
-                }
-                more = self.source.wait(), if may_send => {
-                    if more? {
-                        self.send_events().await?;
-                    } else {
-                        self.has_all = true;
-                        self.gather()?;
-                    }
-                }
-                () = std::future::ready(()), if has_parts && self.has_room() => self.send_event_part().await,
-                Some(ack) = acks.next() => {
-                    if Ack::decode(&ack.payload).is_some_and(|ack| !self.handle_ack(ack)) {
-                        return Ok(self.after_end());
-                    }
-                }
-                () = tokio::time::sleep_until(tick) => self.tick().await?,
-                () = self.notes.wait(self.gathered_notes), if self.backlog.is_empty() && !self.has_all => {
-                    self.gather()?;
-                }
-                stored = finished(&mut self.storing) => self.stored_log = stored?,
-                is_intact = recovery::probed(&mut self.probe) => self.take_probe(is_intact),
-                // An idle leader has no other way to notice that another node has taken over.
-                Some(beat) = beats.next() => match self.node.rpc.read_beat(&beat) {
-                    Some((_, Some(term), _)) if term.ballot > self.term.ballot => return Ok(self.after_end()),
-                    Some((beat, None, _)) => self.is_lost |= beat.epoch > self.checkpoint.epoch(),
-                    _ => {}
-                },
-                Some(ask) = asks.next() => self.respond(ask).await?,
-                // Commands that arrive at the end of a handover stay queued until this node is a standby.
-                command = self.node.commands.recv(), if !hands_over => match command {
-                    Some(Command::Promote(_) | Command::Scrub) => {}
-                    Some(Command::Stop(limit) | Command::Restart(limit)) => {
-                        self.begin_end(None, limit, Next::Stop);
-                    }
-                    Some(Command::Leave(limit)) => {
-                        self.node.handle_command(command);
-                        self.begin_end(None, limit, Next::Open);
-                    }
-                    Some(Command::Resolve) | None => {
-                        let stops = self.node.handle_command(command);
-                        return Ok(if stops { Next::Stop } else { self.after_end() });
-                    }
-                },
+            if let Some(next) = self.handle_next(&mut inboxes, may_send).await? {
+                return Ok(next);
             }
         }
+    }
+
+    fn beat_interval(&self) -> Duration {
+        self.node.lease() / 5
+    }
+
+    /// Waits for one thing to do, and does it. Returns what follows if that ends the leadership.
+    async fn handle_next(&mut self, inboxes: &mut Inboxes, may_send: bool) -> Result<Option<Next>, Error> {
+        let has_news =
+            self.ticked.log != self.checkpoint.log || self.ticked.committed != self.stream.committed();
+        let tick = self.ticked.at + if has_news { MIN_TICK_INTERVAL } else { self.beat_interval() };
+        let has_parts = !self.event_parts.is_empty();
+        let hands_over = self.end.is_some() && self.has_all;
+        tokio::select! {
+            response = first_response(&mut self.flights), if !self.is_lost => {
+                if self.handle_publish_ack(response) {
+                    // Announce the handover record with a last heartbeat, so that the next leader reads it
+                    // immediately.
+                    self.beat_at(self.sent).await;
+                    return Ok(Some(self.after_end()));
+                }
+                // The commit depends on the standbys' acks, so notify them now instead of at the next tick.
+                if self.node.is_quorum() && self.term.voters.len() > 1 {
+                    self.beat().await;
+                }
+            }
+            more = self.source.wait(), if may_send => {
+                if more? {
+                    self.send_events().await?;
+                } else {
+                    self.has_all = true;
+                    self.gather()?;
+                }
+            }
+            () = std::future::ready(()), if has_parts && self.has_room() => self.send_event_part().await,
+            Some(ack) = inboxes.acks.next() => {
+                if Ack::decode(&ack.payload).is_some_and(|ack| !self.handle_ack(ack)) {
+                    return Ok(Some(self.after_end()));
+                }
+            }
+            () = tokio::time::sleep_until(tick) => self.tick().await?,
+            () = self.notes.wait(self.gathered_notes), if self.backlog.is_empty() && !self.has_all => {
+                self.gather()?;
+            }
+            stored = finished(&mut self.storing) => self.stored_log = stored?,
+            is_intact = recovery::probed(&mut self.probe) => self.take_probe(is_intact),
+            Some(beat) = inboxes.beats.next() => return Ok(self.handle_beat(&beat)),
+            Some(ask) = inboxes.asks.next() => self.respond(ask).await?,
+            // Commands that arrive at the end of a handover stay queued until this node is a standby.
+            command = self.node.commands.recv(), if !hands_over => return Ok(self.handle_command(command)),
+        }
+        Ok(None)
+    }
+
+    /// An idle leader has no other way than heartbeats to notice that another node has taken over.
+    fn handle_beat(&mut self, message: &async_nats::Message) -> Option<Next> {
+        let Heartbeat { beat, term, .. } = self.node.rpc.read_beat(message)?;
+        match term {
+            Some(term) if term.ballot > self.term.ballot => return Some(self.after_end()),
+            Some(_) => {}
+            None => self.is_lost |= beat.epoch > self.checkpoint.epoch(),
+        }
+        None
+    }
+
+    /// Returns what follows if the command ends the leadership at once.
+    fn handle_command(&mut self, command: Option<Command>) -> Option<Next> {
+        match command {
+            Some(Command::Promote(_) | Command::Scrub) => {}
+            Some(Command::Stop(limit) | Command::Restart(limit)) => self.begin_end(None, limit, Next::Stop),
+            Some(Command::Leave(limit)) => {
+                self.node.handle_command(command);
+                self.begin_end(None, limit, Next::Open);
+            }
+            Some(Command::Resolve) | None => {
+                let stops = self.node.handle_command(command);
+                return Some(if stops { Next::Stop } else { self.after_end() });
+            }
+        }
+        None
     }
 
     /// Does the work that is only safe while no record is in flight.
@@ -366,8 +455,9 @@ impl Leading<'_> {
     async fn send_backlog(&mut self) -> Result<(), Error> {
         self.backlog.refill(self.source, self.record_size())?;
         if self.has_room()
-            && let Some(record) = self.backlog.take(self.source.next_sequence())
+            && let Some(update) = self.backlog.take(self.source.next_sequence())
         {
+            let record = Record::from(update);
             let message = self.encoder.record(&record);
             self.send(message, Content::Consumers(record), None).await;
         }
@@ -379,7 +469,7 @@ impl Leading<'_> {
             && !self.flights.iter().any(is_on_its_way)
         {
             self.sent_notes = self.gathered_notes;
-            self.logged_notes = Some((self.sent_notes, self.checkpoint.log));
+            self.logged_notes = Some(LoggedNotes { count: self.sent_notes, record: self.checkpoint.log });
             self.commit().await?;
         }
         Ok(())
@@ -410,7 +500,8 @@ impl Leading<'_> {
         if self.batch.ends().is_empty() {
             return Ok(());
         }
-        let (message, end) = (self.encoder.events(&self.batch), self.batch.end());
+        let message = self.encoder.events(&self.batch);
+        let end = self.batch.end();
         let is_large_append = self.batch.ends().len() > 1 && self.batch.size().min(message.len()) > size;
         // A single event may have been accepted before NATS lowered its message size limit.
         if is_large_append || message.len() + OVERHEAD_BYTES / 2 > self.max_message_bytes() {
@@ -420,7 +511,8 @@ impl Leading<'_> {
         }
         if self.batch.size() > MAX_IN_FLIGHT_BYTES {
             // Free the buffers, which would otherwise keep this size.
-            (self.batch, self.encoder) = Default::default();
+            self.batch = Batch::default();
+            self.encoder = Encoder::default();
         }
         Ok(())
     }
@@ -442,28 +534,30 @@ impl Leading<'_> {
     /// Whether the next record would be full, assuming the same event size as in the previous record.
     fn has_full_record(&self) -> bool {
         let waiting = (self.source.limit() - self.source.next_sequence()).max(0) as usize;
-        let (size, events) = (self.batch.size(), self.batch.ends().len().max(1));
+        let size = self.batch.size();
+        let events = self.batch.ends().len().max(1);
         waiting.saturating_mul(size / events) >= self.record_size()
     }
 
     /// Sends a record. If a term is given, the record starts the next epoch.
     async fn send(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
-        let (bytes, epoch) = (message.len(), self.checkpoint.epoch() + u64::from(term.is_some()));
+        let bytes = message.len();
+        let epoch = self.checkpoint.epoch() + u64::from(term.is_some());
         let commit = Commit { next: self.stream.committed(), has_majority: self.has_majority };
-        let stamp = Stamp::new(&message, epoch, self.sent.1, term)
+        let stamp = Stamp::new(&message, epoch, self.sent.checksum, term)
             .of_generation(self.term.ballot.generation)
             .with_commit(self.node.is_quorum().then_some(commit));
-        match self.log.append(message, &stamp, self.sent.0).await {
+        match self.log.append(message, &stamp, self.sent.number).await {
             Ok(response) => {
-                self.sent = (self.sent.0 + 1, stamp.checksum());
+                self.sent = Mark { number: self.sent.number + 1, checksum: stamp.checksum() };
                 self.bytes += bytes;
-                self.stored.1 += bytes as u64;
-                self.flights.push_back(Flight { response, number: self.sent.0, bytes, stamp, content });
+                self.unstored_bytes += bytes as u64;
+                self.flights.push_back(Flight { response, number: self.sent.number, bytes, stamp, content });
             }
             Err(error) => {
-                if let Content::Consumers(record) = content {
+                if let Some(update) = content.into_update() {
                     let size = self.record_size();
-                    self.backlog.put_back(record, size);
+                    self.backlog.put_back(update, size);
                 }
                 self.mark_lost(&error);
             }
@@ -471,7 +565,8 @@ impl Leading<'_> {
     }
 
     fn mark_lost(&mut self, error: &Error) {
-        (self.is_lost, self.last_error) = (true, Some(error.to_string()));
+        self.is_lost = true;
+        self.last_error = Some(error.to_string());
     }
 
     /// Handles JetStream's response to the oldest record in flight. Returns whether this node has handed
@@ -484,17 +579,20 @@ impl Leading<'_> {
         if self.is_lost {
             return false;
         }
-        (self.contact, self.last_error) = (Instant::now(), None);
+        self.contact = Instant::now();
+        self.last_error = None;
         let Flight { number, bytes, stamp, content, .. } = self.flights.pop_front().expect("it was answered");
         self.bytes -= bytes;
         match content {
             Content::Events(end) => {
-                (self.checkpoint.log, self.checkpoint.checksum, self.checkpoint.next) =
-                    (number, stamp.checksum(), end);
+                self.checkpoint.log = number;
+                self.checkpoint.checksum = stamp.checksum();
+                self.checkpoint.next = end;
                 self.backoff.reset();
             }
             Content::EventPart => {
-                (self.checkpoint.log, self.checkpoint.checksum) = (number, stamp.checksum())
+                self.checkpoint.log = number;
+                self.checkpoint.checksum = stamp.checksum();
             }
             Content::Consumers(record) | Content::Epoch(record) => self.advance_past(&record, &stamp),
             // After becoming a standby, this node rereads the handover record, which tells it not to take the
@@ -509,7 +607,9 @@ impl Leading<'_> {
         self.checkpoint.advance_past(record, stamp);
         if let Some(term) = stamp.term().filter(|term| term.voters != self.term.voters) {
             assert!(term.voters.len().abs_diff(self.term.voters.len()) <= 1, "voters change one at a time");
-            (self.term, self.voters_record, self.next_voters) = (term, Some(self.checkpoint.log), None);
+            self.term = term;
+            self.voters_record = Some(self.checkpoint.log);
+            self.next_voters = None;
             // Store the new voters before committing anything more. After a restart, the node must know which
             // voters acknowledged its events.
             self.must_store = true;
@@ -525,14 +625,15 @@ impl Leading<'_> {
 
     /// Sends a heartbeat, gathers the consumers' progress, and checks the other replicas.
     async fn tick(&mut self) -> Result<(), Error> {
-        self.ticked = (Instant::now(), self.checkpoint.log, self.stream.committed());
+        self.ticked =
+            Tick { at: Instant::now(), log: self.checkpoint.log, committed: self.stream.committed() };
         // Gather only when the backlog is empty. Until then, the source keeps just the latest state and
         // position of each consumer, which bounds memory use.
         if self.backlog.is_empty() && !self.has_all {
             self.gather()?;
         }
         if self.probe.is_none() && !self.is_lost && self.contact.elapsed() >= self.node.lease() / 2 {
-            self.probe = Some((self.log.probe().boxed_local(), self.checkpoint.log));
+            self.probe = Some(Probe { last: self.log.probe().boxed_local(), known: self.checkpoint.log });
         }
         self.downloads.forget_old();
         self.memory.resize(self.bytes + self.backlog.bytes() + self.downloads.bytes());
@@ -553,15 +654,16 @@ impl Leading<'_> {
             finished(&mut self.storing).await?;
         }
         self.checkpoint.write(self.node.directory())?;
-        (self.must_store, self.stored_log) = (false, self.checkpoint.log);
+        self.must_store = false;
+        self.stored_log = self.checkpoint.log;
         Ok(())
     }
 
     fn store_if_due(&mut self) {
         // Also store the checkpoint once a quarter of the log's retention has been written. After a crash,
         // the log must still hold all records since the stored checkpoint.
-        let (time, bytes) = self.stored;
-        let is_due = time.elapsed() >= CHECKPOINT_INTERVAL && bytes > 0
+        let bytes = self.unstored_bytes;
+        let is_due = self.stored_at.elapsed() >= CHECKPOINT_INTERVAL && bytes > 0
             || bytes > self.node.cluster.settings().keep / 4;
         if is_due {
             self.begin_storing();
@@ -571,8 +673,10 @@ impl Leading<'_> {
     /// Stores the checkpoint on another thread, because syncing it to a busy disk would delay all commits.
     fn begin_storing(&mut self) {
         if self.storing.is_none() {
-            self.stored = (Instant::now(), self.bytes as u64);
-            let (checkpoint, directory) = (self.checkpoint.clone(), self.node.directory().to_owned());
+            self.stored_at = Instant::now();
+            self.unstored_bytes = self.bytes as u64;
+            let checkpoint = self.checkpoint.clone();
+            let directory = self.node.directory().to_owned();
             self.storing = Some(tokio::task::spawn_blocking(move || {
                 checkpoint.write(&directory).map(|()| checkpoint.log)
             }));

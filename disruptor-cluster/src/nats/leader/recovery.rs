@@ -1,14 +1,13 @@
 //! How a leader recovers from records lost in flight, and how it detects a lost log while idle.
 
-use futures_util::future::LocalBoxFuture;
 use tokio::time::Instant;
 
-use super::{Content, Leading};
+use super::{Content, Leading, Probe};
 use crate::Error;
 use crate::nats::log::{Entry, leaderless};
-use crate::nats::node::RETRY_DELAY;
-use crate::nats::record::{Leader, Record};
-use crate::replication::checkpoint::term::Term;
+use crate::nats::record::Record;
+use crate::nats::rpc::RETRY_DELAY;
+use crate::replication::checkpoint::term::{Leader, Term};
 
 impl Leading<'_> {
     /// Reads the log after a record was lost, and begins a new epoch. Returns whether this node still leads.
@@ -16,6 +15,11 @@ impl Leading<'_> {
         self.publish_status();
         match self.read_back().await {
             Ok(true) => {
+                tracing::debug!(
+                    pipeline = self.node.name,
+                    log = self.checkpoint.log,
+                    "resending after this record"
+                );
                 // While the NATS servers are electing the log's leader, they reject every request
                 // immediately.
                 tokio::time::sleep(self.backoff.next_delay()).await;
@@ -49,7 +53,8 @@ impl Leading<'_> {
                 // node has taken over.
                 Entry::Removed => return Ok(false),
             };
-            let (record, stamp) = (stored.decode()?, &stored.stamp);
+            let record = stored.decode()?;
+            let stamp = &stored.stamp;
             if stamp.epoch > Some(self.checkpoint.epoch())
                 && stamp.term().is_none_or(|it| it.id != self.term.id)
             {
@@ -68,12 +73,14 @@ impl Leading<'_> {
         }
         let size = self.record_size();
         for flight in self.flights.drain(..).rev() {
-            if let Content::Consumers(record) = flight.content {
-                self.backlog.put_back(record, size);
+            if let Some(update) = flight.content.into_update() {
+                self.backlog.put_back(update, size);
             }
         }
-        (self.bytes, self.is_lost, self.has_all) = (0, false, false);
-        self.sent = (self.checkpoint.log, self.checkpoint.checksum);
+        self.bytes = 0;
+        self.is_lost = false;
+        self.has_all = false;
+        self.sent = self.checkpoint.mark();
         self.event_parts.clear();
         self.source.seek(self.checkpoint.next);
         Ok(true)
@@ -97,7 +104,8 @@ impl Leading<'_> {
                 if self.is_isolated() {
                     self.voters.restart_timeouts(Instant::now());
                 }
-                (self.contact, self.last_error) = (Instant::now(), None);
+                self.contact = Instant::now();
+                self.last_error = None;
             }
             Ok(is_intact) => self.is_lost |= !is_intact,
             Err(error) => self.last_error = Some(error.to_string()),
@@ -106,11 +114,9 @@ impl Leading<'_> {
 }
 
 /// Waits for the response to a probe. Returns whether the log still has the expected record.
-pub(super) async fn probed(
-    probe: &mut Option<(LocalBoxFuture<'_, Result<u64, Error>>, u64)>,
-) -> Result<bool, Error> {
+pub(super) async fn probed(probe: &mut Option<Probe<'_>>) -> Result<bool, Error> {
     match probe {
-        Some((last, known)) => Ok(last.await? >= *known),
+        Some(Probe { last, known }) => Ok(last.await? >= *known),
         None => std::future::pending().await,
     }
 }

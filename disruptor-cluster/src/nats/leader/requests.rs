@@ -4,11 +4,13 @@ use bytes::Bytes;
 use disruptor_engine::replica::Batch;
 use tokio::time::Instant;
 
-use super::{Leading, Next};
+use super::Leading;
 use crate::Error;
-use crate::nats::heal::damage_of;
+use crate::nats::damage::damage_of;
+use crate::nats::node::Next;
 use crate::nats::rpc::{self, Ask};
-use crate::nats::snapshot::{Letters, Snapshot};
+use crate::nats::snapshot::Snapshot;
+use crate::replication::consumers::Letters;
 
 impl Leading<'_> {
     /// If a request meets damage, the leader goes on until it has handed over. Without a successor, it closes its
@@ -22,12 +24,14 @@ impl Leading<'_> {
     }
 
     async fn read_and_respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
-        let Some((ask, wants_pages)) =
-            rpc::decode_both(&request.payload).filter(|_| self.node.rpc.is_own(&request))
-        else {
+        if !self.node.rpc.is_own(&request) {
+            return Ok(());
+        }
+        let Some((ask, wants_pages)) = rpc::decode_both(&request.payload) else {
             return Ok(());
         };
-        let (size, mut batch) = (self.record_size(), Batch::default());
+        let size = self.record_size();
+        let mut batch = Batch::default();
         let response = match ask {
             Ask::Events { from } => {
                 // Serve only events that are already in the log. Later events may be discarded, because

@@ -10,13 +10,18 @@
 #[cfg(any(test, feature = "_fuzzing"))]
 pub(crate) mod check;
 
+use std::collections::VecDeque;
+use std::fmt::Debug;
+
 use bytes::Bytes;
 use disruptor_engine::Sequence;
-use disruptor_engine::replica::{Batch, Progress};
+use disruptor_engine::replica::{Batch, SavedState};
 use serde::{Deserialize, Serialize};
 
 use super::rpc;
 use crate::Error;
+use crate::replication::checkpoint::term::Leader;
+use crate::replication::consumers::{ConsumerProgress, StatePart, Update, furthest};
 
 const FORMAT: u8 = 1;
 const WITH_STATES: u8 = 2;
@@ -65,67 +70,38 @@ pub(crate) enum Extension {
     Events(StatePart),
 }
 
-/// A chunk of a saved state, starting at byte `offset`. The chunks of a state are sent in order.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StatePart {
-    pub(crate) consumer: String,
-    /// The first event that isn't part of the state.
-    pub(crate) next: Sequence,
-    pub(crate) offset: usize,
-    pub(crate) total: usize,
-    pub(crate) bytes: Vec<u8>,
-}
-
-/// The node that leads, starting at a given record.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Leader {
-    /// Increases with each record that names a leader.
-    pub(crate) epoch: u64,
-    pub(crate) node: String,
-    /// Distinguishes nodes with the same name but different disks.
-    pub(crate) instance: u64,
-    /// Its URL for clients.
-    pub(crate) url: String,
-    /// The first sequence of this epoch. A former leader's events from this sequence on are void.
-    pub(crate) next: Sequence,
-}
-
-/// The wire format of [`Progress`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ConsumerProgress {
-    pub(crate) consumer: String,
-    from: Sequence,
-    pub(crate) position: Sequence,
-    outcomes: Vec<u8>,
-}
-
-impl ConsumerProgress {
-    pub(crate) fn bytes(&self) -> usize {
-        size_of::<Self>() + self.consumer.len() + self.outcomes.len()
-    }
-}
-
-impl From<Progress> for ConsumerProgress {
-    fn from(progress: Progress) -> Self {
-        let Progress { consumer, from, position, outcomes } = progress;
-        Self { consumer, from, position, outcomes }
-    }
-}
-
-impl From<ConsumerProgress> for Progress {
-    fn from(progress: ConsumerProgress) -> Self {
-        let ConsumerProgress { consumer, from, position, outcomes } = progress;
-        Self { consumer, from, position, outcomes }
+impl From<Update> for Record {
+    fn from(update: Update) -> Self {
+        match update {
+            Update::Progress(consumers) => Self::Progress(consumers),
+            Update::State(part) => Self::State(part),
+            Update::DeadLetter(part) => Self::Extension(Extension::DeadLetter(part)),
+            Update::Removed(consumer) => Self::Extension(Extension::Removed(consumer)),
+        }
     }
 }
 
 impl Record {
+    /// Returns the update that this record carries, if it concerns the consumers.
+    pub(crate) fn into_update(self) -> Option<Update> {
+        match self {
+            Self::Progress(consumers) => Some(Update::Progress(consumers)),
+            Self::State(part) => Some(Update::State(part)),
+            Self::Extension(Extension::DeadLetter(part)) => Some(Update::DeadLetter(part)),
+            Self::Extension(Extension::Removed(consumer)) => Some(Update::Removed(consumer)),
+            Self::Leader(_)
+            | Self::Events { .. }
+            | Self::Handover { .. }
+            | Self::Extension(Extension::Events(_)) => None,
+        }
+    }
+
     /// Returns the sequence below which a replica must have all events before it applies this record.
     pub(crate) fn needs(&self) -> Sequence {
         match self {
             Self::Leader(Leader { next, .. }) | Self::State(StatePart { next, .. }) => *next,
             Self::Events { first, .. } => *first,
-            Self::Progress(consumers) => consumers.iter().map(|it| it.position).max().unwrap_or(0),
+            Self::Progress(consumers) => furthest(consumers),
             Self::Handover { .. } | Self::Extension(_) => 0,
         }
     }
@@ -134,7 +110,7 @@ impl Record {
     /// service's skips are saved states.
     pub(crate) fn is_awaited(&self) -> bool {
         match self {
-            Self::State(part) => part.offset + part.bytes.len() == part.total,
+            Self::State(part) => part.is_last(),
             Self::Extension(extension) => matches!(extension, Extension::Removed(_)),
             _ => false,
         }
@@ -149,7 +125,9 @@ impl Record {
                 // Check the declared size first, because a buffer of that size is allocated before the data
                 // is validated.
                 let size = rest.first_chunk().map(|size| u32::from_le_bytes(*size) as usize);
-                size.filter(|size| *size <= rest.len() * MAX_LZ4_RATIO).ok_or_else(damaged)?;
+                if size.is_none_or(|size| size > rest.len() * MAX_LZ4_RATIO) {
+                    return Err(damaged());
+                }
                 lz4_flex::decompress_size_prepended(rest).map_err(|_| damaged())?
             }
             _ => return Err(Error::Record { reason: "a newer version wrote it, so upgrade this node" }),
@@ -215,6 +193,14 @@ impl Encoder {
     }
 }
 
+/// Returns the records that carry the message of a [large record](Extension::Events) with the events below
+/// `end`.
+pub(crate) fn split_events(message: Vec<u8>, end: Sequence, size: usize) -> VecDeque<Record> {
+    let all = StatePart::whole(SavedState { consumer: String::new(), next: end, bytes: message });
+    let last = Record::Events { first: end, lengths: Vec::new(), bytes: Default::default() };
+    all.split(size).map(|part| Record::Extension(Extension::Events(part))).chain([last]).collect()
+}
+
 /// Copies a record's events into a batch, starting at sequence `from`.
 pub(crate) fn fill(batch: &mut Batch, first: Sequence, lengths: &[u32], bytes: &[u8], from: Sequence) {
     batch.begin(from.max(first));
@@ -230,6 +216,8 @@ pub(crate) fn fill(batch: &mut Batch, first: Sequence, lengths: &[u32], bytes: &
 
 #[cfg(test)]
 mod tests {
+    use disruptor_engine::replica::Progress;
+
     use super::*;
 
     #[test]

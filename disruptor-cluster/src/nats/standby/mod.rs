@@ -1,4 +1,11 @@
 //! A standby copies the log into its local stream, and reports to the leader what it has synced to disk.
+//!
+//! An ack is a promise, so the events and the checkpoint's [`Promises`] are on the disk before it is sent.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `read` | gets records from the log, or catches up from the leader |
+//! | `takeover` | becomes the leader |
 
 mod read;
 mod takeover;
@@ -14,9 +21,10 @@ use tokio::time::Instant;
 use super::connection::presence::ExitWatch;
 use super::copy::StreamCopy;
 use super::log::Log;
-use super::node::{Next, Node, RETRY_DELAY};
+use super::node::{Next, Node};
 use super::recent::Recent;
-use super::rpc::{Ack, Ask, TermBeat};
+use super::rpc::{Ack, Ask, Heartbeat, RETRY_DELAY, TermBeat};
+use super::stamp::Mark;
 use crate::Error;
 use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::checkpoint::term::{Ballot, majority};
@@ -51,26 +59,25 @@ struct Standby<'a> {
     join_failed: Option<Instant>,
     /// Whether the replica has caught up from the leader since it last checked the log.
     has_just_joined: bool,
-    /// The id of a term whose acknowledged events differ from this replica's, and the first sequence that
-    /// differs.
-    diverged: Option<(u64, Sequence)>,
+    diverged: Option<Diverged>,
     /// How many records to request at once. After an error, this restarts at one, because the link may be
     /// slow.
     read_ahead: usize,
-    /// The number of the last record that is known to be written, with its checksum if a leader has announced
-    /// it.
-    announced: (u64, Option<u32>),
-    /// The arrival time and content of the last heartbeat from a leader that this replica may follow.
-    beat: Option<(Instant, Option<TermBeat>)>,
+    /// The last record that is known to be written, with its checksum if a leader has announced it.
+    announced: Mark,
+    /// The last heartbeat from a leader that this replica may follow.
+    beat: Option<Heard>,
     /// The sequence after the last event that the leader has announced.
     end: Sequence,
     /// Whether a heartbeat has arrived since the last ack, and that ack's time and content.
     owes_ack: bool,
-    acked: (Instant, Ack),
+    acked_at: Instant,
+    acked: Ack,
     problem: Option<String>,
     opened: Instant,
-    /// When the checkpoint was stored, and the checkpoint's epoch, term and rank.
-    stored: (Instant, (u64, u64, Ballot)),
+    /// When the checkpoint was stored, and what it promised.
+    stored_at: Instant,
+    stored: Promises,
     /// Whether records have arrived since the checkpoint was stored.
     is_unsaved: bool,
     /// Whether the checkpoint must be stored before the next ack. An election compares checkpoints, so they
@@ -78,9 +85,31 @@ struct Standby<'a> {
     must_store: bool,
 }
 
-/// Returns the checkpoint fields that must be synced to disk before they are reported to the leader.
-fn promises(checkpoint: &NatsCheckpoint) -> (u64, u64, Ballot) {
-    (checkpoint.epoch(), checkpoint.term_id(), checkpoint.rank())
+/// The fields of the checkpoint that must be synced to disk before they are reported to the leader.
+#[derive(PartialEq, Eq)]
+struct Promises {
+    epoch: u64,
+    term: u64,
+    rank: Ballot,
+}
+
+fn promises(checkpoint: &NatsCheckpoint) -> Promises {
+    Promises { epoch: checkpoint.epoch(), term: checkpoint.term_id(), rank: checkpoint.rank() }
+}
+
+/// A term whose acknowledged events differ from this replica's.
+#[derive(Clone, Copy)]
+struct Diverged {
+    term: u64,
+    /// The first sequence that differs.
+    from: Sequence,
+}
+
+/// The arrival of a heartbeat.
+#[derive(Clone, Copy)]
+struct Heard {
+    at: Instant,
+    term: Option<TermBeat>,
 }
 
 async fn exit_changed(watch: &mut Option<ExitWatch>) {
@@ -114,14 +143,16 @@ impl Node {
             has_just_joined: false,
             diverged: None,
             read_ahead: READ_AHEAD,
-            announced: (0, None),
+            announced: Mark::default(),
             beat: None,
             end: 0,
             owes_ack: false,
-            acked: (now, Ack::default()),
+            acked_at: now,
+            acked: Ack::default(),
             problem: None,
             opened: now,
-            stored: (now, promises(copy.checkpoint)),
+            stored_at: now,
+            stored: promises(copy.checkpoint),
             is_unsaved: false,
             must_store: false,
             copy,
@@ -164,41 +195,50 @@ impl Standby<'_> {
             }
             // Only reopening the stream makes it leave the reserve free again.
             let has_all = !self.is_behind() && self.term_beat().is_some_and(|beat| beat.is_serving);
-            if has_all && (self.node.check_room() || self.node.should_heal()) {
+            if has_all && (self.node.check_room() || self.node.healing.is_due_on_standby()) {
                 return Ok(Next::Open);
             }
-            let (due, check) = (self.due(), Instant::now() + self.node.lease() / 5);
-            tokio::select! {
-                // Check commands first, because heartbeats from a busy leader arrive constantly and would
-                // starve them. Check heartbeats before the election timeout, so that a heartbeat that was
-                // read late doesn't trigger an election.
-                biased;
-                command = self.node.commands.recv() => {
-                    if self.node.handle_command(command) {
-                        return Ok(Next::Stop);
-                    }
-                    self.ask_to_lead().await;
-                }
-                beat = beats.next() => match beat {
-                    Some(beat) => self.handle_beat(&beat).await,
-                    None => beats = self.node.rpc.subscribe_beats().await?,
-                },
-                // The leader's process may have exited before announcing its last records, so check the log.
-                () = exit_changed(&mut self.leader_exit) => self.must_check_log = true,
-                () = std::future::ready(()), if self.is_behind() => {}
-                () = tokio::time::sleep_until(due) => match self.take_over().await {
-                    Ok(true) => return Ok(Next::Lead),
-                    Ok(false) => {}
-                    Err(error @ (Error::Nats { .. } | Error::Log)) => {
-                        if self.pause(&error).await {
-                            return Ok(Next::Stop);
-                        }
-                    }
-                    Err(error) => return Err(error),
-                },
-                () = tokio::time::sleep_until(check) => {}
+            if let Some(next) = self.handle_next(&mut beats).await? {
+                return Ok(next);
             }
         }
+    }
+
+    /// Waits for a command, a heartbeat or the time to take over. Returns what follows if that ends the role.
+    async fn handle_next(&mut self, beats: &mut Subscriber) -> Result<Option<Next>, Error> {
+        let due = self.due();
+        let check = Instant::now() + self.node.lease() / 5;
+        tokio::select! {
+            // Check commands first, because heartbeats from a busy leader arrive constantly and would starve
+            // them. Check heartbeats before the election timeout, so that a heartbeat that was read late
+            // doesn't trigger an election.
+            biased;
+            command = self.node.commands.recv() => {
+                if self.node.handle_command(command) {
+                    return Ok(Some(Next::Stop));
+                }
+                self.ask_to_lead().await;
+            }
+            beat = beats.next() => match beat {
+                Some(beat) => self.handle_beat(&beat).await,
+                None => *beats = self.node.rpc.subscribe_beats().await?,
+            },
+            // The leader's process may have exited before announcing its last records, so check the log.
+            () = exit_changed(&mut self.leader_exit) => self.must_check_log = true,
+            () = std::future::ready(()), if self.is_behind() => {}
+            () = tokio::time::sleep_until(due) => match self.take_over().await {
+                Ok(true) => return Ok(Some(Next::Lead)),
+                Ok(false) => {}
+                Err(error @ (Error::Nats { .. } | Error::Log)) => {
+                    if self.pause(&error).await {
+                        return Ok(Some(Next::Stop));
+                    }
+                }
+                Err(error) => return Err(error),
+            },
+            () = tokio::time::sleep_until(check) => {}
+        }
+        Ok(None)
     }
 
     /// Watches the current leader's process, for a fast failover when it exits. This is done only with
@@ -240,7 +280,7 @@ impl Standby<'_> {
     }
 
     async fn handle_beat(&mut self, message: &async_nats::Message) {
-        let Some((beat, term, divergence)) = self.node.rpc.read_beat(message) else { return };
+        let Some(Heartbeat { beat, term, divergence }) = self.node.rpc.read_beat(message) else { return };
         self.must_store |= self.copy.checkpoint.remember(divergence.as_ref());
         // Acknowledge every heartbeat, even one from a former leader. The ack tells that node that a later
         // term has begun.
@@ -250,7 +290,8 @@ impl Standby<'_> {
         if !term.map_or(beat.epoch >= checkpoint.epoch(), is_current) {
             return;
         }
-        let has_diverged = self.diverged.is_some_and(|(id, _)| id == term.map_or(0, |it| it.term));
+        let has_diverged =
+            self.diverged.is_some_and(|diverged| diverged.term == term.map_or(0, |it| it.term));
         if !has_diverged {
             self.diverged = None;
             self.joins |= self.join_failed.is_none_or(|time| time.elapsed() >= RETRY_DELAY);
@@ -260,14 +301,15 @@ impl Standby<'_> {
         if !self.is_detached || term.is_none_or(|it| it.is_established || it.term == checkpoint.term_id()) {
             self.takeover.wait_for_leader();
         }
-        if beat.log >= self.announced.0 {
-            self.announced = (beat.log, term.and_then(|it| it.checksum));
+        if beat.log >= self.announced.number {
+            self.announced = Mark { number: beat.log, checksum: term.and_then(|it| it.checksum) };
         }
         // If the heartbeat has a later epoch but a lower record number than this replica, the log may have
         // been rebuilt.
         self.must_check_log |=
             !self.is_detached && beat.log < checkpoint.log && beat.epoch > checkpoint.epoch();
-        (self.beat, self.end) = (Some((Instant::now(), term)), beat.next);
+        self.beat = Some(Heard { at: Instant::now(), term });
+        self.end = beat.next;
         if !self.is_detached {
             self.problem = None;
         }
@@ -276,18 +318,21 @@ impl Standby<'_> {
 
     fn is_behind(&self) -> bool {
         self.must_check_log
-            || if self.is_detached { self.joins } else { self.announced.0 > self.copy.checkpoint.log }
+            || if self.is_detached { self.joins } else { self.announced.number > self.copy.checkpoint.log }
     }
 
     fn detach(&mut self) {
-        (self.is_detached, self.must_check_log, self.recent) = (true, false, None);
+        tracing::debug!(pipeline = self.node.name, "the log doesn't continue this replica's history");
+        self.is_detached = true;
+        self.must_check_log = false;
+        self.recent = None;
         self.joins = self.diverged.is_none();
         self.takeover.has_won = false;
     }
 
     /// Returns the last heartbeat of the term that this replica has accepted.
     fn term_beat(&self) -> Option<TermBeat> {
-        self.beat?.1.filter(|beat| beat.term == self.copy.checkpoint.term_id())
+        self.beat?.term.filter(|beat| beat.term == self.copy.checkpoint.term_id())
     }
 
     /// Waits for the disk, and then reports this replica's progress to the leader, readers and operators.
@@ -301,7 +346,7 @@ impl Standby<'_> {
         {
             checkpoint.set_ranked();
         }
-        if self.must_store || promises(checkpoint) != self.stored.1 {
+        if self.must_store || promises(checkpoint) != self.stored {
             self.store()?;
         }
         let standing =
@@ -312,7 +357,7 @@ impl Standby<'_> {
         }
         self.acknowledge(standing.can_lead).await;
         self.publish_status();
-        if self.is_unsaved && self.stored.0.elapsed() >= CHECKPOINT_INTERVAL {
+        if self.is_unsaved && self.stored_at.elapsed() >= CHECKPOINT_INTERVAL {
             self.store()?;
         }
         Ok(())
@@ -328,16 +373,18 @@ impl Standby<'_> {
             next: (checkpoint.is_ranked() && !self.is_detached).then_some(checkpoint.next),
             can_lead,
             is_leaving: self.node.leaves_until.is_some(),
-            diverges_at: self.diverged.map(|(_, from)| from),
+            diverges_at: self.diverged.map(|diverged| diverged.from),
             instance: Some(checkpoint.instance),
             is_incomplete: !self.node.host.is_complete(),
             divergence: checkpoint.divergence.clone(),
             uses_reserve: self.node.room.uses_reserve,
         };
-        let is_repeated = self.owes_ack && self.acked.0.elapsed() >= self.node.lease() / 10;
-        if ack != self.acked.1 || is_repeated {
+        let is_repeated = self.owes_ack && self.acked_at.elapsed() >= self.node.lease() / 10;
+        if ack != self.acked || is_repeated {
             self.node.rpc.ack(&ack).await;
-            (self.acked, self.owes_ack) = ((Instant::now(), ack), false);
+            self.acked_at = Instant::now();
+            self.acked = ack;
+            self.owes_ack = false;
         }
     }
 
@@ -375,7 +422,9 @@ impl Standby<'_> {
 
     /// Waits before retrying after a problem. Returns whether the node should stop.
     async fn pause(&mut self, problem: &Error) -> bool {
-        (self.must_check_log, self.read_ahead, self.recent) = (true, 1, None);
+        self.must_check_log = true;
+        self.read_ahead = 1;
+        self.recent = None;
         self.node.pause(problem).await
     }
 
@@ -384,7 +433,9 @@ impl Standby<'_> {
         self.copy.sync()?;
         self.copy.replica.store()?;
         self.copy.checkpoint.write(self.node.directory())?;
-        (self.stored, self.is_unsaved) = ((Instant::now(), promises(self.copy.checkpoint)), false);
+        self.stored_at = Instant::now();
+        self.stored = promises(self.copy.checkpoint);
+        self.is_unsaved = false;
         self.must_store = false;
         Ok(())
     }
@@ -404,27 +455,32 @@ impl Standby<'_> {
                 .is_some_and(|it| it.voters.is_lost(self.node.own_name(), checkpoint.instance));
         let awaits_vote = || awaits_vote.then(|| "this new replica isn't a voter yet".to_owned());
         let problem = unfit.or_else(diverged).or_else(|| self.problem.clone()).or_else(awaits_vote);
-        let is_served = self.beat.is_some_and(|(time, term)| {
-            time.elapsed() <= self.node.lease()
+        let is_served = self.beat.is_some_and(|Heard { at, term }| {
+            at.elapsed() <= self.node.lease()
                 && term.is_none_or(|it| it.is_serving && it.term == checkpoint.term_id())
         });
         let is_late = is_served && self.node.cluster.echo.delay() > MAX_MESSAGE_DELAY.max(self.node.lease());
         let late = "messages from NATS arrive late, so this replica may be further behind than its lag says; check \
                     this server's link to NATS";
         let problem = problem.or_else(|| is_late.then(|| late.to_owned()));
-        if let Some((time, _)) = self.beat.filter(|_| is_served) {
-            self.node.status_publisher.details.send_modify(|it| it.leader_heard_at = Some(time.into_std()));
+        if is_served && let Some(heard) = self.beat {
+            self.node
+                .status_publisher
+                .details
+                .send_modify(|it| it.leader_heard_at = Some(heard.at.into_std()));
         }
         // After a former leader restarts, the log still names it as the leader. Don't report that while this
         // node is a standby.
         let leader = checkpoint.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
         // It also goes on naming a leader that is gone, until another one is elected.
-        let leader = leader.filter(|_| !self.is_leader_gone());
+        let leader = if self.is_leader_gone() { None } else { leader };
         let has_leader = leader.is_some() && self.exited_leader().is_none();
         self.node.publish_status(is_served && has_leader && problem.is_none(), |status| {
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
-            (status.epoch, status.next, status.lag, status.problem) =
-                (checkpoint.epoch(), next, lag, problem);
+            status.epoch = checkpoint.epoch();
+            status.next = next;
+            status.lag = lag;
+            status.problem = problem;
         });
     }
 }

@@ -3,13 +3,14 @@
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use super::Standby;
+use super::{Diverged, Standby};
 use crate::Error;
 use crate::nats::copy::Taken;
 use crate::nats::join::Step;
 use crate::nats::log::{Entry, LogEnd, Stored, leaderless};
 use crate::nats::node::Next;
 use crate::nats::recent::Recent;
+use crate::nats::stamp::Mark;
 
 /// How many records a standby requests at once. Fetching one record at a time couldn't keep up with the
 /// leader.
@@ -35,8 +36,8 @@ impl Standby<'_> {
             return Ok(None);
         }
         let checkpoint = &self.copy.checkpoint;
-        let is_forked = self.announced.0 == checkpoint.log
-            && self.announced.1.zip(checkpoint.checksum).is_some_and(|(theirs, own)| theirs != own);
+        let is_forked = self.announced.number == checkpoint.log
+            && self.announced.checksum.zip(checkpoint.checksum).is_some_and(|(theirs, own)| theirs != own);
         let known_end = checkpoint.term.as_ref().map_or(0, |term| term.basis.end).max(checkpoint.next);
         if is_forked || self.copy.promised() > known_end {
             return Err(Error::Log);
@@ -50,7 +51,7 @@ impl Standby<'_> {
     /// Finds the end of the log. [`Error::Log`] means that the replica must catch up from the leader.
     async fn check_log(&mut self) -> Result<(), Error> {
         let has_just_joined = std::mem::take(&mut self.has_just_joined);
-        let hears_leader = self.beat.is_some_and(|(time, _)| time.elapsed() <= self.node.lease());
+        let hears_leader = self.beat.is_some_and(|heard| heard.at.elapsed() <= self.node.lease());
         let end = match self.log.check(self.copy.checkpoint).await? {
             Some(end) => end,
             // A stalled NATS server can hide the log's end for good, while the others accept records. Joining
@@ -58,24 +59,29 @@ impl Standby<'_> {
             None if hears_leader => LogEnd { last: self.copy.checkpoint.log, is_intact: has_just_joined },
             None => return Err(leaderless()),
         };
-        self.announced = (end.last, None);
+        self.announced = Mark { number: end.last, checksum: None };
         self.must_check_log = false;
         if !end.is_intact && !self.is_detached {
             return Err(Error::Log);
         }
-        self.problem = self.problem.take().filter(|_| self.takeover.is_blocked);
+        if !self.takeover.is_blocked {
+            self.problem = None;
+        }
         Ok(())
     }
 
     async fn read_records(&mut self) -> Result<Option<Next>, Error> {
-        let (log, last) = (self.log, self.copy.checkpoint.log);
-        let count = self.announced.0.saturating_sub(last);
-        let link = self.copy.checkpoint.checksum.zip(self.announced.1).filter(|_| count > 0);
+        let log = self.log;
+        let last = self.copy.checkpoint.log;
+        let count = self.announced.number.saturating_sub(last);
+        let link = if count > 0 { self.copy.checkpoint.checksum.zip(self.announced.checksum) } else { None };
         let overheard = link.and_then(|(from, to)| self.recent.as_ref()?.take(from, to, count));
         let mut entries = if let Some(records) = overheard {
             stream::iter(records).map(|stored| Ok(Entry::Record(stored))).left_stream()
         } else {
-            self.recent = self.recent.take().filter(|_| count <= RECORDS_PER_ROUND);
+            if count > RECORDS_PER_ROUND {
+                self.recent = None;
+            }
             let numbers = stream::iter(last + 1..=last + count.min(RECORDS_PER_ROUND));
             numbers.map(|number| log.get(number)).buffered(self.read_ahead).right_stream()
         };
@@ -125,7 +131,9 @@ impl Standby<'_> {
         match self.copy.join(&self.node.rpc, self.node.own_name()).await {
             Ok(Step::More) => self.problem = None,
             Ok(Step::Joined) => {
-                (self.is_detached, self.must_check_log, self.problem) = (false, true, None);
+                self.is_detached = false;
+                self.must_check_log = true;
+                self.problem = None;
                 self.must_store = true;
                 self.has_just_joined = true;
                 self.takeover.note_snapshot();
@@ -133,10 +141,12 @@ impl Standby<'_> {
             Ok(Step::After(next)) => return Ok(Some(next)),
             Ok(Step::Diverged(term, divergence)) => {
                 self.must_store |= self.copy.checkpoint.remember(Some(&divergence));
-                (self.diverged, self.joins) = (Some((term, divergence.from)), false);
+                self.diverged = Some(Diverged { term, from: divergence.from });
+                self.joins = false;
             }
             Err(Error::Gap { .. }) => {
-                (self.joins, self.join_failed) = (false, Some(Instant::now()));
+                self.joins = false;
+                self.join_failed = Some(Instant::now());
                 return Ok(None);
             }
             Err(error) => return Err(error),

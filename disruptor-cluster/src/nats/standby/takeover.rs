@@ -1,5 +1,6 @@
 //! How a standby becomes the leader: by appending to the log, or by rebuilding the log from its replica.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -8,12 +9,12 @@ use super::Standby;
 use crate::Error;
 use crate::nats::election::{Candidate, Standing, Verdict};
 use crate::nats::log::{Entry, is_overtaken};
-use crate::nats::node::RETRY_DELAY;
-use crate::nats::record::{Encoder, Leader, Record};
+use crate::nats::record::{Encoder, Record};
+use crate::nats::rpc::RETRY_DELAY;
 use crate::nats::stamp::{Commit, Stamp};
 use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::checkpoint::roster::Roster;
-use crate::replication::checkpoint::term::{Ballot, Term};
+use crate::replication::checkpoint::term::{Ballot, Leader, Term};
 
 /// How long to wait for the response to the record with which this node takes over.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -124,18 +125,7 @@ impl Standby<'_> {
     /// Stands for election, if this node is eligible. Returns whether it won.
     pub(super) async fn take_over(&mut self) -> Result<bool, Error> {
         let is_forced = self.node.resolves();
-        if !self.node.can_lead() || self.copy.checkpoint.divergence.is_some() && !is_forced {
-            self.takeover.not_before = Instant::now() + RETRY_DELAY;
-            // Check whether NATS is down. If it is, that is the error to report.
-            self.must_check_log = true;
-            return Ok(false);
-        }
-        // An empty replica must not start a new history if another node is known to have events. That node
-        // may still be opening its replica, and would then miss the poll.
-        let is_blank = self.copy.checkpoint.leader.is_none() && self.copy.replica.next_sequence() == 0;
-        if is_blank && !is_forced && self.node.host.expects_events() {
-            (self.takeover.not_before, self.must_check_log) = (Instant::now() + RETRY_DELAY, true);
-            (self.takeover.is_blocked, self.problem) = (true, Some(Error::Gap { next: 0 }.to_string()));
+        if !self.check_eligible(is_forced) {
             return Ok(false);
         }
         if !is_forced && (self.waits_for_ready_node() || self.rechecks() || self.gives_way().await) {
@@ -165,30 +155,36 @@ impl Standby<'_> {
             self.must_store |= self.copy.checkpoint.remember(response.divergence.as_ref());
         }
         // Whether or not this node wins, read the log afterwards to find out who leads.
-        (self.must_check_log, self.takeover.has_rechecked) = (true, false);
+        self.must_check_log = true;
+        self.takeover.has_rechecked = false;
         if !is_forced && !self.may_stand(&candidate, &responses, after, last.as_ref()) {
             self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY.mul_f64(1.0 + fastrand::f64());
             return Ok(false);
         }
         self.takeover.is_due = false;
-        let own = &candidate.own;
-        let known = || responses.iter().chain([own]);
-        let epochs = known().flat_map(|it| [it.epoch, it.ballot.generation]);
-        let logged = last.iter().flat_map(|it| [it.epoch.unwrap_or(0), it.generation]);
-        let diverged = known().filter_map(|it| it.divergence.as_ref()).map(|it| it.ballot.epoch);
-        let epoch = epochs.chain(logged).chain(diverged).max().unwrap_or(0) + 1;
-        let term = Term {
-            ballot: Ballot { generation: if is_forced { epoch } else { own.ballot.generation }, epoch },
-            id: random_id(),
-            basis: own.history,
-            basis_record: own.record,
-            voters: match is_forced {
-                true => Roster::default().with(&own.node, own.instance),
-                false => candidate.next_voters(&responses),
-            },
-            is_rebuild,
-        };
+        let term = next_term(&candidate, &responses, last.as_ref(), is_forced);
         self.bid(term, after).await
+    }
+
+    /// Returns whether this node may stand at all. If not, it tries again later.
+    fn check_eligible(&mut self, is_forced: bool) -> bool {
+        if !self.node.can_lead() || self.copy.checkpoint.divergence.is_some() && !is_forced {
+            self.takeover.not_before = Instant::now() + RETRY_DELAY;
+            // Check whether NATS is down. If it is, that is the error to report.
+            self.must_check_log = true;
+            return false;
+        }
+        // An empty replica must not start a new history if another node is known to have events. That node
+        // may still be opening its replica, and would then miss the poll.
+        let is_blank = self.copy.checkpoint.leader.is_none() && self.copy.replica.next_sequence() == 0;
+        if is_blank && !is_forced && self.node.host.expects_events() {
+            self.takeover.not_before = Instant::now() + RETRY_DELAY;
+            self.must_check_log = true;
+            self.takeover.is_blocked = true;
+            self.problem = Some(Error::Gap { next: 0 }.to_string());
+            return false;
+        }
+        true
     }
 
     /// Rereads the log before treating it as lost, because the response may have come from a NATS server that
@@ -197,7 +193,9 @@ impl Standby<'_> {
         let rechecks =
             self.is_detached && !self.copy.checkpoint.needs_snapshot && !self.takeover.has_rechecked;
         if rechecks {
-            (self.is_detached, self.must_check_log, self.takeover.has_rechecked) = (false, true, true);
+            self.is_detached = false;
+            self.must_check_log = true;
+            self.takeover.has_rechecked = true;
         }
         rechecks
     }
@@ -220,12 +218,14 @@ impl Standby<'_> {
         if self.takeover.is_due || self.takeover.has_given_way || self.copy.checkpoint.leader.is_none() {
             return false;
         }
-        let (lease, nearest) = (self.node.lease(), self.node.cluster.nearest_server());
+        let lease = self.node.lease();
+        let nearest = self.node.cluster.nearest_server();
         let leader = tokio::time::timeout(lease / 5, self.log.leader()).await;
         let gives_way = nearest.is_some() && leader.is_ok_and(|leader| leader.ok().flatten() == nearest);
         if gives_way {
             let delay = if self.exited_leader().is_some() { HEAD_START.min(lease / 4) } else { lease / 4 };
-            (self.takeover.has_given_way, self.takeover.not_before) = (true, Instant::now() + delay);
+            self.takeover.has_given_way = true;
+            self.takeover.not_before = Instant::now() + delay;
         }
         gives_way
     }
@@ -268,7 +268,8 @@ impl Standby<'_> {
     /// `after`.
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
         let commit = self.copy.is_quorum.then(|| Commit { next: self.copy.promised(), has_majority: false });
-        let (settings, checkpoint) = (self.node.cluster.settings(), &mut *self.copy.checkpoint);
+        let settings = self.node.cluster.settings();
+        let checkpoint = &mut *self.copy.checkpoint;
         // Start at the oldest retained event or later, because retention may have removed events before they
         // reached the log.
         let logged = checkpoint.next.max(self.copy.stream.first_sequence()?);
@@ -279,6 +280,7 @@ impl Standby<'_> {
             url: settings.url.clone(),
             next: if term.is_rebuild { term.basis.end } else { logged },
         });
+        tracing::debug!(pipeline = self.node.name, epoch = term.ballot.epoch, term.is_rebuild, "taking over");
         self.takeover.bid = Some(term.id);
         let message = Encoder::default().record(&record);
         let stamp = Stamp::new(&message, term.ballot.epoch, checkpoint.checksum, Some(&term))
@@ -291,7 +293,9 @@ impl Standby<'_> {
             Ok(accepted) if accepted.sequence == after + 1 => {
                 // Accept the term while the checkpoint still has its last record in the previous log.
                 checkpoint.accept(checkpoint.leader.clone(), Some(term.clone()));
-                (checkpoint.log, checkpoint.won, checkpoint.needs_snapshot) = (after, term.id, false);
+                checkpoint.log = after;
+                checkpoint.won = term.id;
+                checkpoint.needs_snapshot = false;
                 checkpoint.advance_past(&record, &stamp);
                 if term.is_rebuild {
                     self.node.host.log(&format!(
@@ -310,6 +314,27 @@ impl Standby<'_> {
                 Ok(false)
             }
         }
+    }
+}
+
+/// Returns a term whose epoch is later than any that the replicas or the log's `last` record know.
+fn next_term(candidate: &Candidate, responses: &[Standing], last: Option<&Stamp>, is_forced: bool) -> Term {
+    let own = &candidate.own;
+    let known = || responses.iter().chain([own]);
+    let epochs = known().flat_map(|it| [it.epoch, it.ballot.generation]);
+    let logged = last.iter().flat_map(|it| [it.epoch.unwrap_or(0), it.generation]);
+    let diverged = known().filter_map(|it| it.divergence.as_ref()).map(|it| it.ballot.epoch);
+    let epoch = epochs.chain(logged).chain(diverged).max().unwrap_or(0) + 1;
+    Term {
+        ballot: Ballot { generation: if is_forced { epoch } else { own.ballot.generation }, epoch },
+        id: random_id(),
+        basis: own.history,
+        basis_record: own.record,
+        voters: match is_forced {
+            true => Roster::default().with(&own.node, own.instance),
+            false => candidate.next_voters(responses),
+        },
+        is_rebuild: !own.is_attached,
     }
 }
 

@@ -10,8 +10,8 @@ use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
 use super::types::{Applied, Ballot, Events, History, Id, Key, Member, ReplicaId, StoredEntry};
-use crate::nats::record::ConsumerProgress;
 use crate::replication::checkpoint::NatsRank;
+use crate::replication::consumers::ConsumerProgress;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {

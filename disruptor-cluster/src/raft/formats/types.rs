@@ -14,7 +14,7 @@ use openraft::type_config::alias;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::nats::record::ConsumerProgress;
+use crate::replication::consumers::ConsumerProgress;
 
 openraft::declare_raft_types!(pub(crate) Types: D = Change, R = (), Node = Member);
 

@@ -19,10 +19,10 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::replica::Replica;
-use crate::nats::record::{Extension, Record, StatePart};
 use crate::raft::formats::types::{Ballot, Change, Events, Part, Types, Vote};
 use crate::raft::transport::appends::BULK_BYTES;
 use crate::replication::backlog::Backlog;
+use crate::replication::consumers::{StatePart, Update};
 
 /// Further events gather in the open batch. More batches in flight would only make each smaller.
 ///
@@ -71,7 +71,7 @@ async fn land(flight: &mut Flight) -> io::Result<()> {
     }
 }
 
-fn change(record: Record) -> Change {
+fn change(update: Update) -> Change {
     let part = |StatePart { consumer, next, offset, total, bytes }| Part {
         consumer,
         next,
@@ -79,12 +79,11 @@ fn change(record: Record) -> Change {
         total,
         bytes: bytes.into(),
     };
-    match record {
-        Record::Progress(consumers) => Change::Progress(consumers),
-        Record::State(state) => Change::State(part(state)),
-        Record::Extension(Extension::DeadLetter(letter)) => Change::DeadLetter(part(letter)),
-        Record::Extension(Extension::Removed(consumer)) => Change::Removed(consumer),
-        other => unreachable!("a backlog has no {other:?}"),
+    match update {
+        Update::Progress(consumers) => Change::Progress(consumers),
+        Update::State(state) => Change::State(part(state)),
+        Update::DeadLetter(letter) => Change::DeadLetter(part(letter)),
+        Update::Removed(consumer) => Change::Removed(consumer),
     }
 }
 

@@ -32,7 +32,7 @@ use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::Past;
 use crate::raft::formats::types::{Applied, Ballot, Change, Content, Id, LogId, Part, StoredEntry, Types};
 use crate::raft::world::World;
-use crate::replication::backlog::is_awaited;
+use crate::replication::consumers::is_awaited;
 
 /// With more events than this in memory only, the journal gets to catch up first.
 pub(crate) const MAX_UNWRITTEN_BYTES: usize = 32 << 20;

@@ -1,9 +1,16 @@
-//! A node's checkpoint: how far it has followed the log. It is stored in a small file beside the stream.
+//! The file `replica.json` beside each replica. On NATS, it says how far the node has followed the log. On
+//! Raft, it names the stream, and ranks the replicas of a cluster that has moved from NATS.
+//!
+//! | module | content |
+//! |---|---|
+//! | `term` | leaders, their terms, and the histories of replicas |
+//! | `roster` | the voters of a term |
 
 pub(crate) mod roster;
 pub(crate) mod term;
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -11,10 +18,7 @@ use disruptor_engine::{Sequence, files};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::nats::record::{Extension, Leader, Record};
-use crate::nats::stamp::Stamp;
-use roster::Roster;
-use term::{Ballot, Divergence, MIN_QUORUM_VOTERS, Term};
+use term::{Ballot, Divergence, Leader, Term};
 
 /// The file, in the stream's directory.
 const FILE: &str = "replica.json";
@@ -38,10 +42,6 @@ impl NatsRank {
         Self { end, ..self }
     }
 }
-
-/// A saved state of at least this size is assumed to be unchanged as long as its sequence is the same.
-/// Smaller states are always resent, because notes often change without a new sequence.
-const LARGE_STATE_BYTES: usize = 256 << 10;
 
 /// The checkpoint: the replication state that survives a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,16 +69,16 @@ pub(crate) struct NatsCheckpoint {
     /// The last term that this replica has accepted. Leaders running earlier versions don't send a term.
     #[serde(default)]
     pub(crate) term: Option<Term>,
-    /// The ballot of this replica's [`History`](super::term::History), if there is a term.
+    /// The ballot of this replica's [`History`](term::History), if there is a term.
     #[serde(default)]
-    rank: Ballot,
+    pub(crate) rank: Ballot,
     /// The number of the last record that this replica applied in the term of its rank, once it has accepted
     /// a later term.
     #[serde(default)]
-    ranked_log: u64,
+    pub(crate) ranked_log: u64,
     /// Whether an earlier term had enough voters for a quorum.
     #[serde(default)]
-    had_quorum: bool,
+    pub(crate) had_quorum: bool,
     /// A divergence that no operator has resolved yet.
     #[serde(default)]
     pub(crate) divergence: Option<Divergence>,
@@ -102,32 +102,27 @@ impl NatsCheckpoint {
         self.leader.as_ref().map_or(0, |leader| leader.epoch)
     }
 
-    /// Returns the id of the last term, or 0.
-    pub(crate) fn term_id(&self) -> u64 {
-        self.term.as_ref().map_or(0, |term| term.id)
-    }
-
     /// Returns the ballot of the last term.
     pub(crate) fn ballot(&self) -> Ballot {
         self.term.as_ref().map_or(Ballot { generation: 0, epoch: self.epoch() }, |term| term.ballot)
     }
 
-    /// Returns the ballot of this replica's [`History`](super::term::History).
+    /// Returns the ballot of this replica's [`History`](term::History).
     pub(crate) fn rank(&self) -> Ballot {
         if self.term.is_some() { self.rank } else { self.ballot() }
     }
 
     /// Returns `None` if the replica has never had a leader on NATS.
     pub(crate) fn nats_rank(&self) -> Option<NatsRank> {
-        let (Ballot { generation, epoch }, was_leader) = (self.rank(), self.is_leader() && self.is_ranked());
-        let rank = NatsRank {
+        let leader = self.leader.as_ref()?;
+        let Ballot { generation, epoch } = self.rank();
+        Some(NatsRank {
             ballot: (generation, epoch),
             end: 0,
-            was_leader,
+            was_leader: self.is_leader() && self.is_ranked(),
             record: self.record(),
-            epoch: self.epoch(),
-        };
-        self.leader.as_ref().map(|_| rank)
+            epoch: leader.epoch,
+        })
     }
 
     /// Whether the last term is established, and this replica has all the events that the term's leader had
@@ -136,40 +131,10 @@ impl NatsCheckpoint {
         self.rank() == self.ballot()
     }
 
-    pub(crate) fn set_ranked(&mut self) {
-        self.rank = self.ballot();
-    }
-
-    /// Gives up this replica's say in elections until it has caught up again, because it has lost events.
-    pub(crate) fn forget_rank(&mut self) {
-        (self.rank, self.ranked_log) = Default::default();
-    }
-
     /// Returns the number of the last record that this replica has applied in the term of its rank. Notes and
     /// changes of the voters add no events, so only this number shows which replica has them.
     pub(crate) fn record(&self) -> u64 {
         if self.is_ranked() { self.log } else { self.ranked_log }
-    }
-
-    /// Whether the voters were enough for a quorum once, and no longer are.
-    pub(crate) fn has_shrunk(&self) -> bool {
-        self.had_quorum && self.term.as_ref().is_some_and(|term| term.voters.len() < MIN_QUORUM_VOTERS)
-    }
-
-    /// Keeps a divergence, unless it is resolved or one is known already. Returns whether it was kept.
-    pub(crate) fn remember(&mut self, divergence: Option<&Divergence>) -> bool {
-        let new = divergence.filter(|it| self.divergence.is_none() && !it.is_resolved_by(self.ballot()));
-        if new.is_some() {
-            self.divergence = new.cloned();
-        }
-        new.is_some()
-    }
-
-    /// Returns the voters of the last term. For a leader of an earlier version, that is only the leader
-    /// itself.
-    pub(crate) fn voters(&self) -> Roster {
-        let leader = || Roster::named(self.leader.iter().map(|leader| leader.node.clone()).collect());
-        self.term.as_ref().map_or_else(leader, |term| term.voters.clone())
     }
 
     /// Whether the log names this node as its last leader.
@@ -178,81 +143,6 @@ impl NatsCheckpoint {
             Some(term) => term.id == self.won,
             None => self.leader.as_ref().is_some_and(|leader| leader.instance == self.instance),
         }
-    }
-
-    /// Whether the log's next record is valid. A record from an earlier epoch that arrived late is invalid.
-    /// The records after it are invalid too, until a new epoch begins, because the late record may have taken
-    /// the place of a record that they depend on.
-    pub(crate) fn counts(&self, record: &Record, stamp: &Stamp) -> bool {
-        matches!(record, Record::Leader(_))
-            || stamp.epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
-    }
-
-    /// Whether a valid record directly follows the records that this replica has read.
-    pub(crate) fn is_continued_by(&self, stamp: &Stamp) -> bool {
-        stamp.link.zip(self.checksum).is_none_or(|(link, checksum)| link.previous == checksum)
-    }
-
-    /// Accepts a new leader and its term.
-    pub(crate) fn accept(&mut self, leader: Option<Leader>, term: Option<Term>) {
-        (self.rank, self.ranked_log) = (self.rank(), self.record());
-        self.had_quorum |= self.voters().len() >= MIN_QUORUM_VOTERS;
-        (self.leader, self.term) = (leader, term);
-        let ballot = self.ballot();
-        self.divergence.take_if(|it| it.is_resolved_by(ballot));
-    }
-
-    /// Advances past the next record, which is valid.
-    pub(crate) fn advance_past(&mut self, record: &Record, stamp: &Stamp) {
-        match record {
-            Record::Leader(leader) => {
-                (self.next, self.is_interrupted) = (leader.next, false);
-                self.accept(Some(leader.clone()), stamp.term());
-            }
-            Record::Events { first, lengths, .. } => {
-                self.next = self.next.max(first + lengths.len() as Sequence)
-            }
-            Record::Progress(consumers) => {
-                self.positions.extend(consumers.iter().map(|it| (it.consumer.clone(), it.position)));
-            }
-            Record::Extension(Extension::Removed(consumer)) => {
-                self.positions.remove(consumer);
-                self.large_states.remove(consumer);
-            }
-            Record::State(part) if part.offset + part.bytes.len() == part.total => {
-                self.set_state(&part.consumer, part.next, part.total);
-            }
-            Record::Extension(Extension::DeadLetter(part)) => {
-                if self.is_leader() && part.offset + part.bytes.len() == part.total {
-                    self.dead_letters = self.dead_letters.max(part.next + 1);
-                }
-            }
-            Record::Handover { .. } | Record::State(_) | Record::Extension(Extension::Events(_)) => {}
-        }
-        (self.log, self.checksum) = (self.log + 1, stamp.checksum());
-    }
-
-    /// Records that the log has this state of a consumer.
-    fn set_state(&mut self, consumer: &str, next: Sequence, bytes: usize) {
-        if bytes >= LARGE_STATE_BYTES {
-            self.large_states.insert(consumer.to_owned(), next);
-        } else {
-            self.large_states.remove(consumer);
-        }
-    }
-
-    /// Advances past the next record, which is invalid.
-    pub(crate) fn skip(&mut self) {
-        self.log += 1;
-        self.is_interrupted = true;
-    }
-
-    /// Returns the checkpoint for an empty replica that replaces this replica and starts at `first`. The term
-    /// is kept, so that the new replica won't follow a leader from an earlier term.
-    pub(crate) fn emptied(self, first: Sequence) -> Self {
-        let Self { instance, id, leader, term, had_quorum, divergence, .. } = self;
-        let empty = Self { next: first, needs_snapshot: true, ..Self::default() };
-        Self { instance, id, leader, term, had_quorum, divergence, ..empty }
     }
 
     /// Reads the file in this directory, or starts a new replica of this log.
@@ -299,39 +189,5 @@ impl NatsCheckpoint {
             files::replace(&path, &files::seal(&serde_json::to_vec(self).expect("it is plain data")))
         };
         write().map_err(|error| Error::Place { path: path.clone(), reason: error.to_string() })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn after_a_late_record_nothing_counts_until_the_next_epoch() {
-        let leader = |epoch, next| {
-            Record::Leader(Leader { epoch, node: "a".into(), instance: 1, url: String::new(), next })
-        };
-        let event = |first| Record::Events { first, lengths: vec![0], bytes: Default::default() };
-        // A checkpoint file from an earlier version, which has no `is_interrupted` field.
-        let stored = r#"{"instance": 1, "log_id": 1, "log": 0, "next": 0, "leader": null}"#;
-        let mut checkpoint: NatsCheckpoint = serde_json::from_str(stored).expect("it opens");
-        let log = [
-            (leader(2, 0), 2),
-            (event(0), 2),
-            (event(1), 1),
-            (event(2), 2),
-            (leader(3, 1), 3),
-            (event(1), 3),
-        ];
-        let ends = log.map(|(record, epoch)| {
-            let stamp = Stamp::new(&[], epoch, checkpoint.checksum, None);
-            if checkpoint.counts(&record, &stamp) {
-                checkpoint.advance_past(&record, &stamp)
-            } else {
-                checkpoint.skip()
-            }
-            checkpoint.next
-        });
-        assert_eq!((ends, checkpoint.log), ([0, 1, 1, 1, 1, 2], 6));
     }
 }

@@ -4,6 +4,8 @@
 //! therefore also stored on the replicas' own disks. A new leader acknowledges nothing until a majority of
 //! the replicas have accepted its term.
 
+use std::fmt::Debug;
+
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +36,20 @@ pub(crate) struct History {
     pub(crate) ballot: Ballot,
     /// The sequence after its last event on the disk.
     pub(crate) end: Sequence,
+}
+
+/// The node that leads, starting at a given record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Leader {
+    /// Increases with each record that names a leader.
+    pub(crate) epoch: u64,
+    pub(crate) node: String,
+    /// Distinguishes nodes with the same name but different disks.
+    pub(crate) instance: u64,
+    /// Its URL for clients.
+    pub(crate) url: String,
+    /// The first sequence of this epoch. A former leader's events from this sequence on are void.
+    pub(crate) next: Sequence,
 }
 
 /// A term, as described in the first record of each epoch.

@@ -1,0 +1,170 @@
+//! How the records of the log, and the terms of its leaders, change a [`NatsCheckpoint`].
+
+use disruptor_engine::Sequence;
+
+use super::record::{Extension, Record};
+use super::stamp::{Mark, Stamp};
+use crate::replication::checkpoint::NatsCheckpoint;
+use crate::replication::checkpoint::roster::Roster;
+use crate::replication::checkpoint::term::{Ballot, Divergence, Leader, MIN_QUORUM_VOTERS, Term};
+
+/// A saved state of at least this size is assumed to be unchanged as long as its sequence is the same.
+/// Smaller states are always resent, because notes often change without a new sequence.
+const LARGE_STATE_BYTES: usize = 256 << 10;
+
+impl NatsCheckpoint {
+    /// Returns the last record that has been applied.
+    pub(super) fn mark(&self) -> Mark {
+        Mark { number: self.log, checksum: self.checksum }
+    }
+
+    /// Returns the id of the last term, or 0.
+    pub(super) fn term_id(&self) -> u64 {
+        self.term.as_ref().map_or(0, |term| term.id)
+    }
+
+    pub(super) fn set_ranked(&mut self) {
+        self.rank = self.ballot();
+    }
+
+    /// Gives up this replica's say in elections until it has caught up again, because it has lost events.
+    pub(super) fn forget_rank(&mut self) {
+        self.rank = Ballot::default();
+        self.ranked_log = 0;
+    }
+
+    /// Whether the voters were enough for a quorum once, and no longer are.
+    pub(super) fn has_shrunk(&self) -> bool {
+        self.had_quorum && self.term.as_ref().is_some_and(|term| term.voters.len() < MIN_QUORUM_VOTERS)
+    }
+
+    /// Keeps a divergence, unless it is resolved or one is known already. Returns whether it was kept.
+    pub(super) fn remember(&mut self, divergence: Option<&Divergence>) -> bool {
+        let new = divergence.filter(|it| self.divergence.is_none() && !it.is_resolved_by(self.ballot()));
+        if new.is_some() {
+            self.divergence = new.cloned();
+        }
+        new.is_some()
+    }
+
+    /// Returns the voters of the last term. For a leader of an earlier version, that is only the leader
+    /// itself.
+    pub(super) fn voters(&self) -> Roster {
+        let leader = || Roster::named(self.leader.iter().map(|leader| leader.node.clone()).collect());
+        self.term.as_ref().map_or_else(leader, |term| term.voters.clone())
+    }
+
+    /// Whether the log's next record is valid. A record from an earlier epoch that arrived late is invalid.
+    /// The records after it are invalid too, until a new epoch begins, because the late record may have taken
+    /// the place of a record that they depend on.
+    pub(super) fn counts(&self, record: &Record, stamp: &Stamp) -> bool {
+        matches!(record, Record::Leader(_))
+            || stamp.epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
+    }
+
+    /// Whether a valid record directly follows the records that this replica has read.
+    pub(super) fn is_continued_by(&self, stamp: &Stamp) -> bool {
+        stamp.link.zip(self.checksum).is_none_or(|(link, checksum)| link.previous == checksum)
+    }
+
+    /// Accepts a new leader and its term.
+    pub(super) fn accept(&mut self, leader: Option<Leader>, term: Option<Term>) {
+        // The record depends on the rank, so it is read first.
+        self.ranked_log = self.record();
+        self.rank = self.rank();
+        self.had_quorum |= self.voters().len() >= MIN_QUORUM_VOTERS;
+        self.leader = leader;
+        self.term = term;
+        let ballot = self.ballot();
+        self.divergence.take_if(|it| it.is_resolved_by(ballot));
+    }
+
+    /// Advances past the next record, which is valid.
+    pub(super) fn advance_past(&mut self, record: &Record, stamp: &Stamp) {
+        match record {
+            Record::Leader(leader) => {
+                self.next = leader.next;
+                self.is_interrupted = false;
+                self.accept(Some(leader.clone()), stamp.term());
+            }
+            Record::Events { first, lengths, .. } => {
+                self.next = self.next.max(first + lengths.len() as Sequence)
+            }
+            Record::Progress(consumers) => {
+                self.positions.extend(consumers.iter().map(|it| (it.consumer.clone(), it.position)));
+            }
+            Record::Extension(Extension::Removed(consumer)) => {
+                self.positions.remove(consumer);
+                self.large_states.remove(consumer);
+            }
+            Record::State(part) if part.is_last() => {
+                self.set_state(&part.consumer, part.next, part.total);
+            }
+            Record::Extension(Extension::DeadLetter(part)) => {
+                if self.is_leader() && part.is_last() {
+                    self.dead_letters = self.dead_letters.max(part.next + 1);
+                }
+            }
+            Record::Handover { .. } | Record::State(_) | Record::Extension(Extension::Events(_)) => {}
+        }
+        self.log = self.log + 1;
+        self.checksum = stamp.checksum();
+    }
+
+    /// Records that the log has this state of a consumer.
+    fn set_state(&mut self, consumer: &str, next: Sequence, bytes: usize) {
+        if bytes >= LARGE_STATE_BYTES {
+            self.large_states.insert(consumer.to_owned(), next);
+        } else {
+            self.large_states.remove(consumer);
+        }
+    }
+
+    /// Advances past the next record, which is invalid.
+    pub(super) fn skip(&mut self) {
+        self.log += 1;
+        self.is_interrupted = true;
+    }
+
+    /// Returns the checkpoint for an empty replica that replaces this replica and starts at `first`. The term
+    /// is kept, so that the new replica won't follow a leader from an earlier term.
+    pub(super) fn emptied(self, first: Sequence) -> Self {
+        let Self { instance, id, leader, term, had_quorum, divergence, .. } = self;
+        let empty = Self { next: first, needs_snapshot: true, ..Self::default() };
+        Self { instance, id, leader, term, had_quorum, divergence, ..empty }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_a_late_record_nothing_counts_until_the_next_epoch() {
+        let leader = |epoch, next| {
+            Record::Leader(Leader { epoch, node: "a".into(), instance: 1, url: String::new(), next })
+        };
+        let event = |first| Record::Events { first, lengths: vec![0], bytes: Default::default() };
+        // A checkpoint file from an earlier version, which has no `is_interrupted` field.
+        let stored = r#"{"instance": 1, "log_id": 1, "log": 0, "next": 0, "leader": null}"#;
+        let mut checkpoint: NatsCheckpoint = serde_json::from_str(stored).expect("it opens");
+        let log = [
+            (leader(2, 0), 2),
+            (event(0), 2),
+            (event(1), 1),
+            (event(2), 2),
+            (leader(3, 1), 3),
+            (event(1), 3),
+        ];
+        let ends = log.map(|(record, epoch)| {
+            let stamp = Stamp::new(&[], epoch, checkpoint.checksum, None);
+            if checkpoint.counts(&record, &stamp) {
+                checkpoint.advance_past(&record, &stamp)
+            } else {
+                checkpoint.skip()
+            }
+            checkpoint.next
+        });
+        assert_eq!((ends, checkpoint.log), ([0, 1, 1, 1, 1, 2], 6));
+    }
+}

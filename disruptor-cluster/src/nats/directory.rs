@@ -1,0 +1,71 @@
+//! What a node does to its stream's directory while the stream is closed.
+
+use disruptor_engine::replica::{self, Source};
+use disruptor_engine::{ConsumeError, Sequence, Stream, files};
+
+use super::node::Node;
+use crate::Error;
+use crate::replication::checkpoint::NatsCheckpoint;
+use crate::replication::{REPLICATE, is_blank, move_aside};
+
+impl Node {
+    pub(super) fn open(&mut self) -> Result<Stream, Error> {
+        let mut options = self.room.apply(self.options.clone().standby().share_retention(), &self.directory);
+        if self.is_quorum() {
+            options = options.commit_after(REPLICATE);
+        }
+        Ok(options.open(&self.directory)?)
+    }
+
+    pub(super) fn cut(&mut self, to: Sequence) -> Result<(), Error> {
+        match replica::cut(&self.directory, &self.options, to) {
+            // Retention has already removed every event below the truncation point.
+            Err(ConsumeError::Gone { .. }) => return self.reset(to),
+            cut => cut?,
+        }
+        let journal = self.directory.join("journal");
+        let kept = format!("they are kept in {}/*.cut", journal.display());
+        self.host.log(&format!("the leader doesn't have this replica's events from {to} on; {kept}"));
+        Ok(())
+    }
+
+    /// Moves the stream's directory aside.
+    pub(super) fn set_aside(&mut self, reason: &str) -> Result<(), Error> {
+        let aside = move_aside(&self.directory).map_err(|error| self.failed(&error))?;
+        self.host.log(&format!("moved this server's replica to {}: {reason}", aside.display()));
+        Ok(())
+    }
+
+    pub(super) fn failed(&self, error: &std::io::Error) -> Error {
+        Error::Place { path: self.directory.clone(), reason: error.to_string() }
+    }
+
+    /// Removes what would keep a blank replica from beginning at another sequence.
+    fn clear(&self) -> std::io::Result<()> {
+        // An earlier attempt to join may have brought timers that have fired since.
+        let timers = self.directory.join("timers");
+        files::remove_witness(&timers)?;
+        if timers.exists() {
+            std::fs::remove_file(timers)?;
+        }
+        // Half of a journal would count as damaged, so it is renamed first.
+        std::fs::remove_dir_all(move_aside(&self.directory.join("journal"))?)
+    }
+
+    /// Creates an empty replica that starts at `first`, because the leader can't bring the existing replica
+    /// up to date.
+    pub(super) fn reset(&mut self, first: Sequence) -> Result<(), Error> {
+        let old = NatsCheckpoint::read(&self.directory, self.id)?;
+        let journal = self.directory.join("journal");
+        let is_cut = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "cut");
+        let has_cut_events = std::fs::read_dir(&journal).into_iter().flatten().flatten().any(is_cut);
+        if !has_cut_events && self.open().is_ok_and(|stream| is_blank(&stream)) {
+            self.clear().map_err(|error| self.failed(&error))?;
+        } else {
+            self.set_aside("the leader's events don't follow on from this replica's events")?;
+        }
+        old.emptied(first).write(&self.directory)?;
+        let stream = self.options.clone().first_sequence(first).open(&self.directory)?;
+        Ok(Source::new(&stream, REPLICATE)?.confirm(first)?)
+    }
+}

@@ -1,0 +1,38 @@
+//! Starts the thread of a replicated stream.
+
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::connection::Nats;
+use super::node::{Node, ReplicaSettings};
+use crate::Error;
+use crate::replication::{Host, Replication, StatusLease};
+
+/// A node's status expires after this time, or after three leases if that is longer. A working node renews
+/// its status five times in each lease.
+const MIN_STATUS_LIFETIME: Duration = Duration::from_secs(5);
+
+/// `owner` owns the connection, and lives until the replica's files are closed.
+pub(crate) fn replicate(
+    nats: &Arc<Nats>,
+    owner: Arc<dyn Debug + Send + Sync>,
+    replica: ReplicaSettings,
+    host: Box<dyn Host>,
+) -> Result<Replication, Error> {
+    let runtime = nats.runtime().clone();
+    let renewed = Arc::new(Mutex::new(Instant::now()));
+    let lifetime = MIN_STATUS_LIFETIME.max(nats.settings().lease * 3);
+    let lease = StatusLease { renewed: Arc::clone(&renewed), lifetime };
+    let (replication, commands, status_publisher) = Replication::new(runtime.clone(), Some(lease));
+    let thread = std::thread::Builder::new().name(format!("replicate-{}", replica.name));
+    let node = Node::new(nats, replica, host, commands, status_publisher, renewed);
+    let run = move || {
+        runtime.block_on(node.run());
+        drop(owner);
+    };
+    thread.spawn(run).map_err(Error::Thread)?;
+    Ok(replication)
+}

@@ -1,0 +1,123 @@
+//! What a leader's consumers have done and saved, in the form in which it is replicated.
+
+use std::fmt::Debug;
+
+use disruptor_engine::Sequence;
+use disruptor_engine::replica::{Progress, SavedState, Source};
+use serde::{Deserialize, Serialize};
+
+use crate::Error;
+use crate::error::SNAPSHOT_NOTE_PREFIX;
+
+/// How many bytes of dead letters are read into memory at once. Clients can cause any number of dead letters.
+const LETTERS_PAGE_BYTES: usize = 1 << 20;
+
+/// A change to the consumers. Each backend has a record or an entry for each variant.
+#[derive(Debug)]
+pub(crate) enum Update {
+    Progress(Vec<ConsumerProgress>),
+    State(StatePart),
+    /// `consumer` is empty, and `next` is the dead letter's number on the leader.
+    DeadLetter(StatePart),
+    /// The consumer with this name was removed.
+    Removed(String),
+}
+
+impl Update {
+    /// Returns the sequence below which a replica must have all events before it applies this.
+    pub(crate) fn needs(&self) -> Sequence {
+        match self {
+            Self::Progress(consumers) => furthest(consumers),
+            Self::State(part) => part.next,
+            Self::DeadLetter(_) | Self::Removed(_) => 0,
+        }
+    }
+}
+
+/// A chunk of a saved state, starting at byte `offset`. The chunks of a state are sent in order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StatePart {
+    pub(crate) consumer: String,
+    /// The first event that isn't part of the state.
+    pub(crate) next: Sequence,
+    pub(crate) offset: usize,
+    pub(crate) total: usize,
+    pub(crate) bytes: Vec<u8>,
+}
+
+impl StatePart {
+    pub(crate) fn whole(SavedState { consumer, next, bytes }: SavedState) -> Self {
+        Self { consumer, next, offset: 0, total: bytes.len(), bytes }
+    }
+
+    pub(crate) fn is_last(&self) -> bool {
+        self.offset + self.bytes.len() == self.total
+    }
+
+    /// Returns chunks of at most `size` bytes. An empty state has one chunk, too.
+    pub(crate) fn split(&self, size: usize) -> impl Iterator<Item = Self> {
+        let length = self.bytes.len();
+        (0..length.max(1)).step_by(size).map(move |from| Self {
+            consumer: self.consumer.clone(),
+            offset: self.offset + from,
+            bytes: self.bytes[from..length.min(from + size)].to_vec(),
+            ..*self
+        })
+    }
+}
+
+/// The wire format of [`Progress`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ConsumerProgress {
+    pub(crate) consumer: String,
+    pub(crate) from: Sequence,
+    pub(crate) position: Sequence,
+    pub(crate) outcomes: Vec<u8>,
+}
+
+impl ConsumerProgress {
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>() + self.consumer.len() + self.outcomes.len()
+    }
+}
+
+impl From<Progress> for ConsumerProgress {
+    fn from(progress: Progress) -> Self {
+        let Progress { consumer, from, position, outcomes } = progress;
+        Self { consumer, from, position, outcomes }
+    }
+}
+
+impl From<ConsumerProgress> for Progress {
+    fn from(progress: ConsumerProgress) -> Self {
+        let ConsumerProgress { consumer, from, position, outcomes } = progress;
+        Self { consumer, from, position, outcomes }
+    }
+}
+
+/// Returns the highest of these positions, or 0.
+pub(crate) fn furthest(consumers: &[ConsumerProgress]) -> Sequence {
+    consumers.iter().map(|it| it.position).max().unwrap_or(0)
+}
+
+/// A page of dead letters in their stored format.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Letters {
+    pub(crate) stored: Vec<Vec<u8>>,
+    pub(crate) has_more: bool,
+}
+
+impl Letters {
+    pub(crate) fn read(source: &Source, from: Sequence) -> Result<Self, Error> {
+        let stored = source.dead_letters(from, LETTERS_PAGE_BYTES)?;
+        let next = from + stored.len() as Sequence;
+        Ok(Self { has_more: next > from && !source.dead_letters(next, 1)?.is_empty(), stored })
+    }
+}
+
+/// Whether this consumer is a group or a note, whose changes are acknowledged only once they are replicated.
+/// A service's snapshot is the exception, because a standby can compute it from the events.
+pub(crate) fn is_awaited(consumer: &str) -> bool {
+    consumer.starts_with("_group-")
+        || consumer.starts_with("_note-") && !consumer.starts_with(SNAPSHOT_NOTE_PREFIX)
+}

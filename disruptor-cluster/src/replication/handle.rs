@@ -1,0 +1,220 @@
+//! The application's handle of a replicated stream, and the commands that it sends to the node.
+
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+
+use super::{Details, Role, Status, StatusPublisher};
+use crate::Error;
+use crate::blocking::{outside_runtime, unblock};
+use crate::lock::lock;
+
+/// A replicated stream on this node. Dropping it stops replication immediately, without a handover.
+#[derive(Debug)]
+pub struct Replication {
+    commands: mpsc::Sender<Command>,
+    status: watch::Receiver<Status>,
+    details: watch::Sender<Details>,
+    /// Set on NATS, where the node's thread can block.
+    lease: Option<StatusLease>,
+    runtime: Handle,
+    /// Owns the runtime, and is dropped last.
+    _cluster: Option<Arc<dyn Debug + Send + Sync>>,
+}
+
+/// Shows whether a node's thread is blocked.
+#[derive(Debug)]
+pub(crate) struct StatusLease {
+    /// When the node last renewed its status.
+    pub(crate) renewed: Arc<Mutex<tokio::time::Instant>>,
+    /// How long a status counts.
+    pub(crate) lifetime: Duration,
+}
+
+/// What the node's thread is asked to do.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Command {
+    /// Take over from the leader, within this time.
+    Promote(Duration),
+    /// Hand over, and stop within this time.
+    Stop(Duration),
+    /// Like `Stop`, but without a handover, because the replica is about to start again.
+    Restart(Duration),
+    /// Like `Stop`, and also leave the voters.
+    Leave(Duration),
+    /// Become the leader with this replica's history, regardless of the other replicas' histories.
+    Resolve,
+    /// Check the files beside the stream.
+    Scrub,
+}
+
+impl Replication {
+    /// Returns the handle of a node that runs on this runtime, and the node's ends of its channels.
+    pub(crate) fn new(
+        runtime: Handle,
+        lease: Option<StatusLease>,
+    ) -> (Self, mpsc::Receiver<Command>, StatusPublisher) {
+        let (commands, received) = mpsc::channel(16);
+        let status_publisher = StatusPublisher::default();
+        let this = Self {
+            commands,
+            status: status_publisher.subscribe(),
+            details: status_publisher.details.clone(),
+            lease,
+            runtime,
+            _cluster: None,
+        };
+        (this, received, status_publisher)
+    }
+
+    pub(crate) fn keeping(self, cluster: Arc<dyn Debug + Send + Sync>) -> Self {
+        Self { _cluster: Some(cluster), ..self }
+    }
+
+    fn block_on<T: Send>(&self, call: impl AsyncFnOnce() -> T + Send) -> T {
+        outside_runtime(|| self.runtime.block_on(call()))
+    }
+
+    /// Returns the current status. A node that is blocked, usually by its disk, reports that as a problem and
+    /// names no leader, because another node may have taken over.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        let status = self.status.borrow().clone();
+        if !self.is_blocked() || status.leader.is_none() {
+            return status;
+        }
+        let problem =
+            Some("replication is blocked on this server; check whether its disk responds".to_owned());
+        Status { role: Role::Standby, leader: None, url: None, problem, ..status }
+    }
+
+    /// Whether the node's thread has stopped renewing a status that says that all is well.
+    fn is_blocked(&self) -> bool {
+        let is_stale =
+            self.lease.as_ref().is_some_and(|lease| lock(&lease.renewed).elapsed() > lease.lifetime);
+        is_stale && self.details.borrow().is_available
+    }
+
+    /// Returns further details of the current status.
+    #[must_use]
+    pub fn details(&self) -> Details {
+        let details = self.details.borrow().clone();
+        Details { is_available: self.is_available(), ..details }
+    }
+
+    /// Returns [`Details::is_available`] without copying the other details.
+    #[must_use]
+    pub fn is_available(&self) -> bool {
+        !self.is_blocked() && self.details.borrow().is_available
+    }
+
+    /// Makes this replica's history authoritative, and makes this node the leader and only voter. Other
+    /// replicas move conflicting events aside. Use this when too many replicas are permanently lost, or when
+    /// the replicas have [diverged](Error::Diverged). The call returns immediately, and the node keeps trying
+    /// for 15 s.
+    pub fn ask_to_resolve(&self) {
+        self.details.send_modify(|details| details.is_resolving = true);
+        if self.commands.try_send(Command::Resolve).is_err() {
+            self.details.send_modify(|details| details.is_resolving = false);
+        }
+    }
+
+    /// Makes the replica check and repair the files that it keeps beside the stream. A
+    /// [`Scrub`](disruptor_engine::Scrub) checks the stream itself. The call returns immediately.
+    pub fn scrub(&self) {
+        // A replica that is too busy for this gets another call later.
+        if self.commands.capacity() == self.commands.max_capacity() {
+            let _ = self.commands.try_send(Command::Scrub);
+        }
+    }
+
+    /// Whether the node is still trying to [resolve](Self::ask_to_resolve). The attempt succeeded if the node
+    /// is the leader afterwards.
+    #[must_use]
+    pub fn is_resolving(&self) -> bool {
+        self.details.borrow().is_resolving
+    }
+
+    /// Waits until the state satisfies `check`, for at most `limit`. Returns the last state in both cases.
+    pub fn wait(&self, limit: Duration, mut check: impl FnMut(&Status) -> bool) -> Status {
+        let mut changes = self.status.clone();
+        let start = Instant::now();
+        loop {
+            changes.mark_unchanged();
+            let status = self.status();
+            let left = limit.saturating_sub(start.elapsed());
+            if check(&status) || left.is_zero() {
+                return status;
+            }
+            let changed = self.block_on(async || tokio::time::timeout(left, changes.changed()).await);
+            // On timeout, or if the thread has exited, return the last status.
+            if !matches!(changed, Ok(Ok(()))) {
+                return self.status();
+            }
+        }
+    }
+
+    /// Begins a [promotion](Self::promote), and returns at once. The [status](Self::status) shows the result.
+    pub fn ask_to_lead(&self, limit: Duration) {
+        // Do nothing if this node already leads. A queued command might be read only after a later handover,
+        // and would then make the node take back the leadership.
+        if self.status.borrow().role == Role::Leader {
+            return;
+        }
+        // Send errors are harmless. If the queue is full, it already contains a promotion. If the thread has
+        // exited, the node can't lead.
+        let _ = self.commands.try_send(Command::Promote(limit));
+    }
+
+    /// Makes this node the leader. The current leader finishes the events that it has accepted, and then
+    /// hands over.
+    ///
+    /// # Errors
+    /// Returns [`Error::Promotion`] if this node doesn't lead after `limit`.
+    pub fn promote(&self, limit: Duration) -> Result<(), Error> {
+        self.ask_to_lead(limit);
+        self.wait(limit, |status| status.role == Role::Leader).promoted(limit)
+    }
+
+    /// Stops replication. A leader first finishes the events that it has accepted, and hands over to another
+    /// node. Returns false on timeout.
+    #[must_use]
+    pub fn stop(self, limit: Duration) -> bool {
+        self.end(Command::Stop(limit), limit)
+    }
+
+    /// Like [`stop`](Self::stop), for a replica that you [start](Self::start) again at once with other options. On
+    /// Raft, a leader doesn't hand over, and the other nodes wait up to 5 s for its return.
+    #[must_use]
+    pub fn stop_for_restart(self, limit: Duration) -> bool {
+        let is_raft = self.lease.is_none();
+        self.end(if is_raft { Command::Restart(limit) } else { Command::Stop(limit) }, limit)
+    }
+
+    /// Like [`stop`](Self::stop), without blocking the thread.
+    pub async fn stop_async(self, limit: Duration) -> bool {
+        unblock(move || self.stop(limit)).await
+    }
+
+    /// Like [`stop`](Self::stop), but permanent: this node is removed from the [voters](Details::voters).
+    #[must_use]
+    pub fn leave(self, limit: Duration) -> bool {
+        // A replica stops before its deadline only if it has been removed.
+        let start = Instant::now();
+        self.end(Command::Leave(limit), limit) && start.elapsed() < limit
+    }
+
+    fn end(self, command: Command, limit: Duration) -> bool {
+        let mut status = self.status.clone();
+        let ended = async {
+            // A thread that has exited needs no command.
+            let _ = self.commands.send(command).await;
+            while status.changed().await.is_ok() {}
+        };
+        let limit = limit + Duration::from_secs(1);
+        self.block_on(async || tokio::time::timeout(limit, ended).await.is_ok())
+    }
+}

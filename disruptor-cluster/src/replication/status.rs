@@ -1,0 +1,154 @@
+//! The state of a replicated stream, and how a node publishes it.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use disruptor_engine::{Damage, Sequence};
+use tokio::sync::watch;
+
+use crate::Error;
+
+/// A node's role in a replicated stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    /// It keeps a replica, and can take over.
+    #[default]
+    Standby,
+    /// It assigns sequences to events, and runs the stages.
+    Leader,
+}
+
+/// The state of a replicated stream, as one node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    /// This node's role.
+    pub role: Role,
+    /// The name of the node that leads.
+    pub leader: Option<String>,
+    /// The leader's URL for clients.
+    pub url: Option<String>,
+    /// Increases with each new leader, and whenever a leader has to resend records.
+    pub epoch: u64,
+    /// On a leader, the sequence after the last replicated event. On a standby, the sequence after its last
+    /// event.
+    pub next: Sequence,
+    /// How many events this replica lags behind the leader.
+    pub lag: u64,
+    /// Why the stream can't be replicated now.
+    pub problem: Option<String>,
+}
+
+impl Status {
+    /// Makes this the status of a standby that knows no leader.
+    pub(crate) fn forget_leader(&mut self) {
+        self.role = Role::Standby;
+        self.leader = None;
+        self.url = None;
+    }
+
+    /// Returns the result of a promotion whose timeout was `limit`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Promotion`] if this node doesn't lead.
+    pub fn promoted(self, limit: Duration) -> Result<(), Error> {
+        if self.role == Role::Leader {
+            return Ok(());
+        }
+        let reason = self.problem.unwrap_or_else(|| match self.leader {
+            Some(leader) => format!("`{leader}` still leads"),
+            None => "no node leads".to_owned(),
+        });
+        Err(Error::Promotion { limit, reason })
+    }
+}
+
+/// Further state of a replicated stream, beyond [`Status`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Details {
+    /// The voting nodes. Under [`Quorum`](super::Consistency::Quorum), an event is committed once a majority of them
+    /// have it on disk. A replica becomes a voter when it has caught up. On Raft, this has only committed voters, and
+    /// omits a node that is known to have lost its replica.
+    pub voters: Vec<String>,
+    /// How many changes of leader this node has seen, including its own takeovers.
+    pub failovers: u64,
+    /// Whether this replica is healthy, and knows a leader that accepts events.
+    pub is_available: bool,
+    /// On NATS, when this standby last heard from a leader that accepts events, whatever the state of its own replica.
+    pub leader_heard_at: Option<std::time::Instant>,
+    /// A problem that needs an operator's attention, although events are accepted.
+    pub warning: Option<String>,
+    /// A damaged file that isn't repaired yet, with the cause and the fix.
+    pub damage: Option<String>,
+    /// How often the replica has repaired itself since it was started.
+    pub repairs: u64,
+    /// What it has repaired last.
+    pub last_repair: Option<String>,
+    pub(crate) is_resolving: bool,
+}
+
+impl Details {
+    pub(crate) fn add_repair(&mut self, repair: &str) {
+        self.repairs += 1;
+        self.last_repair = Some(repair.to_owned());
+    }
+}
+
+/// Publishes a node's status.
+#[derive(Default)]
+pub(crate) struct StatusPublisher {
+    status: watch::Sender<Status>,
+    pub(crate) details: watch::Sender<Details>,
+    /// The last node that was seen to lead.
+    last_leader: Option<String>,
+}
+
+impl StatusPublisher {
+    pub(super) fn subscribe(&self) -> watch::Receiver<Status> {
+        self.status.subscribe()
+    }
+
+    pub(crate) fn publish_damage(&self, damage: Option<&Damage>) {
+        let message = damage.filter(|damage| !damage.may_be_torn).map(|damage| &damage.message);
+        if self.details.borrow().damage.as_ref() != message {
+            self.details.send_modify(|details| details.damage = message.cloned());
+        }
+    }
+
+    /// Updates the status, and returns the lines that log a change of role or leader.
+    pub(crate) fn publish_status(
+        &mut self,
+        is_available: bool,
+        change: impl FnOnce(&mut Status),
+    ) -> Vec<String> {
+        let before = self.status.borrow().clone();
+        let mut lines = Vec::new();
+        let mut status = before.clone();
+        change(&mut status);
+        let epoch = status.epoch;
+        let cause = status.problem.as_ref().map(|it| format!(": {it}"));
+        if status.role == Role::Leader && before.role != Role::Leader {
+            // Several servers may write to one terminal.
+            let name = status.leader.as_ref().map(|name| format!(", as `{name}`")).unwrap_or_default();
+            lines.push(format!("this server is the leader, in epoch {epoch}{name}"));
+        } else if status.role != before.role {
+            lines.push(format!("this server steps down as leader{}", cause.unwrap_or_default()));
+        }
+        let is_new = is_available && status.leader != self.last_leader;
+        let is_failover = is_new && self.last_leader.is_some();
+        if is_new && let Some(leader) = &status.leader {
+            self.last_leader = Some(leader.clone());
+            if status.role == Role::Standby {
+                lines.push(format!("this server is a standby of `{leader}`, in epoch {epoch}"));
+            }
+        }
+        self.details.send_modify(|details| {
+            details.is_available = is_available;
+            details.failovers += u64::from(is_failover);
+        });
+        if status != before {
+            self.status.send_replace(status);
+        }
+        lines
+    }
+}
