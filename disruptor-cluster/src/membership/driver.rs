@@ -11,6 +11,7 @@ use super::node::Node;
 use super::seal::Seal;
 use super::traffic::Traffic;
 use super::{Error, Member, Members, State};
+use crate::lock::lock;
 
 /// The maximum time that the thread sleeps. It bounds how late the thread notices shutdown and callers'
 /// requests.
@@ -40,9 +41,10 @@ pub(super) struct Inner {
     /// When this node started, or when it left.
     since: SystemTime,
     had_left: bool,
-    /// The revision of this node's own pipeline list, and the revision of its copies of the other nodes'
-    /// lists.
-    services: (u64, u64),
+    /// The revision of this node's own pipeline list.
+    own_revision: u64,
+    /// The revision of its copies of the other nodes' lists.
+    copies_revision: u64,
     pub(super) revision: u64,
     pub(super) stopped: bool,
 }
@@ -50,12 +52,16 @@ pub(super) struct Inner {
 impl Inner {
     /// Records changes since the last call. Returns whether there were any.
     fn observe(&mut self) -> bool {
-        let services = (self.node.services().last(), self.node.copies().revision());
-        let mut changed = self.services != services;
-        self.services = services;
+        let own_revision = self.node.services().last();
+        let copies_revision = self.node.copies().revision();
+        let mut changed = self.own_revision != own_revision || self.copies_revision != copies_revision;
+        self.own_revision = own_revision;
+        self.copies_revision = copies_revision;
         let now = SystemTime::now();
         if self.had_left != self.node.has_left() {
-            (self.had_left, self.since, changed) = (self.node.has_left(), now, true);
+            self.had_left = self.node.has_left();
+            self.since = now;
+            changed = true;
         }
         let mut count = 0;
         for (node, state) in self.node.others() {
@@ -71,7 +77,9 @@ impl Inner {
             self.seen.retain(|key, _| known.contains(key));
             changed = true;
         }
-        self.revision += u64::from(changed);
+        if changed {
+            self.revision += 1;
+        }
         changed
     }
 
@@ -112,9 +120,9 @@ impl Inner {
             // Without a secret, send only to loopback addresses. The destination may have come from an
             // unauthenticated packet.
             let allowed = self.seal.encrypts() || address.ip().is_loopback();
-            match self.seal.close(&packet).filter(|_| allowed) {
-                Some(datagram) => datagrams.push((address, datagram)),
-                None => self.traffic.unsent += 1,
+            match self.seal.close(&packet) {
+                Some(datagram) if allowed => datagrams.push((address, datagram)),
+                _ => self.traffic.unsent += 1,
             }
         }
         datagrams
@@ -131,7 +139,8 @@ impl Shared {
             seen: HashMap::new(),
             since: SystemTime::now(),
             had_left: false,
-            services: (0, 0),
+            own_revision: 0,
+            copies_revision: 0,
             revision: 0,
             stopped: false,
         };
@@ -139,7 +148,7 @@ impl Shared {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     /// Waits until something may have changed.
@@ -158,12 +167,17 @@ impl Shared {
         if wake {
             self.changed.notify_all();
         }
-        let (mut sent, mut bytes, mut unsent) = (0, 0, 0);
+        let mut sent = 0;
+        let mut bytes = 0;
+        let mut unsent = 0;
         for (address, datagram) in &datagrams {
             // SWIM retransmits important messages, so send errors such as a full buffer or a missing route
             // are only counted.
             match self.socket.send_to(datagram, address) {
-                Ok(_) => (sent, bytes) = (sent + 1, bytes + datagram.len() as u64),
+                Ok(_) => {
+                    sent += 1;
+                    bytes += datagram.len() as u64;
+                }
                 Err(_) => unsent += 1,
             }
         }

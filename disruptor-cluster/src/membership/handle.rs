@@ -42,7 +42,8 @@ impl Membership {
         let rng =
             SmallRng::try_from_rng(&mut SysRng).map_err(|error| listen(std::io::Error::other(error)))?;
         let seal = Seal::new(&settings.secrets);
-        let (seeds, interval) = (settings.seeds.clone(), settings.probe_interval * 5);
+        let seeds = settings.seeds.clone();
+        let interval = settings.probe_interval * 5;
         let node = Node::new(settings, address, generation, rng);
         let shared = Arc::new(Shared::new(socket, node, seal));
         let spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
@@ -84,7 +85,7 @@ impl Membership {
     /// Returns the reason why this node hasn't been able to join its seeds' cluster so far.
     pub fn problem(&self) -> Option<Error> {
         let inner = self.shared.lock();
-        inner.node.problem().filter(|_| inner.node.is_searching()).cloned()
+        if inner.node.is_searching() { inner.node.problem().cloned() } else { None }
     }
 
     /// Joins the cluster through `seed`, given as `host:port`, and copies its list of nodes. A node that has
@@ -148,7 +149,9 @@ impl Membership {
     /// To rotate the secret of a running cluster, first append the new secret on all nodes. Then move it to
     /// the front on all nodes. Finally, remove the old secret.
     pub fn set_secrets(&self, secrets: &[Secret]) -> Result<(), Error> {
-        if let Some(address) = self.exposed.filter(|_| secrets.is_empty()) {
+        if let Some(address) = self.exposed
+            && secrets.is_empty()
+        {
             return Err(Error::Unprotected { address });
         }
         self.shared.lock().seal = Seal::new(secrets);
@@ -160,8 +163,8 @@ impl Membership {
         self.shared.lock().traffic
     }
 
-    /// Tells all nodes that another node is gone for good, so that they list it as left instead of down. It can
-    /// still join again.
+    /// Tells all nodes that another node is gone for good, so that they list it as left instead of down. It
+    /// can still join again.
     pub fn dismiss(&self, name: &str) {
         self.shared.act(|inner, _| inner.node.dismiss(name));
     }

@@ -18,17 +18,17 @@ use std::ops::RangeInclusive;
 use bytes::Buf;
 
 use super::identity::Identity;
-use super::seal::SEAL;
+use super::seal::SEAL_BYTES;
 use super::traffic::Refused;
 
 /// The format of greetings. It never changes, so nodes of any two releases can tell each other which formats
 /// they support.
 pub(super) const GREETING: u8 = 0;
 
-const HEAD: usize = 26;
+const HEAD_BYTES: usize = 26;
 
 /// The bytes that a datagram adds to its gossip payload. The last 8 are the sender's change number.
-pub(super) const OVERHEAD: usize = SEAL + HEAD + 8;
+pub(super) const OVERHEAD_BYTES: usize = SEAL_BYTES + HEAD_BYTES + 8;
 
 /// The formats that a node writes and reads.
 ///
@@ -92,7 +92,7 @@ pub(super) struct Head {
 
 impl Head {
     pub(super) fn write(self, content: &[u8]) -> Vec<u8> {
-        let mut packet = Vec::with_capacity(HEAD + content.len());
+        let mut packet = Vec::with_capacity(HEAD_BYTES + content.len());
         packet.extend([self.format, self.kind as u8]);
         for number in [self.to, self.from, self.counter] {
             packet.extend(number.to_be_bytes());
@@ -111,7 +111,9 @@ impl Head {
         if (format == GREETING) != matches!(kind, Kind::Hello | Kind::Welcome) {
             return Err(Refused::Malformed);
         }
-        let (to, from, counter) = (packet.try_get_u64()?, packet.try_get_u64()?, packet.try_get_u64()?);
+        let to = packet.try_get_u64()?;
+        let from = packet.try_get_u64()?;
+        let counter = packet.try_get_u64()?;
         Ok(Self { format, kind, to, from, counter })
     }
 }
@@ -155,7 +157,8 @@ pub(super) fn put_identity(packet: &mut Vec<u8>, node: &Identity) {
 pub(super) fn take_identity(packet: &mut &[u8]) -> Result<Identity, Refused> {
     let mut record = take_record(packet)?;
     let flags = record.try_get_u8()?;
-    let (session, generation) = (record.try_get_u64()?, record.try_get_u64()?);
+    let session = record.try_get_u64()?;
+    let generation = record.try_get_u64()?;
     let ip = if flags & IPV6 == 0 {
         Ipv4Addr::from_bits(record.try_get_u32()?).into()
     } else {
@@ -173,9 +176,15 @@ pub(super) struct Greeting {
     pub(super) formats: Formats,
     pub(super) packet_size: usize,
     pub(super) node: Identity,
-    /// Set only in a welcome. If the sender already knows a node with the receiver's name, this is that node
-    /// and whether it is active.
-    pub(super) namesake: Option<(Identity, bool)>,
+    /// Set only in a welcome.
+    pub(super) namesake: Option<Namesake>,
+}
+
+/// A node that the sender of a welcome already knows under the receiver's name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Namesake {
+    pub(super) node: Identity,
+    pub(super) is_active: bool,
 }
 
 impl Greeting {
@@ -187,8 +196,8 @@ impl Greeting {
         put_identity(&mut content, &self.node);
         match &self.namesake {
             None => content.push(0),
-            Some((node, active)) => {
-                content.push(if *active { 2 } else { 1 });
+            Some(Namesake { node, is_active }) => {
+                content.push(if *is_active { 2 } else { 1 });
                 put_identity(&mut content, node);
             }
         }
@@ -198,12 +207,14 @@ impl Greeting {
     pub(super) fn read(mut content: &[u8]) -> Result<Self, Refused> {
         let content = &mut content;
         let token = content.try_get_u64()?;
-        let (writes, oldest, newest) = (content.try_get_u8()?, content.try_get_u8()?, content.try_get_u8()?);
+        let writes = content.try_get_u8()?;
+        let oldest = content.try_get_u8()?;
+        let newest = content.try_get_u8()?;
         let packet_size = content.try_get_u16()?.into();
         let node = take_identity(content)?;
         let namesake = match content.try_get_u8()? {
             0 => None,
-            known => Some((take_identity(content)?, known == 2)),
+            known => Some(Namesake { node: take_identity(content)?, is_active: known == 2 }),
         };
         Ok(Self { token, formats: Formats { writes, reads: oldest..=newest }, packet_size, node, namesake })
     }
@@ -224,7 +235,7 @@ mod tests {
             formats: Formats { writes: 3, reads: 2..=4 },
             packet_size: 1_400,
             node: node("a", "[::1]:7946"),
-            namesake: Some((node(&"b".repeat(100), "127.0.0.1:1"), true)),
+            namesake: Some(Namesake { node: node(&"b".repeat(100), "127.0.0.1:1"), is_active: true }),
         };
         let mut content = greeting.write();
         content.extend(b"a new field");

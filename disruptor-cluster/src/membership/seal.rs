@@ -16,10 +16,10 @@ use super::traffic::Refused;
 const MAGIC: u8 = 0xdc;
 const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;
-const NONCE: usize = 24;
+const NONCE_BYTES: usize = 24;
 
 /// The bytes that sealing adds: magic, mode, nonce and tag.
-pub(super) const SEAL: usize = 2 + NONCE + 16;
+pub(super) const SEAL_BYTES: usize = 2 + NONCE_BYTES + 16;
 
 /// A secret that the nodes of a cluster share.
 #[derive(Clone)]
@@ -83,7 +83,7 @@ impl Seal {
         let Some(cipher) = self.0.first() else {
             return Some([&[MAGIC, PLAIN, *format], content].concat());
         };
-        let mut nonce = [0; NONCE];
+        let mut nonce = [0; NONCE_BYTES];
         SysRng.try_fill_bytes(&mut nonce).ok()?;
         let head = [MAGIC, ENCRYPTED, *format];
         let payload = Payload { msg: content, aad: &head };
@@ -98,7 +98,7 @@ impl Seal {
         let content = match mode {
             PLAIN if self.0.is_empty() => rest.to_vec(),
             ENCRYPTED => {
-                let (&nonce, sealed) = rest.split_first_chunk::<NONCE>().ok_or(Refused::Unreadable)?;
+                let (&nonce, sealed) = rest.split_first_chunk::<NONCE_BYTES>().ok_or(Refused::Unreadable)?;
                 let open = |cipher: &XChaCha20Poly1305| {
                     cipher.decrypt(&XNonce::from(nonce), Payload { msg: sealed, aad: &head }).ok()
                 };
@@ -124,7 +124,7 @@ mod tests {
         let both = Seal::new(&[secret("the new secret of all"), secret("the old secret of all")]);
         let new = Seal::new(&[secret("the new secret of all")]);
         let datagram = both.close(b"\x01hello").unwrap();
-        assert_eq!(datagram.len(), 6 + SEAL);
+        assert_eq!(datagram.len(), 6 + SEAL_BYTES);
         assert_eq!(new.open(&datagram).unwrap(), b"\x01hello");
         assert_eq!(old.open(&datagram), Err(Refused::Unreadable));
         assert_eq!(both.open(&old.close(b"\x01hello").unwrap()).unwrap(), b"\x01hello");

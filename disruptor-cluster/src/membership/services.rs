@@ -16,6 +16,9 @@ use super::{Error, Pipeline, Role};
 /// The maximum number of pipelines on a node.
 const MAX_PIPELINES: usize = 10_000;
 
+/// The size of the four change numbers with which a part begins.
+const PART_HEAD_BYTES: usize = 32;
+
 const ABOUT: u8 = 1;
 const PIPELINE: u8 = 2;
 
@@ -137,8 +140,10 @@ impl Services {
             record.extend(pipeline.lag.to_be_bytes());
             put_record(&mut record, name.as_bytes());
             // Appended at the end, where older releases ignore it.
-            record.extend(pipeline.is_movable.then_some(MOVABLE));
-            if 32 + records.len() + 1 + record.len() > room {
+            if pipeline.is_movable {
+                record.push(MOVABLE);
+            }
+            if PART_HEAD_BYTES + records.len() + 1 + record.len() > room {
                 whole = false;
                 break;
             }
@@ -148,7 +153,7 @@ impl Services {
         if whole {
             until = self.last;
         }
-        let mut part = Vec::with_capacity(32 + records.len());
+        let mut part = Vec::with_capacity(PART_HEAD_BYTES + records.len());
         for number in [since, self.removed, until, self.last] {
             part.extend(number.to_be_bytes());
         }
@@ -186,8 +191,10 @@ impl Copied {
     /// of sequence.
     pub(super) fn apply(&mut self, mut part: &[u8]) -> Result<Option<bool>, Refused> {
         let part = &mut part;
-        let (since, removed) = (part.try_get_u64()?, part.try_get_u64()?);
-        let (until, last) = (part.try_get_u64()?, part.try_get_u64()?);
+        let since = part.try_get_u64()?;
+        let removed = part.try_get_u64()?;
+        let until = part.try_get_u64()?;
+        let last = part.try_get_u64()?;
         if since == 0 && (self.have == 0 || removed != self.removed) {
             self.coming = Some(BTreeMap::new());
         } else if (since, removed) != (self.have, self.removed) {
@@ -204,7 +211,8 @@ impl Copied {
                 }
                 PIPELINE => {
                     let role = if record.try_get_u8()? == 1 { Role::Leader } else { Role::Standby };
-                    let (epoch, lag) = (record.try_get_u64()?, record.try_get_u64()?);
+                    let epoch = record.try_get_u64()?;
+                    let lag = record.try_get_u64()?;
                     let name = take_text(&mut record)?.to_owned();
                     let is_movable = record.first().is_some_and(|flags| flags & MOVABLE != 0);
                     list.insert(name.clone(), Pipeline { name, role, epoch, lag, is_movable });
@@ -213,7 +221,8 @@ impl Copied {
                 _ => {}
             }
         }
-        (self.have, self.removed) = (until, removed);
+        self.have = until;
+        self.removed = removed;
         let whole = until >= last;
         if whole && let Some(list) = self.coming.take() {
             self.pipelines = Arc::new(list);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use foca::{Config, PeriodicParams};
 
-use super::packet::{Formats, OVERHEAD};
+use super::packet::{Formats, OVERHEAD_BYTES};
 use super::{Error, Secret};
 
 /// The settings of a node: `Settings::new("node-1", "10.0.0.1:7946".parse()?).seed("node-2:7946")`.
@@ -31,7 +31,7 @@ pub struct Settings {
 /// The minimum packet size. Every IPv4 host accepts packets of this size, and they have room for
 /// 100-character names.
 const MIN_PACKET_BYTES: usize = 548;
-const LARGEST_PACKET: usize = 1_400;
+const MAX_PACKET_BYTES: usize = 1_400;
 
 impl Settings {
     /// Sets the node's name and its gossip address. With port 0, the OS chooses a port.
@@ -156,7 +156,7 @@ impl Settings {
             let hint = "use at least the `suspicion` timeout";
             return wrong("forget_after", format!("{:?}", self.forget_after), hint);
         }
-        if !(MIN_PACKET_BYTES..=LARGEST_PACKET).contains(&self.packet_size) {
+        if !(MIN_PACKET_BYTES..=MAX_PACKET_BYTES).contains(&self.packet_size) {
             return wrong("packet_size", format!("{} bytes", self.packet_size), "use 548 to 1,400 bytes");
         }
         if self.http.as_ref().is_some_and(|http| http.len() > 200) {
@@ -184,7 +184,7 @@ impl Settings {
             max_transmissions: NonZeroU8::new(15).expect("not zero"),
             suspect_to_down_after: self.suspicion,
             remove_down_after: Some(self.forget_after),
-            max_packet_size: NonZeroUsize::new(self.packet_size - OVERHEAD).expect("checked"),
+            max_packet_size: NonZeroUsize::new(self.packet_size - OVERHEAD_BYTES).expect("checked"),
             notify_down_members: true,
             // Disable the library's periodic announcements, because nodes exchange their member lists
             // themselves (see `node::join`).

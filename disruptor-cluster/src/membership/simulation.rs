@@ -11,7 +11,7 @@ use rand::{RngExt, SeedableRng};
 use super::identity::Identity;
 use super::node::Node;
 use super::packet::{Formats, Head, Kind};
-use super::seal::SEAL;
+use super::seal::SEAL_BYTES;
 use super::services::{About, Ask, Copied, Services};
 use super::traffic::Refused;
 use super::{Error, Pipeline, Role, Settings, State};
@@ -159,7 +159,11 @@ impl Network {
     /// Sends a node's outgoing packets, and schedules its next timer.
     fn settle(&mut self, from: usize) {
         for (to, packet) in self.nodes[from].take_outgoing() {
-            assert!(packet.len() + SEAL <= self.packet_size, "a packet has {} bytes", packet.len() + SEAL);
+            assert!(
+                packet.len() + SEAL_BYTES <= self.packet_size,
+                "a packet has {} bytes",
+                packet.len() + SEAL_BYTES
+            );
             self.sent[from] += 1;
             let to = number(to);
             if let Some(recorded) = &mut self.recorded {

@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Buf;
 use foca::{BroadcastHandler, Invalidates};
 
 use super::Node;
+use crate::lock::lock;
 use crate::membership::identity::Identity;
-use crate::membership::packet::{Head, Kind, OVERHEAD};
+use crate::membership::packet::{Head, Kind, OVERHEAD_BYTES};
 use crate::membership::services::{Ask, Copied};
 use crate::membership::traffic::Refused;
 
@@ -44,7 +45,7 @@ impl News {
     }
 
     fn with<T>(&self, use_latest: impl FnOnce(&mut Latest) -> T) -> T {
-        use_latest(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        use_latest(&mut lock(&self.0))
     }
 }
 
@@ -68,7 +69,8 @@ impl BroadcastHandler<Identity> for News {
         if item.try_get_u8()? != CHANGED {
             return Ok(None);
         }
-        let (session, last) = (item.try_get_u64()?, item.try_get_u64()?);
+        let session = item.try_get_u64()?;
+        let last = item.try_get_u64()?;
         Ok(self.with(|latest| latest.grow(session, last)).then_some(Change { session, last }))
     }
 }
@@ -104,7 +106,8 @@ pub(in crate::membership) struct Copies {
 
 impl Copies {
     pub(super) fn new(news: News) -> Self {
-        let (copies, open) = (HashMap::new(), BTreeMap::new());
+        let copies = HashMap::new();
+        let open = BTreeMap::new();
         Self { news, copies, open, left: MAX_PARTS_PER_ROUND, spread: 1, revision: 0 }
     }
 
@@ -202,7 +205,7 @@ impl Node {
         source: SocketAddr,
         content: &[u8],
     ) -> Result<(), Refused> {
-        let part = self.services.part(Ask::read(content)?, self.settings.packet_size - OVERHEAD);
+        let part = self.services.part(Ask::read(content)?, self.settings.packet_size - OVERHEAD_BYTES);
         self.send(Kind::Services, head.from, source, &part);
         Ok(())
     }

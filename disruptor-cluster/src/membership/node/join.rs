@@ -18,7 +18,7 @@ use rand::RngExt;
 use super::{Node, Standing};
 use crate::membership::codec::{put_member, take_member};
 use crate::membership::identity::Identity;
-use crate::membership::packet::{Greeting, Head, Kind, OVERHEAD};
+use crate::membership::packet::{Greeting, Head, Kind, Namesake, OVERHEAD_BYTES};
 use crate::membership::traffic::Refused;
 use crate::membership::{Error, Settings};
 
@@ -32,6 +32,9 @@ pub(super) const SYNC_INTERVALS: u32 = 60;
 
 /// How many hellos the node sends to another node with the same name.
 const NAME_CHECKS: u8 = 3;
+
+/// The size of the token and the cursor before a part of the list of nodes.
+const PART_HEAD_BYTES: usize = 16;
 
 /// An attempt to join the cluster.
 pub(super) struct Attempt {
@@ -83,8 +86,8 @@ impl Node {
 
     fn attempt(&mut self, address: SocketAddr, step: Step, until: Option<Duration>) -> u64 {
         let token = self.rng.random();
-        let (next, began) = (self.now, self.now);
-        self.attempts.insert(token, Attempt { address, step, next, began, until });
+
+        self.attempts.insert(token, Attempt { address, step, next: self.now, began: self.now, until });
         self.continue_attempt(token);
         token
     }
@@ -194,7 +197,8 @@ impl Node {
             }
             Step::Check { seed, namesake, checks } => {
                 if *checks == NAME_CHECKS {
-                    let (seed, generation) = (seed.clone(), namesake.generation);
+                    let seed = seed.clone();
+                    let generation = namesake.generation;
                     return self.enter(token, seed, Some(generation));
                 }
                 *checks += 1;
@@ -202,14 +206,15 @@ impl Node {
                 self.say_hello(token, address);
             }
             Step::Learn { seed, cursor } => {
-                let (to, address) = (seed.session, seed.address);
+                let to = seed.session;
+                let address = seed.address;
                 let question = [token.to_be_bytes(), cursor.to_be_bytes()].concat();
                 self.send(Kind::AskMembers, to, address, &question);
             }
         }
     }
 
-    fn greeting(&self, token: u64, namesake: Option<(Identity, bool)>) -> Vec<u8> {
+    fn greeting(&self, token: u64, namesake: Option<Namesake>) -> Vec<u8> {
         let Settings { formats, packet_size, .. } = &self.settings;
         let node = self.identity().clone();
         Greeting { token, formats: formats.clone(), packet_size: *packet_size, node, namesake }.write()
@@ -237,7 +242,10 @@ impl Node {
             return Ok(());
         }
         let namesake = self.known().find(|member| member.id().key == hello.node.key);
-        let namesake = namesake.map(|member| (member.id().clone(), member.state() != foca::State::Down));
+        let namesake = namesake.map(|member| Namesake {
+            node: member.id().clone(),
+            is_active: member.state() != foca::State::Down,
+        });
         let welcome = self.greeting(hello.token, namesake);
         // Respond to the address in the authenticated payload. The UDP source address could be spoofed.
         self.send(Kind::Welcome, hello.node.session, hello.node.address, &welcome);
@@ -247,7 +255,8 @@ impl Node {
     pub(super) fn take_welcome(&mut self, content: &[u8]) -> Result<(), Refused> {
         let welcome = Greeting::read(content)?;
         let Some(attempt) = self.attempts.get(&welcome.token) else { return Ok(()) };
-        let (address, own) = (attempt.address, self.identity());
+        let address = attempt.address;
+        let own = self.identity();
         let refusal = if welcome.node.key == own.key {
             Some(Error::NameTaken { name: self.settings.name.clone(), address: welcome.node.address })
         } else if !matches!(attempt.step, Step::Greet) {
@@ -272,12 +281,14 @@ impl Node {
             return Ok(());
         }
         match welcome.namesake {
-            Some((namesake, true)) if namesake.session != own.session && namesake.address != own.address => {
+            Some(Namesake { node: namesake, is_active: true })
+                if namesake.session != own.session && namesake.address != own.address =>
+            {
                 let step = Step::Check { seed: welcome.node, namesake, checks: 0 };
                 self.attempts.get_mut(&welcome.token).expect("it is there").step = step;
                 self.continue_attempt(welcome.token);
             }
-            Some((namesake, active)) if namesake.session != own.session || !active => {
+            Some(Namesake { node: namesake, is_active }) if namesake.session != own.session || !is_active => {
                 self.enter(welcome.token, welcome.node, Some(namesake.generation));
             }
             _ => self.enter(welcome.token, welcome.node, None),
@@ -313,13 +324,15 @@ impl Node {
         source: SocketAddr,
         mut content: &[u8],
     ) -> Result<(), Refused> {
-        let (token, cursor) = (content.try_get_u64()?, content.try_get_u64()?);
+        let token = content.try_get_u64()?;
+        let cursor = content.try_get_u64()?;
         let own = Member::alive(self.identity().clone());
         let members = self.known().chain([&own]);
         let mut members: Vec<_> = members.filter(|member| member.id().key > cursor).collect();
         members.sort_unstable_by_key(|member| member.id().key);
-        let room = self.settings.packet_size - OVERHEAD - 16;
-        let (mut list, mut next) = (Vec::new(), 0);
+        let room = self.settings.packet_size - OVERHEAD_BYTES - PART_HEAD_BYTES;
+        let mut list = Vec::new();
+        let mut next = 0;
         for member in &members {
             let before = list.len();
             put_member(&mut list, member);
@@ -338,7 +351,8 @@ impl Node {
     }
 
     pub(super) fn take_members(&mut self, mut content: &[u8]) -> Result<(), Refused> {
-        let (token, next) = (content.try_get_u64()?, content.try_get_u64()?);
+        let token = content.try_get_u64()?;
+        let next = content.try_get_u64()?;
         let Some(Attempt { step: Step::Learn { cursor, .. }, .. }) = self.attempts.get_mut(&token) else {
             return Ok(());
         };
