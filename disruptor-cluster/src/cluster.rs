@@ -137,8 +137,8 @@ impl Cluster {
         }
     }
 
-    /// On NATS, creates the log of a pipeline that is about to be declared. This checks early whether NATS has
-    /// room for the log.
+    /// On NATS, creates the log of a pipeline that is about to be declared. This checks early whether NATS
+    /// has room for the log.
     ///
     /// # Errors
     /// Returns [`Error::NoRoom`] if NATS has no room, and otherwise as [`list`](Self::list).
@@ -183,8 +183,8 @@ impl Cluster {
     /// [serves](Self::serve) requests.
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] or [`Error::Nats`] on timeout, or if NATS refuses a request that exceeds
-    /// [`max_request_bytes`](Self::max_request_bytes). The node may still have received the request.
+    /// Returns [`Error::Unavailable`] or [`Error::Nats`] on timeout, or if NATS refuses a request that
+    /// exceeds [`max_request_bytes`](Self::max_request_bytes). The node may still have received the request.
     pub fn request(&self, node: &str, request: Vec<u8>, timeout: Duration) -> Result<Option<Vec<u8>>, Error> {
         match &self.0 {
             Backend::Raft(raft) => raft.request(node, request, timeout),
@@ -224,17 +224,19 @@ impl Cluster {
         async move { reading?.await }
     }
 
-    /// Checks that this node leads a stream, before it causes an effect outside the stream, such as a write to a
-    /// file. Returns until when it needn't ask again. While events are being committed, this returns at once.
+    /// Checks that this node leads a stream, before it causes an effect outside the stream, such as a write
+    /// to a file. Returns until when it needn't ask again. While events are being committed, this returns at
+    /// once.
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if no majority confirms that within 2 s, and [`Error::Refused`] on NATS.
+    /// Returns [`Error::Unavailable`] if no majority confirms that within 2 s, and [`Error::Refused`] on
+    /// NATS.
     pub fn confirm_lead(&self, name: &str, id: u64) -> Result<Instant, Error> {
         self.raft("confirm the leader")?.confirm_lead(&Key::new(name, id))
     }
 
-    /// Like [`recover_without`](Self::recover_without), for the nodes that have been silent for 10 s. It waits
-    /// for the rest of that time.
+    /// Like [`recover_without`](Self::recover_without), for the nodes that have been silent for 10 s. It
+    /// waits for the rest of that time.
     ///
     /// # Errors
     /// As [`recover_without`](Self::recover_without).
@@ -243,12 +245,12 @@ impl Cluster {
     }
 
     /// After a majority of the nodes is lost for good, continues each stream that has no leader from the best
-    /// replica of the other nodes. **Events that only the lost nodes had are dropped.** This covers the list of
-    /// pipelines, and the streams that this node replicates.
+    /// replica of the other nodes. **Events that only the lost nodes had are dropped.** This covers the list
+    /// of pipelines, and the streams that this node replicates.
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if any other node doesn't respond, or a chosen replica can't lead. Repeating
-    /// the call is harmless. Returns [`Error::Refused`] on NATS.
+    /// Returns [`Error::Unavailable`] if any other node doesn't respond, or a chosen replica can't lead.
+    /// Repeating the call is harmless. Returns [`Error::Refused`] on NATS.
     pub fn recover_without(&self, lost: &[String]) -> Result<Vec<Recovered>, Error> {
         self.raft("recover the cluster")?.recover(Some(lost))
     }
@@ -262,12 +264,12 @@ impl Cluster {
         self.raft("recover the cluster")?.plan_recovery(lost)
     }
 
-    /// Takes the votes of a node that is lost for good, which makes the cluster smaller. Returns false if no voter
-    /// has this name. The streams follow the list of pipelines within seconds.
+    /// Takes the votes of a node that is lost for good, which makes the cluster smaller. Returns false if no
+    /// voter has this name. The streams follow the list of pipelines within seconds.
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if the node is running or the list has no leader, and [`Error::Refused`] on
-    /// NATS.
+    /// Returns [`Error::Unavailable`] if the node is running or the list has no leader, and
+    /// [`Error::Refused`] on NATS.
     pub fn remove_voter(&self, node: &str) -> Result<bool, Error> {
         self.raft("remove the server")?.remove_voter(node)
     }
@@ -293,8 +295,8 @@ impl Cluster {
         if let Backend::Raft(raft) = &self.0 { raft.check_leave() } else { Ok(()) }
     }
 
-    /// Like [`check_leave`](Self::check_leave), and safe while other nodes leave, too. Once it has succeeded, their
-    /// checks no longer count on this node.
+    /// Like [`check_leave`](Self::check_leave), and safe while other nodes leave, too. Once it has succeeded,
+    /// their checks no longer count on this node.
     ///
     /// # Errors
     /// As [`check_leave`](Self::check_leave). The node then stays.

@@ -37,7 +37,8 @@ impl Listing {
     /// the pipeline is assumed to have events.
     #[must_use]
     pub fn of_replica(id: u64, definition: &str) -> Self {
-        let (definition, fingerprints) = (definition.to_owned(), BTreeSet::new());
+        let definition = definition.to_owned();
+        let fingerprints = BTreeSet::new();
         Self { id, definition, changed_micros: 0, has_events: true, fingerprints }
     }
 

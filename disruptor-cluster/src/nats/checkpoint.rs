@@ -107,7 +107,7 @@ impl NatsCheckpoint {
             }
             Record::Handover { .. } | Record::State(_) | Record::Extension(Extension::Events(_)) => {}
         }
-        self.log = self.log + 1;
+        self.log += 1;
         self.checksum = stamp.checksum();
     }
 

@@ -1,7 +1,5 @@
 //! Writes records into the stream of a standby.
 
-use std::fmt::Debug;
-
 use disruptor_engine::replica::{Batch, Replica, SavedState, Source};
 use disruptor_engine::{Sequence, Stream};
 

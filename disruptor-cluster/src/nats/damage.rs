@@ -1,6 +1,5 @@
 //! What a node knows about the damage of its replica, and about its attempts to repair that.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use disruptor_engine::{ConsumeError, Damage, Stream};

@@ -1,7 +1,6 @@
 //! Before a node claims leadership in the log, it polls the other replicas for their histories.
 
 use std::cmp::Ordering;
-use std::fmt::Debug;
 use std::time::Duration;
 
 use disruptor_engine::Sequence;

@@ -4,10 +4,9 @@
 //! The replica compares its events with the leader's, discards those that differ, and fetches the rest. It
 //! never discards an acknowledged event by itself: it reports a divergence, or moves its stream aside.
 //!
-//! The checkpoint says that a snapshot is needed until the last step, so a restart begins again. Positions are
-//! written last, so that none passes an event or a dead letter that the replica lacks.
+//! The checkpoint says that a snapshot is needed until the last step, so a restart begins again. Positions
+//! are written last, so that none passes an event or a dead letter that the replica lacks.
 
-use std::fmt::Debug;
 use std::ops::Range;
 
 use bytes::Bytes;

@@ -10,7 +10,6 @@
 //! leader's epoch, and `NatsCheckpoint::counts` tells readers which records to skip.
 //! For the same reason, a leader never sends two records with the same number in one epoch.
 
-use std::fmt::Debug;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -189,8 +188,10 @@ impl Log {
         let Some(cluster) = self.info().await?.cluster else { return Ok(()) };
         let is_there =
             |replica: &&PeerInfo| replica.current && !replica.offline && replica.active < MAX_SILENCE;
-        let other = cluster.replicas.iter().find(is_there);
-        let Some(other) = other.filter(|_| cluster.leader.as_deref() == Some(server)) else { return Ok(()) };
+        if cluster.leader.as_deref() != Some(server) {
+            return Ok(());
+        }
+        let Some(other) = cluster.replicas.iter().find(is_there) else { return Ok(()) };
         let subject = format!("STREAM.LEADER.STEPDOWN.{}", self.stream.cached_info().config.name);
         let wish = serde_json::json!({"placement": {"preferred": other.name}});
         let answer: Result<serde_json::Value, _> = self.cluster.context().request(subject, &wish).await;

@@ -1,6 +1,5 @@
 //! The state of a replicated stream's thread, which outlasts each opening of the stream.
 
-use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

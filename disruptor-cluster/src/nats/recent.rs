@@ -2,7 +2,6 @@
 //! JetStream, which saves a round trip before each ack.
 
 use std::collections::VecDeque;
-use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 
 use disruptor_engine::memory::{Account, Reservation, Use};

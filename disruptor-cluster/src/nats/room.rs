@@ -11,7 +11,6 @@
 //! A leader refuses new events while its majority needs a replica that uses its reserve. The log then has
 //! only acks and other progress, which the replica can store.
 
-use std::fmt::Debug;
 use std::path::Path;
 use std::time::Duration;
 

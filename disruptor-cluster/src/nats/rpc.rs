@@ -3,7 +3,6 @@
 //! Messages are encoded with `postcard`. Earlier versions ignore trailing bytes, so newer fields are appended
 //! as a second value.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use async_nats::{HeaderMap, Message, Subscriber};
@@ -132,8 +131,8 @@ impl Rpc {
         Self { client: cluster.client().clone(), prefix, id: id.to_string(), node: None }
     }
 
-    /// Returns the subjects on which requests go to this node, whatever its role. Earlier versions don't listen
-    /// there.
+    /// Returns the subjects on which requests go to this node, whatever its role. Earlier versions don't
+    /// listen there.
     pub(super) fn to_node(&self, node: &str) -> Self {
         Self { node: Some(node.to_owned()), ..self.clone() }
     }

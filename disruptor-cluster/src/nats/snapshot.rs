@@ -1,7 +1,6 @@
 //! The snapshot that lets a replica start in the middle of the log, and how the leader serves it.
 
 use std::collections::HashMap;
-use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use disruptor_engine::Sequence;

@@ -11,8 +11,6 @@
 //! A checksum is the CRC-32C of the previous checksum (4 bytes), the epoch (8 bytes), the term's JSON and the
 //! message. So two replicas with the same checksum have read the same records.
 
-use std::fmt::Debug;
-
 use async_nats::HeaderMap;
 use disruptor_engine::Sequence;
 

@@ -1,7 +1,6 @@
 //! The leader's view of the other replicas: how far each has synced, and which are voters.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::time::Duration;
 
 use disruptor_engine::Sequence;

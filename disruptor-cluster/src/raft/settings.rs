@@ -43,7 +43,8 @@ pub struct RaftSettings {
 }
 
 impl RaftSettings {
-    /// Returns the default settings for the node with this name. `peers` has each node's name and `HOST:PORT`.
+    /// Returns the default settings for the node with this name. `peers` has each node's name and
+    /// `HOST:PORT`.
     pub fn new<N: Into<String>, A: Into<String>>(
         node: impl Into<String>,
         peers: impl IntoIterator<Item = (N, A)>,
@@ -101,7 +102,10 @@ impl RaftSettings {
             return Err(invalid_setting("node", &self.node, "use one of the names in `peers`"));
         }
         let literal = self.peers.values().filter_map(|address| address.parse::<SocketAddr>().ok());
-        literal.chain(self.bind).try_for_each(|address| self.check_protected(address))
+        for address in literal.chain(self.bind) {
+            self.check_protected(address)?;
+        }
+        Ok(())
     }
 
     fn check_protected(&self, address: SocketAddr) -> Result<(), Error> {
@@ -125,9 +129,9 @@ impl RaftSettings {
         self.check_protected(address).map(|()| address)
     }
 
-    /// Like [`address`](Self::address), but waits for at most `limit` while this node's name doesn't resolve, or
-    /// still resolves to another machine. An orchestrator publishes a name only after it has started the node.
-    /// `on_wait` gets the reason for each further attempt.
+    /// Like [`address`](Self::address), but waits for at most `limit` while this node's name doesn't resolve,
+    /// or still resolves to another machine. An orchestrator publishes a name only after it has started the
+    /// node. `on_wait` gets the reason for each further attempt.
     ///
     /// # Errors
     /// As [`address`](Self::address).

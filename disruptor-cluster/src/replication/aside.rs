@@ -39,7 +39,8 @@ pub fn moved_aside(directory: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Whether a stream has nothing that is worth moving aside. Timers, dead letters and consumers outlive its events.
+/// Whether a stream has nothing that is worth moving aside. Timers, dead letters and consumers outlive its
+/// events.
 pub(crate) fn is_blank(stream: &Stream) -> bool {
     let has_nothing = || -> Result<bool, ConsumeError> {
         if stream.first_sequence()? < stream.synced() {

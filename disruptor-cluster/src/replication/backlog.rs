@@ -1,7 +1,6 @@
 //! The leader's queue of consumer progress, saved states and dead letters.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt::Debug;
 
 use disruptor_engine::replica::{Progress, SavedState, Source};
 use disruptor_engine::{HOLD_PREFIX, Sequence};

@@ -1,7 +1,5 @@
 //! What a leader's consumers have done and saved, in the form in which it is replicated.
 
-use std::fmt::Debug;
-
 use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Progress, SavedState, Source};
 use serde::{Deserialize, Serialize};

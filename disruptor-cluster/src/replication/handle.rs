@@ -186,8 +186,8 @@ impl Replication {
         self.end(Command::Stop(limit), limit)
     }
 
-    /// Like [`stop`](Self::stop), for a replica that you [start](Self::start) again at once with other options. On
-    /// Raft, a leader doesn't hand over, and the other nodes wait up to 5 s for its return.
+    /// Like [`stop`](Self::stop), for a replica that you [start](Self::start) again at once with other
+    /// options. On Raft, a leader doesn't hand over, and the other nodes wait up to 5 s for its return.
     #[must_use]
     pub fn stop_for_restart(self, limit: Duration) -> bool {
         let is_raft = self.lease.is_none();

@@ -1,7 +1,5 @@
 //! What replication needs from the application.
 
-use std::fmt::Debug;
-
 use disruptor_engine::Stream;
 
 /// The application that uses a replicated stream.
@@ -36,8 +34,8 @@ pub trait Host: Send + 'static {
     }
 
     /// Whether the application has all the data that it keeps beside the stream. A new replica becomes a
-    /// [voter](super::Details::voters) only then, so that it doesn't displace the last replica that has the data.
-    /// Like [`readiness`](Self::readiness), this must be cheap.
+    /// [voter](super::Details::voters) only then, so that it doesn't displace the last replica that has the
+    /// data. Like [`readiness`](Self::readiness), this must be cheap.
     fn is_complete(&self) -> bool {
         true
     }

@@ -1,6 +1,5 @@
 //! The state of a replicated stream, and how a node publishes it.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use disruptor_engine::{Damage, Sequence};
@@ -66,15 +65,16 @@ impl Status {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Details {
-    /// The voting nodes. Under [`Quorum`](super::Consistency::Quorum), an event is committed once a majority of them
-    /// have it on disk. A replica becomes a voter when it has caught up. On Raft, this has only committed voters, and
-    /// omits a node that is known to have lost its replica.
+    /// The voting nodes. Under [`Quorum`](super::Consistency::Quorum), an event is committed once a majority
+    /// of them have it on disk. A replica becomes a voter when it has caught up. On Raft, this has only
+    /// committed voters, and omits a node that is known to have lost its replica.
     pub voters: Vec<String>,
     /// How many changes of leader this node has seen, including its own takeovers.
     pub failovers: u64,
     /// Whether this replica is healthy, and knows a leader that accepts events.
     pub is_available: bool,
-    /// On NATS, when this standby last heard from a leader that accepts events, whatever the state of its own replica.
+    /// On NATS, when this standby last heard from a leader that accepts events, whatever the state of its own
+    /// replica.
     pub leader_heard_at: Option<std::time::Instant>,
     /// A problem that needs an operator's attention, although events are accepted.
     pub warning: Option<String>,

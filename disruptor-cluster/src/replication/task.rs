@@ -1,7 +1,5 @@
 //! Tasks that end with their owner.
 
-use std::fmt::Debug;
-
 /// A task that is aborted when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Task<T = ()>(pub(crate) tokio::task::JoinHandle<T>);

@@ -1,9 +1,9 @@
 //! Measures how late the messages from NATS reach this node.
 //!
-//! On a slow link, heartbeats wait in the same queue as the records. They still arrive steadily, and a standby has all
-//! that they announce, so it can't tell from them that it falls behind. A message to itself waits in that queue, too.
+//! On a slow link, heartbeats wait in the same queue as the records. They still arrive steadily, and a
+//! standby has all that they announce, so it can't tell from them that it falls behind. A message to itself
+//! waits in that queue, too.
 
-use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

@@ -16,7 +16,6 @@ pub(super) mod presence;
 pub(super) mod provision;
 mod requests;
 
-use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 

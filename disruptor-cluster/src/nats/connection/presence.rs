@@ -7,7 +7,6 @@
 //! The result is a hint. A node that is reconnecting to NATS can be mistaken for a node that has exited.
 
 use std::collections::HashMap;
-use std::fmt::Debug;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;

@@ -62,7 +62,8 @@ const MAX_IN_FLIGHT_RECORDS: usize = 64;
 /// need nearly as long to process a small record as a large record.
 const MAX_PARTIAL_RECORDS: usize = 2;
 
-/// How many events may wait for the log under [`Quorum`](crate::replication::Consistency::Quorum) before publishers block.
+/// How many events may wait for the log under [`Quorum`](crate::replication::Consistency::Quorum) before
+/// publishers block.
 const MAX_PENDING_EVENTS: u32 = 1 << 17;
 
 /// The minimum interval between ticks. The leader ticks at this rate while it has something to announce.

@@ -11,7 +11,6 @@
 pub(crate) mod check;
 
 use std::collections::VecDeque;
-use std::fmt::Debug;
 
 use bytes::Bytes;
 use disruptor_engine::Sequence;

@@ -172,8 +172,8 @@ impl Standby<'_> {
         loop {
             self.handle_beats(&mut beats).await;
             if self.is_behind() {
-                // The last status compared with the heartbeat from before its sync, and the next one is a sync away.
-                // On a slow disk, both would show no lag.
+                // The last status compared with the heartbeat from before its sync, and the next one is a
+                // sync away. On a slow disk, both would show no lag.
                 self.publish_status();
                 match self.read_next().await {
                     Ok(None) => {}

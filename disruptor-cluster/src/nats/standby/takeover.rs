@@ -1,6 +1,5 @@
 //! How a standby becomes the leader: by appending to the log, or by rebuilding the log from its replica.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use tokio::time::Instant;

@@ -3,8 +3,6 @@
 //! This decides only *when* a replica stands. Whatever it decides, openraft elects no replica that lacks a
 //! committed entry.
 
-use std::fmt::Debug;
-
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{Key, Members};
 

@@ -1,7 +1,6 @@
 //! Which replicas begin a group's log. The replica with the best past founds it, once every node that could
 //! have a better one has responded.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use crate::raft::formats::message::{Past, Standing};

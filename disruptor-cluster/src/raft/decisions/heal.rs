@@ -1,6 +1,5 @@
 //! What a damaged replica needs, and whether the others can do without its vote.
 
-use std::fmt::Debug;
 use std::ops::Range;
 
 use disruptor_engine::replica::Batch;

@@ -3,8 +3,6 @@
 //! Operators cause that: with two recoveries at once, or with a server that founds a cluster while the others
 //! are down. Only they can choose, so the servers raise an alert, and the smaller side takes no more events.
 
-use std::fmt::Debug;
-
 use super::voters::MIN_VOTERS;
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{History, Key};
@@ -46,7 +44,8 @@ pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Riv
     })
 }
 
-/// A leader without new entries sends nothing. So after a pause, nothing else may tell it that it was replaced.
+/// A leader without new entries sends nothing. So after a pause, nothing else may tell it that it was
+/// replaced.
 pub(crate) fn has_replaced(other: &Standing, own: &Standing) -> bool {
     own.is_leader && other.is_leader && other.history == own.history && other.vote > own.vote
 }

@@ -1,8 +1,8 @@
 //! Which replicas a leader makes voters. openraft carries each change out, by joint consensus.
 //!
-//! A cluster keeps its size: an absent server loses its vote only if the voters are an even number, as they are
-//! once a new server has joined in its place. The others then tolerate as many failures without it, so any
-//! majority of the servers still works. The list of pipelines decides this, and the pipelines follow it.
+//! A cluster keeps its size: an absent server loses its vote only if the voters are an even number, as they
+//! are once a new server has joined in its place. The others then tolerate as many failures without it, so
+//! any majority of the servers still works. The list of pipelines decides this, and the pipelines follow it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -146,8 +146,9 @@ mod tests {
         Member { disk: name.into(), name: name.to_string() }
     }
 
-    /// Each letter is a replica of the server with that name, and its position is its id. The voters in `absent`
-    /// are gone, and the learners have caught up. Returns the ids of the voters once nothing changes any more.
+    /// Each letter is a replica of the server with that name, and its position is its id. The voters in
+    /// `absent` are gone, and the learners have caught up. Returns the ids of the voters once nothing changes
+    /// any more.
     fn settle(role: GroupRole<'_>, voters: &str, learners: &str, absent: &[u64]) -> Vec<u64> {
         let all: BTreeMap<_, _> = (0..).zip(voters.chars().chain(learners.chars()).map(member)).collect();
         let mut members = Members { voters: vec![(0..voters.len() as u64).collect()], all };

@@ -1,7 +1,5 @@
 //! What a replica knows after a restart, apart from its log.
 
-use std::fmt::Debug;
-
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,6 @@
 //! The events of the list of pipelines, which are encoded as JSON.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 
 use serde::{Deserialize, Serialize};
 

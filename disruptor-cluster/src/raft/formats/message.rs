@@ -1,7 +1,6 @@
 //! What nodes say to each other, encoded with `postcard`. New variants go last, and a node refuses those that
 //! it doesn't know.
 
-use std::fmt::Debug;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -59,8 +58,8 @@ pub(crate) enum Call {
     Fetch(Fetch),
     /// Appends an event to the list of pipelines.
     Publish(Bytes),
-    /// Asks the leader for the sequence after its last event, as soon as this follower falls behind. The appends
-    /// would tell too late, because they are what is slow.
+    /// Asks the leader for the sequence after its last event, as soon as this follower falls behind. The
+    /// appends would tell too late, because they are what is slow.
     WatchLag(ReplicaId),
     /// Takes the vote of the server with this name, which is lost for good.
     Remove(String),

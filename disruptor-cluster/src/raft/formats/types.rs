@@ -217,7 +217,8 @@ impl fmt::Display for Change {
     }
 }
 
-/// A chunk of a saved state or of a dead letter. The chunks of one value follow each other, apart from events.
+/// A chunk of a saved state or of a dead letter. The chunks of one value follow each other, apart from
+/// events.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Part {
     pub(crate) consumer: String,
@@ -322,8 +323,8 @@ impl From<StoredEntry> for Entry {
     }
 }
 
-/// What the entries up to some point amount to, apart from the stream's files. It is also Raft's snapshot: the
-/// replica that installs it fetches the rest from the leader.
+/// What the entries up to some point amount to, apart from the stream's files. It is also Raft's snapshot:
+/// the replica that installs it fetches the rest from the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Applied {
     pub(crate) last: Option<Id>,

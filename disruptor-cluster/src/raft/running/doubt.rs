@@ -7,35 +7,32 @@ use tokio::time::{Instant, sleep};
 use super::node::Node;
 use super::recovery::{ELECTION_TIME, POLL_INTERVAL};
 use crate::raft::formats::types::Key;
+use crate::raft::transport::endpoint::Endpoint;
 
 impl Node {
     /// Decides whether a copied disk keeps its votes. It gives them up if the others can do without them. It
     /// keeps them only if no voter knows of anything that it has lost, as after moving all disks at once.
     pub(crate) async fn settle_doubt(self: Arc<Self>) {
-        let disk = self.endpoint.identity.id();
+        let Endpoint { identity, settings, peers, .. } = &*self.endpoint;
+        let disk = identity.id();
         let mut vouched_since = None;
-        while self.endpoint.identity.is_in_doubt() {
+        while identity.is_in_doubt() {
             sleep(POLL_INTERVAL).await;
             let Ok(registry) = self.replica(&Key::REGISTRY) else { continue };
             if registry.survey(false).await.iter().any(|it| it.is_leader) {
-                return self.endpoint.identity.renew(disk);
+                return identity.renew(disk);
             }
             // The copy may be older than some voters, so the peers of the settings count, too.
-            let connected = self.endpoint.peers.all();
-            let is_here = |name: &String| {
-                *name == self.endpoint.settings.node || connected.iter().any(|it| it.member.name == *name)
-            };
-            let is_vouched = (self.endpoint.identity.has_lost_peers()
-                || self.endpoint.settings.peers.keys().all(is_here))
-                && registry
-                    .members()
-                    .voting()
-                    .all(|(_, voter)| self.endpoint.identity.is_vouched_by(voter.disk));
+            let connected = peers.all();
+            let is_here =
+                |name: &String| *name == settings.node || connected.iter().any(|it| it.member.name == *name);
+            let is_vouched = (identity.has_lost_peers() || settings.peers.keys().all(is_here))
+                && registry.members().voting().all(|(_, voter)| identity.is_vouched_by(voter.disk));
             if !is_vouched {
                 vouched_since = None;
             } else if vouched_since.get_or_insert_with(Instant::now).elapsed() >= ELECTION_TIME {
                 tracing::debug!(disk, "all voters vouch for this copied disk, so it keeps its votes");
-                self.endpoint.identity.end_doubt();
+                identity.end_doubt();
             }
         }
     }

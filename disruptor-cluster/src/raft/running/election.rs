@@ -24,8 +24,8 @@ const MAX_SEARCH_DELAY: Duration = Duration::from_secs(1);
 /// How long an election gets before the next one interrupts it.
 const ELECTION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
 
-/// An election also gets the time for this many writes on the slowest disk, each with a round trip: one that is
-/// running, the candidate's vote, a voter's, and the victory.
+/// An election also gets the time for this many writes on the slowest disk, each with a round trip: one that
+/// is running, the candidate's vote, a voter's, and the victory.
 const WRITES_PER_ELECTION: u32 = 4;
 
 const IN_DOUBT: &str = "this server's data directory is a copy, so it votes only once the other servers have \

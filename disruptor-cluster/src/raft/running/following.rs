@@ -21,7 +21,8 @@ impl Replica {
         if let Some(history) = leader.history
             && self.history().is_none()
         {
-            // Even a replica of the same history may have gone on alone, as a restored copy of its only voter.
+            // Even a replica of the same history may have gone on alone, as a restored copy of its only
+            // voter.
             if self.machine.stream.committed() > 0
                 && !self.origin(peer.member.disk, leader.history).await?.continues(&self.machine).await?
             {
@@ -92,8 +93,8 @@ impl Replica {
         }
     }
 
-    /// Returns once the log has had entries or has lacked events for a while, and has heard of no commit. A leader
-    /// announces each commit only once, so a broken connection or a restart can lose the last one.
+    /// Returns once the log has had entries or has lacked events for a while, and has heard of no commit. A
+    /// leader announces each commit only once, so a broken connection or a restart can lose the last one.
     async fn miss_commit(&self) {
         let log = &self.machine.log;
         loop {

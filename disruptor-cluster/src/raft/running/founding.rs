@@ -1,7 +1,7 @@
 //! Begins a group's log, once only.
 //!
-//! The list of pipelines is founded when all peers respond and none has a log. Any other group is founded by an
-//! entry in that list, so replicas that have lost their logs can't begin a second history.
+//! The list of pipelines is founded when all peers respond and none has a log. Any other group is founded by
+//! an entry in that list, so replicas that have lost their logs can't begin a second history.
 
 use std::io;
 use std::time::Duration;

@@ -8,11 +8,10 @@
 //! | a consumer's files | they are copied from a replica that isn't behind | they are moved aside |
 //! | the timers | | the stream is moved aside |
 //!
-//! A cure loses nothing, so the replica keeps its vote, and it works between replicas that are all damaged. The
-//! last resort costs the vote until the replica has caught up. It therefore waits for an intact leader that has a
-//! majority without this replica, or for an operator. Nothing is erased.
+//! A cure loses nothing, so the replica keeps its vote, and it works between replicas that are all damaged.
+//! The last resort costs the vote until the replica has caught up. It therefore waits for an intact leader
+//! that has a majority without this replica, or for an operator. Nothing is erased.
 
-use std::fmt::Debug;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,7 +36,6 @@ use crate::raft::transport::peers::Peer;
 use crate::replication::repair::{self, Part};
 
 /// Another replica needs about a second to write what it has applied.
-
 const PATIENCE: Duration = Duration::from_secs(3);
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);

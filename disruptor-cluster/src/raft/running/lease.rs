@@ -1,7 +1,8 @@
 //! Tells a leader's stages whether they may act.
 //!
-//! Raft keeps a former leader from committing, but not from writing a file or calling a webhook. So a stage acts
-//! only within a short time after a majority has confirmed its leader. This rests on clocks, and protects no event.
+//! Raft keeps a former leader from committing, but not from writing a file or calling a webhook. So a stage
+//! acts only within a short time after a majority has confirmed its leader. This rests on clocks, and
+//! protects no event.
 
 use std::io;
 
@@ -24,7 +25,8 @@ impl Replica {
     /// former leader has to ask.
     pub(crate) async fn confirm_lead(&self) -> io::Result<Instant> {
         let mut end = *lock(&self.lease_end);
-        // The process may have been paused after the majority had replied, so a late reply is checked once more.
+        // The process may have been paused after the majority had replied, so a late reply is checked once
+        // more.
         for _ in 0..2 {
             if self.leading().is_none() {
                 return Err(io::Error::other("this server no longer leads the pipeline"));

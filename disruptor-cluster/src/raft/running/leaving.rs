@@ -1,7 +1,7 @@
 //! Whether a node may leave the cluster.
 //!
-//! A node announces that it leaves before it asks the others. So of two nodes that leave at once, at least one
-//! hears of the other, and doesn't count on its vote.
+//! A node announces that it leaves before it asks the others. So of two nodes that leave at once, at least
+//! one hears of the other, and doesn't count on its vote.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,8 +23,8 @@ use crate::raft::transport::peers::Peer;
 const MAX_SURVEYS: usize = 32;
 
 impl Replica {
-    /// Fails if the group would have no majority without this replica. A server whose replica is closed, new or
-    /// in doubt has no vote, even though it is connected.
+    /// Fails if the group would have no majority without this replica. A server whose replica is closed, new
+    /// or in doubt has no vote, even though it is connected.
     async fn check_leave(&self, leaving: &BTreeSet<DiskId>) -> io::Result<()> {
         let members = self.members();
         let standings = self.survey(false).await;
@@ -55,7 +55,8 @@ impl Replica {
 }
 
 impl Node {
-    /// Like [`check_leave`](Self::check_leave). Unless it fails, no other node counts on this one from now on.
+    /// Like [`check_leave`](Self::check_leave). Unless it fails, no other node counts on this one from now
+    /// on.
     pub(crate) async fn begin_leave(&self) -> io::Result<()> {
         *lock(&self.leaves) += 1;
         self.check_leave().await.inspect_err(|_| *lock(&self.leaves) -= 1)
@@ -69,7 +70,8 @@ impl Node {
         futures_util::stream::iter(replicas).map(Ok).try_for_each_concurrent(MAX_SURVEYS, check).await
     }
 
-    /// Returns the peers that leave, or may. An earlier release refuses the request, as a node that stays does.
+    /// Returns the peers that leave, or may. An earlier release refuses the request, as a node that stays
+    /// does.
     async fn find_leaving(&self) -> BTreeSet<DiskId> {
         // An async closure here crashes rustc 1.95 in incremental builds.
         let ask = |peer: Arc<Peer>| async move {

@@ -111,8 +111,8 @@ impl Node {
         Some(self.replica(&Key::REGISTRY).ok()?.history()?.cluster)
     }
 
-    /// Returns the groups of this node, without those whose deletion it has committed. Without a leader of the list,
-    /// the node's program doesn't hear of such a deletion, so the replica stays open.
+    /// Returns the groups of this node, without those whose deletion it has committed. Without a leader of
+    /// the list, the node's program doesn't hear of such a deletion, so the replica stays open.
     pub(crate) async fn undeleted_groups(&self) -> Vec<Key> {
         let registry = Arc::clone(&self.registry);
         // A list that is closed or unreadable shows no further deletion.

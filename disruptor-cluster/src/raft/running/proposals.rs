@@ -132,7 +132,8 @@ impl Replica {
                         let change = Change::Events(Events(batch));
                         max_flights = if change.bytes() < BULK_BYTES { 1 } else { MAX_IN_FLIGHT_BATCHES };
                         let proposed = Instant::now();
-                        flights.push_back(BatchFlight { flight: self.propose(vote, change).await?, proposed });
+                        let flight = self.propose(vote, change).await?;
+                        flights.push_back(BatchFlight { flight, proposed });
                     }
                 }
             }

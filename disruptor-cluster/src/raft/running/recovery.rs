@@ -9,7 +9,6 @@
 //! replaces all others. A group with a leader is left alone, so repeating a recovery is harmless.
 
 use std::collections::BTreeSet;
-use std::fmt::Debug;
 use std::io;
 use std::sync::Weak;
 use std::time::Duration;
@@ -89,8 +88,8 @@ impl Replica {
 type Survivors = BTreeSet<String>;
 
 impl Node {
-    /// Whether a group has a leader that serves, or is about to. Raft may elect a replica that can't, such as one
-    /// with a damaged consumer of which no other survivor has a current copy.
+    /// Whether a group has a leader that serves, or is about to. Raft may elect a replica that can't, such as
+    /// one with a damaged consumer of which no other survivor has a current copy.
     fn is_served(&self, key: &Key, all: &[Standing]) -> bool {
         let is_ready = all.iter().any(|it| it.is_leader && it.is_ready);
         is_led(all) && (is_ready || self.replica(key).is_ok_and(|it| it.knows_serving_leader()))
@@ -133,7 +132,8 @@ impl Node {
         Ok(all)
     }
 
-    /// Fails if a node that counts as lost is here after all, with its replica. It may be acknowledging events.
+    /// Fails if a node that counts as lost is here after all, with its replica. It may be acknowledging
+    /// events.
     async fn check_lost(&self, key: &Key, lost: &[String]) -> io::Result<()> {
         for name in lost {
             let found = self.open_replicas(key, &Survivors::from([name.clone()])).await.unwrap_or_default();
@@ -285,8 +285,8 @@ impl Node {
             }
             if Instant::now() >= deadline {
                 return Err(io::Error::other(format!(
-                    "`{name}` has the best replica of {}, but can't continue it; follow its alerts, and repeat \
-             this",
+                    "`{name}` has the best replica of {}, but can't continue it; follow its alerts, \
+                     and repeat this",
                     site.key
                 )));
             }

@@ -1,5 +1,5 @@
-//! The list of pipelines, which is itself a replicated stream. Its events are [`Edit`]s in JSON, and each node
-//! folds them into the same list.
+//! The list of pipelines, which is itself a replicated stream. Its events are [`Edit`]s in JSON, and each
+//! node folds them into the same list.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -74,8 +74,7 @@ impl Host for Arc<Registry> {
     fn release(&mut self) {
         let _reading = lock(&self.reading);
         // The next stream may have other events.
-        let mut stream = lock(&self.stream);
-        *stream = None;
+        *lock(&self.stream) = None;
         *lock(&self.folded) = Folded::default();
     }
 }

@@ -1,7 +1,6 @@
 //! One run of a replica, from the opening of its files to their closing. Its tasks share this state.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

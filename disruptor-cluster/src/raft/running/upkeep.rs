@@ -1,8 +1,8 @@
 //! Keeps a group's log short: it stores checkpoints, purges what they cover, and suspends a quiet log.
 //!
 //! Only a checkpoint makes an entry durable in the stream's files, so a purge never passes one. It stays one
-//! more checkpoint behind, so that the followers of the next leader need no snapshot. A leader also keeps what
-//! a present follower lacks, unless that takes too much memory.
+//! more checkpoint behind, so that the followers of the next leader need no snapshot. A leader also keeps
+//! what a present follower lacks, unless that takes too much memory.
 //!
 //! The retention of events isn't decided here. The leader's stream saves it as a note, which is an entry like
 //! any other. Only a follower whose disk is too full for a checkpoint asks the leader where its events begin.
@@ -24,7 +24,8 @@ const TURN_INTERVAL: Duration = Duration::from_millis(100);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 const CHECKPOINT_BYTES: u64 = 8 << 20;
 
-/// Up to this size, a leader keeps the entries that a follower lacks. Beyond it, that follower gets a snapshot.
+/// Up to this size, a leader keeps the entries that a follower lacks. Beyond it, that follower gets a
+/// snapshot.
 const MAX_LAG_BYTES: u64 = 64 << 20;
 
 /// A log is suspended once it has had no entry for this long.
@@ -47,7 +48,8 @@ impl Replica {
         }
     }
 
-    /// Stores checkpoints and purges, until all applied entries are purged, and no new one has come for a while.
+    /// Stores checkpoints and purges, until all applied entries are purged, and no new one has come for a
+    /// while.
     async fn compact_until_quiet(&self, memory: &mut Reservation) {
         let machine = &self.machine;
         let mut checkpoint_at = Instant::now();
@@ -108,7 +110,8 @@ impl Replica {
     async fn store_checkpoint(&self) {
         let Err(error) = self.machine.unblock(Shared::checkpoint).await else { return };
         // The log keeps the entries, and the next turn tries again.
-        tracing::warn!(node = self.endpoint.settings.node, group = self.key.name, %error, "cannot store a checkpoint");
+        let node = &self.endpoint.settings.node;
+        tracing::warn!(node, group = self.key.name, %error, "cannot store a checkpoint");
         // A follower with a full disk may never get the progress that lets its retention remove events.
         let Ok(leader) = self.leader() else { return };
         let first = async {
@@ -131,8 +134,8 @@ impl Replica {
             .fold(end, u64::min);
         if end > next_index(self.machine.log.state().purged) {
             tracing::debug!(group = self.key.name, end, is_large, "purging the log");
-            // openraft purges only what its last snapshot covers, so the next turn may have to repeat this. An
-            // error means that it has stopped, which ends the run.
+            // openraft purges only what its last snapshot covers, so the next turn may have to repeat this.
+            // An error means that it has stopped, which ends the run.
             let _ = self.raft.trigger().snapshot().await;
             let _ = self.raft.trigger().purge_log(end - 1).await;
         }

@@ -33,7 +33,8 @@ impl Replica {
     pub(crate) async fn keep_voters(self: Arc<Self>, node: Arc<Node>) {
         let mut watchers = self.watchers.subscribe();
         let since = Instant::now();
-        // A busy group always has some lag, so a learner only has to reach what was committed at the last look.
+        // A busy group always has some lag, so a learner only has to reach what was committed at the last
+        // look.
         let mut goal = u64::MAX;
         loop {
             let members = self.members();
@@ -113,7 +114,8 @@ impl Replica {
         present
     }
 
-    /// Returns the servers whose votes are committed, without those that are known to have lost their replicas.
+    /// Returns the servers whose votes are committed, without those that are known to have lost their
+    /// replicas.
     pub(crate) fn voter_names(&self) -> Vec<String> {
         let committed = self.committed_members();
         let latest = self.members();

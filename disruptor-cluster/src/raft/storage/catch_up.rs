@@ -1,5 +1,5 @@
-//! The disk's part in a catch-up: a leader reads its stream, and the replica that is behind writes what it has
-//! fetched. `transport::origin` has the order of the steps. Everything here waits for the disk.
+//! The disk's part in a catch-up: a leader reads its stream, and the replica that is behind writes what it
+//! has fetched. `transport::origin` has the order of the steps. Everything here waits for the disk.
 
 use std::io;
 use std::sync::Arc;

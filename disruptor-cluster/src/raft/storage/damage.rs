@@ -42,8 +42,8 @@ impl Site {
             Part::DeadLetters => self.directory.join("dead"),
             Part::Consumer(name) => self.directory.join("consumers").join(name),
         };
-        // The vote goes first, because nothing else shows afterwards that the part is missing. Before the first
-        // checkpoint, the log brings the part back, and may have entries that a majority needs.
+        // The vote goes first, because nothing else shows afterwards that the part is missing. Before the
+        // first checkpoint, the log brings the part back, and may have entries that a majority needs.
         if !diagnosis.checkpoint.is_blank() {
             self.write_checkpoint(&diagnosis.checkpoint.renewed())?;
         }

@@ -7,7 +7,6 @@
 //! | the directory's birth time has changed | it is *in doubt*, and doesn't vote until that is settled |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Debug;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -46,8 +45,8 @@ const MAX_OVERTAKING_STAMPS: u64 = 4;
 pub(crate) struct Stamp {
     /// Random for each start of the node.
     pub(crate) boot: u64,
-    /// Rises through all boots. It is 0 while the disk is in doubt, so that peers don't take a copy's stamp for
-    /// that of its original.
+    /// Rises through all boots. It is 0 while the disk is in doubt, so that peers don't take a copy's stamp
+    /// for that of its original.
     count: u64,
 }
 
@@ -149,7 +148,8 @@ impl Identity {
             stored.lineage.set_count(0);
         }
         if let Err(error) = write_file(&path, &stored) {
-            // A node with a full disk must start, so that retention can make room. It continues its last boot.
+            // A node with a full disk must start, so that retention can make room. It continues its last
+            // boot.
             stored = known.ok_or(error)?;
         }
         Ok(Self {

@@ -113,8 +113,8 @@ impl State {
         self.entries.back().map(|held| held.entry.log_id.into()).or(self.purged)
     }
 
-    /// Returns how long a write takes. The first one counts while it still runs, because after a start all groups
-    /// write at once.
+    /// Returns how long a write takes. The first one counts while it still runs, because after a start all
+    /// groups write at once.
     pub(crate) fn write_time(&self) -> Duration {
         self.write_time.or_else(|| Some(self.writing_since?.elapsed())).unwrap_or_default()
     }

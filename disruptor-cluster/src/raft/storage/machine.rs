@@ -331,7 +331,8 @@ impl Machine {
             (state.leading.is_some(), state.applied.next)
         };
         match &content {
-            // A leader steps down when openraft rejects one of its batches, but the next may have got through.
+            // A leader steps down when openraft rejects one of its batches, but the next may have got
+            // through.
             Content::Change(Change::Events(events)) if events.0.first() != next => {
                 tracing::warn!(
                     ?events,

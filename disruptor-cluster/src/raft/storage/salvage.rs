@@ -1,7 +1,6 @@
 //! Reads what is intact in a replica's files, for another replica or for a recovery. The replica may be
 //! damaged, and open or closed. Everything here waits for the disk.
 
-use std::fmt::Debug;
 use std::io;
 use std::sync::Arc;
 

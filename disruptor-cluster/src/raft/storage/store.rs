@@ -5,7 +5,6 @@
 //! before the checkpoint. The replica keeps its events, which are all committed, and its former log stays for
 //! a recovery until the replica votes again.
 
-use std::fmt::Debug;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -100,8 +99,8 @@ impl Site {
         self.open_from(checkpoint, say)
     }
 
-    /// Returns the stored checkpoint if it can be trusted, and otherwise stores that of a new replica. `place`
-    /// is the replica's `replica.json`.
+    /// Returns the stored checkpoint if it can be trusted, and otherwise stores that of a new replica.
+    /// `place` is the replica's `replica.json`.
     fn load_checkpoint(
         &self,
         repair: Repair,

@@ -2,7 +2,6 @@
 //!
 //! Each event of the journal is one byte of flags, and a chunk of a [`Record`] in `postcard`.
 
-use std::fmt::Debug;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -205,8 +204,8 @@ impl Wal {
         }
     }
 
-    /// Removes the records before this one from the disk, and the spare files, unless that was done recently. A
-    /// quiet log would otherwise keep events long after their stream's retention by age has removed them.
+    /// Removes the records before this one from the disk, and the spare files, unless that was done recently.
+    /// A quiet log would otherwise keep events long after their stream's retention by age has removed them.
     pub(crate) fn erase(&mut self, from: Sequence, retention_age: Duration) -> io::Result<()> {
         if self.erased_at.is_some_and(|at| at.elapsed() < retention_age / ERASURES_PER_RETENTION_AGE) {
             return Ok(());

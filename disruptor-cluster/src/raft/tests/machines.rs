@@ -82,7 +82,8 @@ impl Network {
         lock(&self.listeners).clear();
     }
 
-    /// Carries one direction of a connection. It keeps its order, as TCP does, but overtakes other connections.
+    /// Carries one direction of a connection. It keeps its order, as TCP does, but overtakes other
+    /// connections.
     async fn carry(
         &self,
         path: (String, String),

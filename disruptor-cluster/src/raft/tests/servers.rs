@@ -325,7 +325,8 @@ impl Servers {
     }
 }
 
-/// Publishes each event after the commit of the previous one. Returns the longest wait, unless an event fails.
+/// Publishes each event after the commit of the previous one. Returns the longest wait, unless an event
+/// fails.
 async fn publish(
     mut publisher: Publisher,
     client: u64,

@@ -1,5 +1,5 @@
-//! Injects seeded faults into simulated servers. `SEEDS=FROM..TO` runs other seeds. A failure prints its seed and
-//! each transition, and `RUST_LOG` chooses how much.
+//! Injects seeded faults into simulated servers. `SEEDS=FROM..TO` runs other seeds. A failure prints its seed
+//! and each transition, and `RUST_LOG` chooses how much.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;

@@ -1,8 +1,8 @@
 //! Remembers the addresses that a node has learned and its settings lack, for as long as a member is there.
-//! Servers that have replaced all configured peers then find each other after any outage, and after a restart.
+//! Servers that have replaced all configured peers then find each other after any outage, and after a
+//! restart.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::io;
 use std::path::Path;
 
@@ -21,8 +21,8 @@ pub(crate) struct Learned {
 }
 
 impl Learned {
-    /// A copy of the directory on another machine gets no addresses, so that a cloned cluster doesn't dial its
-    /// original. A damaged file is rewritten once the addresses are learned again.
+    /// A copy of the directory on another machine gets no addresses, so that a cloned cluster doesn't dial
+    /// its original. A damaged file is rewritten once the addresses are learned again.
     pub(crate) fn read(directory: &Path, own: &str) -> Self {
         let stored = read_file::<Self>(&directory.join(FILE)).ok().flatten();
         let empty = || Self { own: own.to_owned(), peers: BTreeMap::new() };

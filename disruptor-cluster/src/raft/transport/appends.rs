@@ -30,12 +30,13 @@ use crate::raft::formats::types::{Ballot, Types, content_bytes};
 /// From this size on, the cost of a batch depends more on its bytes than on what each append costs anyway.
 pub(crate) const BULK_BYTES: usize = 8 << 10;
 
-/// Followers hear of commits at most this often, so that they apply several entries with each wake-up. Only
-/// a linearizable query on a follower waits for that. An append without entries only announces a commit, so it
+/// Followers hear of commits at most this often, so that they apply several entries with each wake-up. Only a
+/// linearizable query on a follower waits for that. An append without entries only announces a commit, so it
 /// waits for one with entries.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
-/// The same while appends of [`BULK_BYTES`] follow each other. A follower's stages then find more in their caches.
+/// The same while appends of [`BULK_BYTES`] follow each other. A follower's stages then find more in their
+/// caches.
 const BULK_COMMIT_DELAY: Duration = Duration::from_millis(20);
 
 /// After an append of this size, a follower doesn't [trail](Trailing), because larger ones would save little.
@@ -90,9 +91,9 @@ struct Flight {
     bytes: usize,
 }
 
-/// If the leader has few cores, one follower that commits don't need gets its entries only as often as it hears
-/// of commits. It then syncs and replies once for several batches. If another replica stalls, a commit waits for
-/// up to that delay, after which this follower is needed, and stops trailing.
+/// If the leader has few cores, one follower that commits don't need gets its entries only as often as it
+/// hears of commits. It then syncs and replies once for several batches. If another replica stalls, a commit
+/// waits for up to that delay, after which this follower is needed, and stops trailing.
 struct Trailing<'a> {
     _permit: SemaphorePermit<'a>,
     /// It gets no entries before this time.
@@ -153,7 +154,7 @@ impl<S> Appends<'_, S> {
             self.heard = now;
         }
         self.flights.push_back(Flight { reply, vote, acknowledged: self.client.acknowledged(vote), bytes });
-        self.bytes = self.bytes + bytes;
+        self.bytes += bytes;
         self.held = None;
     }
 
@@ -168,7 +169,7 @@ impl<S> Appends<'_, S> {
 
     fn settle(&mut self, reply: io::Result<Reply>) -> io::Result<AppendResult<Types>> {
         let Flight { vote, acknowledged, bytes, .. } = self.flights.pop_front().expect("it has replied");
-        self.bytes = self.bytes - bytes;
+        self.bytes -= bytes;
         self.heard = Instant::now();
         assert!(self.bytes == 0 || !self.flights.is_empty(), "only appends in flight count as bytes");
         match self.client.check(reply?)? {

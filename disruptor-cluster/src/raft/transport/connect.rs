@@ -152,7 +152,8 @@ impl Endpoint {
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
         if peer.lineage.disk == self.identity.id() {
-            // A clone that knows it is a copy gives way. Otherwise, the other nodes tell it from its original.
+            // A clone that knows it is a copy gives way. Otherwise, the other nodes tell it from its
+            // original.
             if peer.name != self.settings.node && self.identity.is_in_doubt() {
                 self.identity.renew(peer.lineage.disk);
             }

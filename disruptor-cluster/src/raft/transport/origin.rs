@@ -57,8 +57,8 @@ impl Origin {
         self.fetch(machine, Fetch::Events(0, 0), first).await
     }
 
-    /// Whether this stream is the beginning of the leader's. Each event includes its time, so streams that have
-    /// diverged never match again, and comparing the last event is enough.
+    /// Whether this stream is the beginning of the leader's. Each event includes its time, so streams that
+    /// have diverged never match again, and comparing the last event is enough.
     pub(crate) async fn continues(&self, machine: &Machine) -> io::Result<bool> {
         let last = machine.stream.committed() - 1;
         let compare = move |machine: &Shared, reply| {
@@ -131,8 +131,8 @@ impl Origin {
         }
     }
 
-    /// Copies events until the stream has those that the leader had at the last request. `oldest` is the first
-    /// event that the leader still has.
+    /// Copies events until the stream has those that the leader had at the last request. `oldest` is the
+    /// first event that the leader still has.
     async fn copy_events(&self, machine: &Machine, oldest: Sequence) -> io::Result<()> {
         let add = move |machine: &Shared, reply| {
             let Reply::Events(Events(batch), end) = reply else { return Err(unexpected()) };

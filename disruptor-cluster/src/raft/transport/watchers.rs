@@ -1,7 +1,6 @@
 //! The followers of a leader. Each keeps a call open to it, so the leader notices when one is gone.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::time::Duration;
 
 use tokio::sync::watch;

@@ -10,7 +10,6 @@ pub(crate) mod roster;
 pub(crate) mod term;
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 

@@ -2,7 +2,6 @@
 //! emptied disk doesn't have the events that it once confirmed.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 
 use serde::{Deserialize, Serialize};
 

@@ -4,8 +4,6 @@
 //! therefore also stored on the replicas' own disks. A new leader acknowledges nothing until a majority of
 //! the replicas have accepted its term.
 
-use std::fmt::Debug;
-
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 

@@ -217,8 +217,8 @@ impl Leadership {
         self.end.filter(|end| is_finished || turn.now >= end.until)
     }
 
-    /// Makes the stream refuse events for this reason, or accept them again. While a job reads the stream, the
-    /// next turn has to repeat this.
+    /// Makes the stream refuse events for this reason, or accept them again. While a job reads the stream,
+    /// the next turn has to repeat this.
     fn refuse_events(&mut self, reason: Option<String>) {
         if reason != self.refusal
             && let Ok(source) = self.replica.machine.source.try_lock()

@@ -49,7 +49,8 @@ impl Group {
             // The next attempt shows whether that was all.
             self.heal().await;
         }
-        // The leader asks for a restart again if it is still needed, but a second one would lose the first's events.
+        // The leader asks for a restart again if it is still needed, but a second one would lose the first's
+        // events.
         if opened.is_ok() || matches!(repair, Repair::Restart(_)) {
             *repair = Repair::Nothing;
         }
