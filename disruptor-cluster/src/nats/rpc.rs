@@ -17,7 +17,7 @@ use super::connection::Nats;
 use crate::Error;
 use crate::replication::checkpoint::term::{Ballot, Divergence};
 
-/// The delay before a retry, after NATS or another node has failed.
+/// The delay before a retry.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The header with the id of the log. It keeps two pipelines with the same name apart on shared subjects.

@@ -3,7 +3,8 @@
 //! JetStream can lose what it has acknowledged. Under `quorum`, an event is therefore committed only once it
 //! is in the log, and a majority of the voters has synced it in this term. Before the first commit, a
 //! majority must have stored the term, so that no earlier leader can commit any more. A change of the voters
-//! is on the leader's disk before the next commit, and the next change waits until a majority has stored it.
+//! is on the leader's disk before the next commit. Unless there are exactly two voters, the next change waits
+//! until a majority has stored it.
 
 use std::time::Duration;
 
