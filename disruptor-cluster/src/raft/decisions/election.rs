@@ -1,7 +1,7 @@
 //! What a replica without a leader does next.
 //!
-//! This decides only *when* a replica stands. Whatever it decides, openraft elects no replica that lacks a
-//! committed entry.
+//! This decides only *when* a replica stands. As long as no voter forgets, openraft elects no replica that
+//! lacks a committed entry. So a replica whose disk is in doubt never stands.
 
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{Key, Members};
@@ -57,7 +57,9 @@ pub(crate) fn decide<'a>(
     let best =
         free().filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
     let is_best = best.is_some_and(|best| best.replica == own.replica);
-    let can_win = own.is_voter && members.is_majority(|id| free().any(|it| it.replica == id));
+    // openraft counts a candidate's own vote, which a disk in doubt must not give.
+    let may_vote = own.is_voter && !own.is_in_doubt;
+    let can_win = may_vote && members.is_majority(|id| free().any(|it| it.replica == id));
     // A second candidate would depose the first, for example the successor in a handover. A winner remains a
     // candidate until it has synced its victory. A former leader's victory is known, so nobody waits for it.
     let is_candidate = |it: &Standing| {
@@ -95,6 +97,14 @@ mod tests {
         for useless in [voter(9, 4), Standing { is_in_doubt: true, ..voter(2, 4) }] {
             assert_eq!(step(&voter(1, 5), &[useless], true), Step::Stuck);
         }
+    }
+
+    #[test]
+    fn a_replica_in_doubt_leaves_the_election_to_the_others() {
+        let copy = Standing { is_in_doubt: true, ..voter(1, 6) };
+        assert_eq!(step(&copy, &[voter(2, 5), voter(3, 4)], true), Step::Wait);
+        assert_eq!(step(&copy, &[voter(3, 4)], true), Step::Stuck);
+        assert_eq!(step(&voter(2, 5), &[copy, voter(3, 4)], false), Step::Stand);
     }
 
     #[test]

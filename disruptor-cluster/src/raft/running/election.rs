@@ -1,7 +1,7 @@
 //! Finds a replica's leader, and asks openraft for an election if there is none.
 //!
-//! This decides only *when* a replica stands. Whatever it decides, openraft elects no replica that lacks a
-//! committed entry.
+//! This decides only *when* a replica stands. As long as no voter forgets, openraft elects no replica that
+//! lacks a committed entry. So a replica whose disk is in doubt never stands.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
