@@ -2,13 +2,13 @@
 
 use std::borrow::Cow;
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use disruptor_api::{Definition, Problem};
-use disruptor_service::Caller;
 
 use super::problem::ApiError;
 use crate::app::App;
@@ -99,6 +99,10 @@ impl Rules {
     }
 }
 
+/// The address of the client that has sent a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Caller(pub(super) IpAddr);
+
 /// The token of a request. A request has no token if the server has none, or if the route is public.
 #[derive(Clone, Debug)]
 pub(super) struct Access(pub(super) Option<Arc<Grant>>);
@@ -117,7 +121,7 @@ impl Access {
     }
 
     /// Returns the identity that a service gets.
-    pub(super) fn caller(&self) -> Option<Caller> {
+    pub(super) fn caller(&self) -> Option<disruptor_service::Caller> {
         self.0.as_ref().map(|grant| grant.caller())
     }
 

@@ -8,9 +8,10 @@ use axum::response::Response;
 use disruptor_api::{self as api, Code, build};
 use disruptor_engine::{AgentState, AgentStatus, ControlError};
 
-use super::manage::blocking;
+use super::Shared;
+use super::blocking::blocking;
+use super::extract::Path;
 use super::problem::{ApiError, OtherResponses, json};
-use super::{Path, Shared};
 
 fn status(agent: AgentStatus) -> api::AgentStatus {
     build!(api::AgentStatus {

@@ -9,11 +9,13 @@ use axum::http::{Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
 
+use super::access::{Access, Caller};
 use super::conditions::Conditions;
-use super::forward::{self, Caller, Detour};
+use super::forward::{self, Detour};
 use super::headers::WARNING;
+use super::lookup::suggest_pipelines;
 use super::problem::ApiError;
-use super::{Access, Shared, body, encoding, guard, suggest_pipelines, tickets, upgrade};
+use super::{Shared, body, encoding, guard, upgrade};
 use crate::clients::Client;
 use crate::traces;
 use crate::util::log;
@@ -35,7 +37,7 @@ where
     let forwarded_for = forward::forwarded_for(request.headers()).filter(|_| app.is_member(client));
     let caller = Caller(forwarded_for.unwrap_or(client.address));
     let (mut access, mut may_be_large) = (Access(None), request.method().is_safe());
-    tickets::move_to_header(&mut request);
+    guard::move_ticket_to_header(&mut request);
     let counted = forwarded_for.is_none().then_some(client);
     let (conditions, mut warnings) = (Conditions::of(&request), Vec::new());
     let has_unknown_coding = encoding::is_unsupported(request.headers());

@@ -17,11 +17,15 @@ use disruptor_engine::{Sequence, Stream};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
+use super::Shared;
+use super::access::Caller;
+use super::blocking::blocking;
 use super::body::{BodyMemory, refuse};
-use super::forward::{Caller, Leader};
-use super::manage::{blocking, details};
+use super::extract::{Count, Path, Query};
+use super::forward::Leader;
+use super::lookup::{find, find_led};
+use super::manage::details;
 use super::problem::{ApiError, OtherResponses, json};
-use super::{Count, Path, Query, Shared, find, find_led};
 use crate::backup::export::{self, Hold, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
 use crate::pipeline::read_definition;

@@ -13,8 +13,9 @@ use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
+use super::access::Caller;
+use super::connection::CONNECTION_BYTES;
 use super::encoding::{Encoded, Step};
-use super::forward::Caller;
 use super::problem::ApiError;
 use crate::app::App;
 
@@ -373,8 +374,7 @@ async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Ap
 /// lasts until the body has been sent. The body itself is streamed.
 pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body, ApiError> {
     let queued = body.size_hint().exact().unwrap_or(u64::MAX).min(MAX_SMALL_BYTES as u64) as usize;
-    let reserved =
-        app.memory.client(caller.0).try_reserve(Use::Connections, super::listen::CONNECTION_BYTES + queued);
+    let reserved = app.memory.client(caller.0).try_reserve(Use::Connections, CONNECTION_BYTES + queued);
     let reservation =
         reserved.ok_or_else(|| refuse(app, "the server has no memory to forward this request now"))?;
     // Unlike other adapters, `map_err` preserves the body's length.

@@ -1,7 +1,5 @@
 //! Changing the definition of a pipeline that exists.
 
-use std::time::Duration;
-
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -9,14 +7,15 @@ use disruptor_api::{Definition, PipelineDetails, Problem, build};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::manage::{blocking, details, read_definition, revision};
+use super::Shared;
+use super::access::Access;
+use super::blocking::blocking;
+use super::extract::{Path, Payload, Query};
+use super::lookup::find;
+use super::manage::{STOP_TIMEOUT, details, read_definition, revision};
 use super::problem::{ApiError, OtherResponses, json};
-use super::{Access, Path, Payload, Query, Shared, find};
 use crate::pipelines::Refusal;
 use crate::util::lock;
-
-/// How long a request waits for stages to finish their current events.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The condition of a change.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]

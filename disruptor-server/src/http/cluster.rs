@@ -15,9 +15,11 @@ use disruptor_cluster::replication::Role;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::manage::blocking;
+use super::Shared;
+use super::access::Access;
+use super::blocking::blocking;
+use super::extract::{Path, Payload, Query};
 use super::problem::{ApiError, OtherResponses, json};
-use super::{Access, Path, Payload, Query, Shared};
 use crate::app::App;
 use crate::cluster::Cluster;
 

@@ -14,6 +14,9 @@ use tokio::task::JoinSet;
 use super::socket::Socket;
 use crate::util::lock;
 
+/// The memory of a connection: its task, the first buffers of hyper or of a WebSocket, and a small request.
+pub(super) const CONNECTION_BYTES: usize = 26 << 10;
+
 /// The size of hyper's first read buffer. Hyper doubles the buffer whenever a read fills it.
 const FIRST_BUFFER_BYTES: usize = 8 << 10;
 

@@ -14,13 +14,15 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use utoipa::{IntoParams, ToSchema};
 
+use super::Shared;
+use super::blocking::{blocking, wait_for_notes};
+use super::extract::{Count, Path, Payload, Query};
 use super::groups::{change, find_group, find_writable};
 use super::headers::prefers_json;
-use super::manage::blocking;
+use super::lookup::{find, find_led};
 use super::object::expect_empty;
+use super::ownership::check_resend;
 use super::problem::{ApiError, OtherResponses, json};
-use super::service::check_resend;
-use super::{Count, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
 use crate::letters::{ALL_STAGES, EventId, Known, Settlement, dead_letters, scope};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;

@@ -19,7 +19,7 @@ use futures_util::StreamExt;
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 
-use super::access::ServedBy;
+use super::access::{Caller, ServedBy};
 use super::body::refuse;
 use super::connection::Connection;
 use super::headers::{
@@ -69,10 +69,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often a request polls while it waits for a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The address of the client that has sent a request.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Caller(pub(super) IpAddr);
 
 /// Whether this request pulls events from a consumer group.
 pub(super) fn is_pull(uri: &Uri) -> bool {

@@ -1,6 +1,6 @@
 //! The headers that the `http` crate has no names for.
 
-use axum::http::header::{ACCEPT, ETAG};
+use axum::http::header::{ACCEPT, CONTENT_TYPE, ETAG};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::content::JSON;
@@ -77,6 +77,13 @@ pub(super) fn prefers_json(headers: &HeaderMap) -> bool {
 pub(super) fn prefers_event_stream(headers: &HeaderMap, offers_json: bool) -> bool {
     let other = weight(headers, NDJSON).max(if offers_json { weight(headers, JSON) } else { 0.0 });
     listed_weight(headers, EVENT_STREAM).is_some_and(|own| own > 0.0 && own >= other)
+}
+
+/// Whether a request's body holds CloudEvents together with their attributes.
+pub(super) fn is_structured(headers: &HeaderMap) -> bool {
+    const PREFIX: &[u8] = b"application/cloudevents";
+    let start = headers.get(CONTENT_TYPE).and_then(|media| media.as_bytes().get(..PREFIX.len()));
+    start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
 }
 
 /// Returns the `ETag` of a pipeline whose last event has this sequence.

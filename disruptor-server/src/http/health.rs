@@ -9,8 +9,11 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use disruptor_api::{Health, HealthStatus, PipelineState, Version, build};
 
+use super::Shared;
+use super::access::Access;
+use super::extract::Path;
+use super::lookup::{find, is_replicated};
 use super::problem::{ApiError, OtherResponses, json};
-use super::{Access, Path, Shared, find, is_replicated};
 use crate::observe::{CLUSTER, HttpMetrics};
 
 /// Check the health of the server and all its pipelines

@@ -1,44 +1,33 @@
 //! Accepts connections, and dispatches their requests.
 
-use std::convert::Infallible;
+mod cors;
+mod linger;
+mod with_hyper;
+
 use std::future::poll_fn;
-use std::io::Cursor;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::body::{Body, Bytes, HttpBody};
-use axum::http::header::{CONNECTION, EXPECT};
-use axum::http::{HeaderValue, Method, Request, StatusCode};
-use axum::response::Response;
 use disruptor_api::Code;
 use disruptor_engine::memory::Use;
 use disruptor_engine::system::Limit;
 use futures_util::FutureExt;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::{Service, service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::answer::answer;
-use super::connection::{Connection, Input};
-use super::forward::Caller;
-use super::linger::{self, Unread};
+use super::connection::{CONNECTION_BYTES, Connection};
 use super::problem::ApiError;
 use super::socket::Socket;
-use super::{Access, Shared, body, cors, guard, quick};
-use crate::clients::Client;
+use super::{Shared, body, quick};
 use crate::tls::Acceptor;
-use crate::util::lock;
+use with_hyper::serve_with_hyper;
 
 /// The timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,21 +39,8 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_millis(250);
 /// descriptors.
 const SPARE_REFUSALS: usize = 8;
 
-/// How long a reader has to receive its last events when the server stops.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The memory of a connection: its task, the first buffers of hyper or of a WebSocket, and a small request.
-pub(super) const CONNECTION_BYTES: usize = 26 << 10;
-
 /// The additional memory of a TLS session.
 const TLS_BYTES: usize = 24 << 10;
-
-/// The maximum size of a request's line and headers.
-const MAX_HEAD_BYTES: usize = 64 << 10;
-
-/// The server skips an unread body up to this size, as the fast path does. After a larger one, the response
-/// announces that the connection closes.
-const MAX_SKIPPED_BYTES: u64 = 32 << 10;
 
 /// How often the server logs that an OS limit prevents it from accepting connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -212,106 +188,4 @@ where
     }
     // A WebSocket may still be open. It closes itself when the server stops.
     let _ = ended.await;
-}
-
-/// Serves a connection with hyper. `begun` holds the bytes that the fast path has already read. Returns
-/// whether the client may still be sending a request that has been answered.
-async fn serve_with_hyper<S>(
-    begun: Bytes,
-    stream: S,
-    app: &Shared,
-    client: &Client,
-    router: Router,
-    connection: Connection,
-) -> bool
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (rest, writer) = tokio::io::split(stream);
-    let input = Input::new(Cursor::new(begun).chain(rest), &app.memory.client(client.address));
-    let stream = tokio::io::join(input.clone(), writer);
-    let service = TowerToHyperService::new(router);
-    let (reads, unread) = (AtomicBool::new(false), &Unread::default());
-    let (input, connection) = (&input, &connection);
-    let stalled = &Mutex::new(None::<Pin<Box<dyn Future<Output = ()> + Send>>>);
-    let route = |mut request: Request<Body>, caller: Caller, access: Access| {
-        request.extensions_mut().insert(access);
-        request.extensions_mut().insert(caller);
-        service.call(request).map(|Ok::<_, Infallible>(response)| response)
-    };
-    let respond = |request| answer(app, client, request, Instant::now(), route);
-    let answer = service_fn(|request: Request<Incoming>| {
-        // Relaxed: only this connection's task uses it.
-        reads.store(*request.method() == Method::GET, Ordering::Relaxed);
-        connection.begin_request();
-        input.expect_head(false);
-        let is_small = request.body().size_hint().exact().is_some_and(|bytes| bytes <= MAX_SKIPPED_BYTES);
-        // Reading would ask a waiting client to send its body.
-        let may_skip = is_small && !request.headers().contains_key(EXPECT);
-        let mut request = request.map(|body| unread.watch(body, may_skip));
-        request.extensions_mut().insert(connection.clone());
-        async move {
-            // Box the rare futures, so that the futures of all other requests stay small.
-            let mut response: Response = if guard::has_allowed_origin(app, request.headers()) {
-                Box::pin(cors::serve(request, respond)).await
-            } else {
-                respond(request).await
-            };
-            if let Some(body) =
-                unread.take_dropped().filter(|_| response.status() != StatusCode::REQUEST_TIMEOUT)
-            {
-                Box::pin(unread.skip(body)).await;
-            }
-            // After a complete response, the next bytes from the client are a request head. During a streamed
-            // response or a WebSocket, they may instead be the rest of the request body or messages.
-            let is_complete = response.body().size_hint().exact().is_some();
-            let has_ended = is_complete && response.status() != StatusCode::SWITCHING_PROTOCOLS;
-            input.expect_head(has_ended);
-            if has_ended {
-                connection.keep_open();
-                if unread.get() {
-                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-                }
-            } else if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                // All further input belongs to the WebSocket.
-                unread.set(false);
-            }
-            if let Some(unsent) = response.extensions().get::<body::Unsent>() {
-                *lock(stalled) = Some(Box::pin(unsent.clone().stalled(app.settings().limits.pause.0)));
-            }
-            Ok::<_, Infallible>(response)
-        }
-    });
-    let mut http = http1::Builder::new();
-    http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
-    http.max_header_size(MAX_HEAD_BYTES);
-    let mut served = pin!(http.serve_connection(TokioIo::new(stream), answer).with_upgrades());
-    let has_ended = poll_fn(|context| {
-        // A broken connection isn't logged, because it affects only the client, and the client sees the error
-        // itself.
-        if let Poll::Ready(result) = served.as_mut().poll(context) {
-            // Hyper responds by itself to a head that is invalid or too large, and leaves the rest unread.
-            unread.set(unread.get() || result.is_err_and(|error| error.is_parse()));
-            Poll::Ready(true)
-        } else if connection.is_abandoned(input, context)
-            || lock(stalled).as_mut().is_some_and(|stalled| stalled.as_mut().poll(context).is_ready())
-        {
-            Poll::Ready(true)
-        } else if app.is_stopping() {
-            Poll::Ready(false)
-        } else {
-            Poll::Pending
-        }
-    });
-    if !has_ended.await {
-        served.as_mut().graceful_shutdown();
-        if reads.load(Ordering::Relaxed) {
-            // A reader that doesn't drain its response would delay the shutdown. The reader can resume from
-            // its last sequence later.
-            let _ = tokio::time::timeout(DRAIN_TIMEOUT, served).await;
-        } else {
-            let _ = served.await;
-        }
-    }
-    unread.get()
 }

@@ -1,5 +1,8 @@
 //! Creating, watching and deleting pipelines.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::header::{CONTENT_TYPE, LOCATION};
@@ -10,19 +13,21 @@ use disruptor_api::{
 };
 use disruptor_engine::config::{ConfigError, Document};
 use serde::Deserialize;
-use std::sync::Arc;
-use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
 
+use super::Shared;
+use super::access::Access;
+use super::blocking::{blocking, wait_for_notes};
+use super::extract::{Path, Payload, Query};
+use super::lookup::{find, find_led};
+use super::ownership::{check_deletion, check_switch};
 use super::problem::{ApiError, OtherResponses, json};
-use super::service::{check_deletion, check_switch};
-use super::{Access, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
 use crate::app::App;
 use crate::pipeline::Pipeline;
-use crate::pipelines::{Created, Hosted, OUTDATED, Refusal};
+use crate::pipelines::{Created, Hosted};
 
 /// How long a request waits for stages to finish their current events.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
     let stream = hosted.pipeline.stream();
@@ -46,29 +51,6 @@ fn shown_definition(hosted: &Hosted) -> serde_json::Value {
 pub(super) fn revision(hosted: &Hosted) -> String {
     let instance = hosted.instance.map(|instance| instance.to_string()).unwrap_or_default();
     crate::auth::digest(format!("{instance}{}", shown_definition(hosted)).as_bytes())[..16].to_owned()
-}
-
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> Self {
-        let plain = |failure: Self, help: Option<String>| help.into_iter().fold(failure, Self::help);
-        match refusal {
-            Refusal::Wrong(problems) => Self::problems(StatusCode::UNPROCESSABLE_ENTITY, problems),
-            Refusal::Conflict(it) => plain(Self::new(StatusCode::CONFLICT, it.text), it.help),
-            Refusal::Outdated => Self::new(StatusCode::PRECONDITION_FAILED, OUTDATED)
-                .help("read it again, and repeat your edit"),
-            Refusal::Later(it) => plain(Self::later(it.text), it.help),
-            Refusal::NoRoom(it) => plain(Self::new(StatusCode::INSUFFICIENT_STORAGE, it.text), it.help),
-            Refusal::Failed(it) => Self::problems(StatusCode::INTERNAL_SERVER_ERROR, vec![it]),
-        }
-    }
-}
-
-/// Runs a function that blocks on the disk, without holding up other requests.
-pub(super) async fn blocking<T: Send + 'static>(
-    run: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, ApiError> {
-    let failed = |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("this failed: {error}"));
-    tokio::task::spawn_blocking(run).await.map_err(failed)
 }
 
 /// Parses and validates a definition, so that every error has a line number. Masked secrets take their values

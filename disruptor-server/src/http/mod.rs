@@ -4,23 +4,28 @@ mod access;
 mod agents;
 mod answer;
 mod backup;
+mod blocking;
 mod body;
 mod change;
 mod cluster;
 mod conditions;
 mod connection;
-mod cors;
 mod dead;
+mod description;
 mod encoding;
+mod extract;
 mod forward;
 pub(crate) mod groups;
 mod guard;
 mod headers;
 mod health;
-mod linger;
+mod idempotency;
+mod last_event;
 mod listen;
+mod lookup;
 mod manage;
 mod object;
+mod ownership;
 mod page;
 mod problem;
 mod publish;
@@ -28,34 +33,26 @@ pub(crate) mod quick;
 mod read;
 mod service;
 mod socket;
+mod target;
 mod tickets;
-mod unused;
 mod upgrade;
 mod watch;
 
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
 use axum::Router;
-use axum::body::Bytes;
-use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::request::Parts;
 use axum::routing::get;
 use disruptor_api::Code;
-use disruptor_cluster::replication::Role;
-use disruptor_engine::PublishError;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use utoipa::OpenApi;
 
 use crate::app::App;
-use crate::pipelines::Hosted;
-use access::{Access, Line, Reach, Rule, Rules, ServedBy};
-use encoding::Encoded;
-pub(crate) use listen::serve;
+use access::{Line, Reach, Rule, Rules, ServedBy};
+use description::{AcceptJson, RenamedKeys, Token};
 use problem::ApiError;
+
+pub(crate) use listen::serve;
 
 type Shared = Arc<App>;
 
@@ -64,93 +61,6 @@ type OnLogged<'a> = &'a (dyn Fn() + Sync);
 
 /// The OpenAPI description, which is generated from the routes.
 const DESCRIPTION: &str = include_str!("../../openapi.json");
-
-/// How long a request waits for its change to be replicated.
-const NOTES_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The maximum number of alternatives that an error lists for an unknown name.
-const MAX_LISTED_NAMES: usize = 20;
-
-struct Token;
-
-impl utoipa::Modify for Token {
-    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
-        use utoipa::openapi::path::{ParameterBuilder, ParameterIn};
-        use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
-        let token = SecurityScheme::Http(HttpBuilder::new().scheme(HttpAuthScheme::Bearer).build());
-        api.components.get_or_insert_default().add_security_scheme("token", token);
-        let ticket = ParameterBuilder::new()
-            .name("ticket")
-            .parameter_in(ParameterIn::Query)
-            .description(Some("A ticket for this pipeline, in place of a token."))
-            .schema(Some(<String as utoipa::PartialSchema>::schema()))
-            .build();
-        let takes_ticket = |rule: &Rule| matches!(rule.reach, Reach::PipelineOrTicket | Reach::Service);
-        for (_, path, _) in LINES.iter().filter(|line| line.0 == "get" && takes_ticket(&line.2)) {
-            let operation = api.paths.paths.get_mut(*path).and_then(|path| path.get.as_mut());
-            operation
-                .expect("the route has this method")
-                .parameters
-                .get_or_insert_default()
-                .push(ticket.clone().into());
-        }
-    }
-}
-
-/// Adds the new names of keys, which the derived schemas lack.
-struct RenamedKeys;
-
-impl utoipa::Modify for RenamedKeys {
-    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
-        use utoipa::openapi::{RefOr, Schema};
-        let schemas = &mut api.components.get_or_insert_default().schemas;
-        for &(owner, old, new) in disruptor_api::renamed::KEYS {
-            let description = match schemas.get_mut(owner) {
-                Some(RefOr::T(Schema::Object(object))) => {
-                    object.properties.insert(new.to_owned(), object.properties[old].clone());
-                    &mut object.description
-                }
-                Some(RefOr::T(Schema::OneOf(variants))) => {
-                    let renamed = variants.items.iter().find_map(|variant| {
-                        let RefOr::T(Schema::Object(mut object)) = variant.clone() else { return None };
-                        let value = object.properties.remove(old)?;
-                        object.properties.insert(new.to_owned(), value);
-                        object.required = vec![new.to_owned()];
-                        Some(RefOr::T(Schema::Object(object)))
-                    });
-                    variants.items.extend(renamed);
-                    &mut variants.description
-                }
-                _ => continue,
-            };
-            let note = format!(" Requests accept `{new}` or its old name `{old}`. Responses use `{old}`.");
-            description.get_or_insert_default().push_str(&note);
-        }
-    }
-}
-
-/// Declares an `Accept` header on the routes that respond with NDJSON unless a client asks for JSON.
-/// Generated clients can parse only JSON, and most of them send only the headers that are declared.
-struct AcceptJson;
-
-impl utoipa::Modify for AcceptJson {
-    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
-        let header = serde_json::json!({
-            "name": "Accept",
-            "in": "header",
-            "required": false,
-            "description": "The format of the response. Without this header, the response is NDJSON.",
-            "schema": {"type": "string", "default": "application/json"},
-        });
-        for operation in api.paths.paths.values_mut().filter_map(|path| path.get.as_mut()) {
-            let content = &serde_json::json!(operation.responses)["200"]["content"];
-            if ["application/json", "application/x-ndjson"].iter().all(|media| content.get(media).is_some()) {
-                let header = serde_json::from_value(header.clone()).expect("a parameter");
-                operation.parameters.get_or_insert_default().push(header);
-            }
-        }
-    }
-}
 
 /// Declares the router and the OpenAPI description from one table. The server serves the description from a
 /// generated file, so the code that builds the description isn't linked into the binary.
@@ -299,144 +209,6 @@ fn unknown_route() -> ApiError {
 fn wrong_method() -> ApiError {
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "this route doesn't accept this method")
         .help("the Allow header lists the methods that it accepts")
-}
-
-/// Returns the pipeline with this name.
-fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
-    if let Some(hosted) = app.pipelines.get(name) {
-        return Ok(hosted);
-    }
-    // Ask before looking for a replica, which may appear at any moment.
-    let is_in_doubt = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
-    if let Some(problems) = app.pipelines.failure(name) {
-        return Err(ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems));
-    }
-    if is_replicated(app, name) {
-        return Err(ApiError::later(format!("this server's replica of `{name}` isn't open yet")));
-    }
-    if let Some(cluster) = app.cluster.as_ref().filter(|cluster| cluster.has_service(name)) {
-        let reason = cluster.problem().unwrap_or_else(|| "this server is joining the cluster".to_owned());
-        return Err(ApiError::later(format!("the service `{name}` hasn't started yet: {reason}")));
-    }
-    if is_in_doubt {
-        let problem = app.cluster.as_ref().and_then(|cluster| cluster.problem());
-        let cause = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
-        let text = format!("this server doesn't know yet which pipelines the cluster has{cause}");
-        return Err(ApiError::later(text));
-    }
-    Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
-        .code(Code::PipelineNotFound)
-        .help(CREATE_HELP))
-}
-
-const CREATE_HELP: &str = "create it with POST /api/v1/disruptor";
-
-/// Adds the pipelines that the caller may see to the error for an unknown pipeline.
-fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -> ApiError {
-    let names = app.pipelines.list().into_iter().map(|it| it.pipeline.spec().name.clone());
-    let names: Vec<_> = names.filter(|name| access.allows(app, name)).take(MAX_LISTED_NAMES + 1).collect();
-    if names.is_empty() || names.len() > MAX_LISTED_NAMES {
-        return failure;
-    }
-    failure.help(format!("{CREATE_HELP}, or choose from `{}`", names.join("`, `"))).known(names)
-}
-
-/// Returns a pipeline for a change that only its leader may make. A standby reaches this function only if the
-/// leader has just changed, or if the name is percent-encoded in the URL.
-fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
-    let hosted = find(app, name)?;
-    match app.cluster.as_ref().and_then(|cluster| cluster.status(name)) {
-        Some(status) if status.role != Role::Leader => Err(PublishError::Standby.into()),
-        _ => Ok(hosted),
-    }
-}
-
-fn is_replicated(app: &App, name: &str) -> bool {
-    app.cluster.as_ref().is_some_and(|cluster| cluster.status(name).is_some())
-}
-
-/// Waits until the notes that a request has saved are replicated, so that they survive a failover.
-fn wait_for_notes(hosted: &Hosted) -> Result<(), ApiError> {
-    if hosted.pipeline.stream().wait_for_notes(NOTES_TIMEOUT) {
-        return Ok(());
-    }
-    Err(ApiError::later(
-        "the change was applied here, but the replicas haven't confirmed it, so a failover may undo it",
-    )
-    .help("send the request again"))
-}
-
-/// The query of a request. Unknown parameters are errors, so that a misspelled one isn't silently ignored.
-struct Query<T>(T);
-
-impl<T: DeserializeOwned + Default, S: Sync> FromRequestParts<S> for Query<T> {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        if parts.uri.query().is_none_or(str::is_empty) {
-            return Ok(Self(T::default()));
-        }
-        axum::extract::Query::try_from_uri(&parts.uri)
-            .map(|axum::extract::Query(query)| Self(query))
-            .map_err(|error| ApiError::bad_request(error.body_text()).code(Code::InvalidParameter))
-    }
-}
-
-/// A non-negative number in a query. The OpenAPI description declares it as an `int64`.
-#[derive(Clone, Copy, Debug, Deserialize)]
-#[serde(try_from = "i64")]
-struct Count(u64);
-
-impl TryFrom<i64> for Count {
-    type Error = &'static str;
-
-    fn try_from(number: i64) -> Result<Self, Self::Error> {
-        u64::try_from(number).map(Self).map_err(|_| "the number can't be negative")
-    }
-}
-
-/// The path parameters of a request.
-struct Path<T>(T);
-
-impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T> {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let path = axum::extract::Path::from_request_parts(parts, state).await;
-        path.map(|axum::extract::Path(path)| Self(path))
-            .map_err(|error| ApiError::bad_request(error.body_text()).code(Code::InvalidParameter))
-    }
-}
-
-/// The complete body of a request that doesn't publish events, such as a pipeline definition.
-struct Payload(Bytes);
-
-const MAX_PAYLOAD_BYTES: u64 = 2 << 20;
-
-/// Each of these characters can add a node to the tree of a parsed definition. A TOML table is the largest
-/// node.
-const NODE_MARKS: &[u8] = b"{[,.=:\n";
-const NODE_BYTES: usize = 1536;
-
-impl FromRequest<Shared> for Payload {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
-        let caller = *request.extensions().get().expect("the connection has added the caller");
-        // The replacement data of a dead letter is an event, which isn't parsed into a tree. Neither
-        // is a request to a group.
-        let is_parsed = !matches!(request.uri().path().split('/').nth(5), Some("dead" | "groups"));
-        let mut memory =
-            body::BodyMemory::new(app, "", caller).decompressing(Encoded::of(request.headers())?);
-        let body = memory.read(request.into_body(), MAX_PAYLOAD_BYTES).await?;
-        let body =
-            body.ok_or_else(|| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;
-        if is_parsed {
-            let nodes = body.iter().filter(|byte| NODE_MARKS.contains(byte)).count();
-            memory.reserve(memory.bytes() + nodes * NODE_BYTES).await?;
-        }
-        Ok(Self(memory.attach_to(body)))
-    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,8 @@ use disruptor_engine::{CommitError, ConsumeError, Error, PublishError};
 use serde::Serialize;
 use utoipa::{IntoResponses, ToSchema};
 
+use crate::pipelines::{self, OUTDATED};
+
 /// Why a request failed. It is boxed, so that results stay small.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 #[schema(as = Failure)] // the name in released descriptions of the API
@@ -44,6 +46,11 @@ impl ApiError {
 
     pub(crate) fn bad_request(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, detail)
+    }
+
+    /// A parameter or a header has a value that the route can't use.
+    pub(crate) fn invalid_parameter(detail: impl Into<String>) -> Self {
+        Self::bad_request(detail).code(Code::InvalidParameter)
     }
 
     /// The events before `first` aren't available.
@@ -233,6 +240,23 @@ impl From<PublishError> for ApiError {
                     .help("send fewer events, or raise the pipeline's `size`")
             }
             error => Self::bad_request(error.to_string()),
+        }
+    }
+}
+
+impl From<pipelines::Refusal> for ApiError {
+    fn from(refusal: pipelines::Refusal) -> Self {
+        let plain = |failure: Self, help: Option<String>| help.into_iter().fold(failure, Self::help);
+        match refusal {
+            pipelines::Refusal::Wrong(problems) => Self::problems(StatusCode::UNPROCESSABLE_ENTITY, problems),
+            pipelines::Refusal::Conflict(it) => plain(Self::new(StatusCode::CONFLICT, it.text), it.help),
+            pipelines::Refusal::Outdated => Self::new(StatusCode::PRECONDITION_FAILED, OUTDATED)
+                .help("read it again, and repeat your edit"),
+            pipelines::Refusal::Later(it) => plain(Self::later(it.text), it.help),
+            pipelines::Refusal::NoRoom(it) => {
+                plain(Self::new(StatusCode::INSUFFICIENT_STORAGE, it.text), it.help)
+            }
+            pipelines::Refusal::Failed(it) => Self::problems(StatusCode::INTERNAL_SERVER_ERROR, vec![it]),
         }
     }
 }

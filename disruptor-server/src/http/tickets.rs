@@ -1,34 +1,28 @@
-//! Issues tickets, and moves the ticket of a request out of its URL.
+//! Issues tickets. The guard verifies them.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::extract::State;
-use axum::http::header::{AUTHORIZATION, CACHE_CONTROL};
-use axum::http::{HeaderValue, Request, StatusCode};
+use axum::http::StatusCode;
+use axum::http::header::CACHE_CONTROL;
 use axum::response::{IntoResponse, Response};
-use disruptor_api::{Code, Ticket, build};
+use disruptor_api::{Ticket, build};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use super::Shared;
 use super::access::Access;
-use super::manage::blocking;
+use super::blocking::blocking;
+use super::extract::{Count, Path, Payload, Query};
+use super::guard::ticket_purpose;
+use super::lookup::{find, is_replicated, service_of};
 use super::problem::{ApiError, OtherResponses, json};
-use super::{Count, Path, Payload, Query, Shared, find, is_replicated, service};
 use crate::auth::Grant;
 
 const DEFAULT_TTL_SECONDS: u64 = 300;
 const MAX_TTL_SECONDS: u64 = 24 * 3_600;
 const MAX_SUBJECT_BYTES: usize = 256;
-
-/// The scheme of an `Authorization` header that carries a ticket.
-pub(super) const SCHEME: &str = "Ticket";
-
-/// Returns what a ticket is signed for. A ticket for reading must not open a service's connection, which can
-/// write.
-pub(super) fn purpose(pipeline: &str, connects: bool) -> String {
-    if connects { format!("{pipeline}/connect") } else { pipeline.to_owned() }
-}
 
 /// The lifetime and the purpose of a ticket.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
@@ -79,7 +73,7 @@ pub(super) async fn create_ticket(
     let ttl = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
     if !(1..=MAX_TTL_SECONDS).contains(&ttl) {
         let detail = format!("`ttl` must be from 1 to {MAX_TTL_SECONDS} seconds");
-        return Err(ApiError::bad_request(detail).code(Code::InvalidParameter));
+        return Err(ApiError::invalid_parameter(detail));
     }
     let grant = match &query.subject {
         Some(subject) => Some(issuer(access, subject)?),
@@ -88,13 +82,13 @@ pub(super) async fn create_ticket(
     // A replica is closed for a moment during a failover, which is when browsers need new tickets.
     if !is_replicated(&app, &pipeline) {
         let hosted = find(&app, &pipeline)?;
-        query.subject.as_ref().map(|_| service::service_of(&hosted)).transpose()?;
+        query.subject.as_ref().map(|_| service_of(&hosted)).transpose()?;
     }
     // Round up, so that the ticket is valid for at least `ttl`.
     let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + ttl + 1;
     let ticket = match grant {
         Some(grant) => {
-            let purpose = purpose(&pipeline, query.connect == Some(true) && query.subject.is_none());
+            let purpose = ticket_purpose(&pipeline, query.connect == Some(true) && query.subject.is_none());
             blocking(move || {
                 app.settings().ticket_keys.issue(&grant, (&purpose, query.subject.as_deref()), expiry)
             })
@@ -125,27 +119,7 @@ fn issuer(access: Access, subject: &str) -> Result<Arc<Grant>, ApiError> {
     if !(1..=MAX_SUBJECT_BYTES).contains(&subject.len()) || subject.contains(is_unclear) {
         let detail =
             format!("`subject` must have 1 to {MAX_SUBJECT_BYTES} bytes of UTF-8, and no control character");
-        return Err(ApiError::bad_request(detail)
-            .code(Code::InvalidParameter)
-            .help("use the id that the user has in your system"));
+        return Err(ApiError::invalid_parameter(detail).help("use the id that the user has in your system"));
     }
     Ok(grant)
-}
-
-/// Moves the query parameter `ticket` to the `Authorization` header, unless the request has a token.
-/// Handlers, errors and redirects then never see the ticket, and a request to the leader carries it like a
-/// token.
-pub(super) fn move_to_header<B>(request: &mut Request<B>) {
-    let Some(query) = request.uri().query().filter(|query| query.contains("ticket=")) else { return };
-    let (tickets, others): (Vec<_>, Vec<_>) = query.split('&').partition(|pair| pair.starts_with("ticket="));
-    let Some(ticket) = tickets.last().and_then(|pair| pair.strip_prefix("ticket=")) else { return };
-    let header = HeaderValue::try_from(format!("{SCHEME} {ticket}"));
-    let uri = format!("{}?{}", request.uri().path(), others.join("&")).parse();
-    let (Ok(header), Ok(uri)) = (header, uri) else { return };
-    *request.uri_mut() = uri;
-    // A browser behind a proxy with a login may send the proxy's credentials in this header.
-    let sent = request.headers().get(AUTHORIZATION).and_then(|sent| sent.as_bytes().get(..7));
-    if !sent.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer ")) {
-        request.headers_mut().insert(AUTHORIZATION, header);
-    }
 }

@@ -13,7 +13,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
-use super::listen::CONNECTION_BYTES;
+use super::connection::CONNECTION_BYTES;
 use super::problem::ApiError;
 
 /// The headers of a handshake's request and response.

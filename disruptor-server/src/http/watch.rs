@@ -3,15 +3,16 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use disruptor_api::{
-    Alert, AlertOverrides, Code, HealthStatus, Overview, PipelineHistory, ServerHistory, Span,
-};
+use disruptor_api::{Alert, AlertOverrides, HealthStatus, Overview, PipelineHistory, ServerHistory, Span};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::manage::blocking;
+use super::Shared;
+use super::access::Access;
+use super::blocking::blocking;
+use super::extract::{Count, Path, Query};
+use super::lookup::find;
 use super::problem::{ApiError, OtherResponses, json};
-use super::{Access, Count, Path, Query, Shared, find};
 use crate::util::lock;
 
 /// List the active alerts
@@ -95,9 +96,7 @@ pub(super) struct HistoryQuery {
 impl HistoryQuery {
     fn points(&self) -> Result<Option<u64>, ApiError> {
         match self.points {
-            Some(Count(0)) => {
-                Err(ApiError::bad_request("`points` must be at least 1").code(Code::InvalidParameter))
-            }
+            Some(Count(0)) => Err(ApiError::invalid_parameter("`points` must be at least 1")),
             points => Ok(points.map(|points| points.0)),
         }
     }

@@ -13,18 +13,20 @@ use disruptor_api::{Code, GroupList, GroupSettings, GroupStart, GroupStatus, Rew
 use disruptor_engine::{Group, GroupError, GroupOptions, PublishError, Start, Stream};
 use utoipa::IntoParams;
 
-pub(super) use pull::*;
-pub(super) use report::*;
-
-use super::manage::blocking;
+use super::Shared;
+use super::access::Access;
+use super::blocking::{NOTES_TIMEOUT, blocking};
+use super::extract::{Path, Payload};
+use super::lookup::{MAX_LISTED_NAMES, check_stage, find, find_led};
 use super::object::parse;
 use super::problem::{ApiError, OtherResponses, json};
-use super::publish::check_stage;
-use super::{Access, MAX_LISTED_NAMES, NOTES_TIMEOUT, Path, Payload, Shared, find, find_led};
 use crate::app::App;
 use crate::cluster::export_groups;
 use crate::pipeline::groups::{status, statuses};
 use crate::pipelines::{Hosted, Pipelines};
+
+pub(super) use pull::*;
+pub(super) use report::*;
 
 /// How often expired leases are ended while no worker pulls.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,7 +46,7 @@ impl From<GroupError> for ApiError {
         let detail = error.to_string();
         match error {
             GroupError::Unknown { .. } => Self::new(StatusCode::NOT_FOUND, detail).code(Code::GroupNotFound),
-            GroupError::Invalid { .. } => Self::bad_request(detail).code(Code::InvalidParameter),
+            GroupError::Invalid { .. } => Self::invalid_parameter(detail),
             GroupError::NoUpstream { .. } => Self::new(StatusCode::CONFLICT, detail),
             GroupError::Standby => PublishError::Standby.into(),
             GroupError::Closed => Self::later("the pipeline is closing, for example to change its leader")

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
-use disruptor_api::{Code, TimeSpan};
+use disruptor_api::TimeSpan;
 use disruptor_engine::memory::{Reservation, Use};
 use disruptor_engine::{Event, Group, PullChoice, Pulled};
 use serde::Deserialize;
@@ -17,12 +17,13 @@ use tokio::time::Instant;
 use utoipa::IntoParams;
 
 use super::{Names, change, find_group, find_writable};
+use crate::http::Shared;
+use crate::http::access::Caller;
 use crate::http::body::{refuse, with_reservation};
 use crate::http::connection::Connection;
-use crate::http::forward::Caller;
+use crate::http::extract::{Count, Path, Payload, Query};
 use crate::http::object::expect_empty;
 use crate::http::problem::{ApiError, OtherResponses};
-use crate::http::{Count, Path, Payload, Query, Shared};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 use crate::services::is_log;
@@ -64,16 +65,15 @@ pub(in crate::http) struct PullQuery {
 
 impl PullQuery {
     fn parse(&self) -> Result<(usize, Duration), ApiError> {
-        let wrong = |detail: &str| ApiError::bad_request(detail).code(Code::InvalidParameter);
         let max = self.max.map_or(DEFAULT_EVENTS, |max| max.0.min(MAX_EVENTS));
         if max == 0 {
-            return Err(wrong("`max` is 0").help("ask for at least one event"));
+            return Err(ApiError::invalid_parameter("`max` is 0").help("ask for at least one event"));
         }
         let text = self.wait.as_deref().unwrap_or("0");
         let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
         let wait = seconds.or_else(|| text.parse().ok().map(|TimeSpan(wait)| wait));
         let wait = wait.filter(|wait| *wait <= MAX_WAIT).ok_or_else(|| {
-            wrong("`wait` isn't a time between 0 and 300 seconds")
+            ApiError::invalid_parameter("`wait` isn't a time between 0 and 300 seconds")
                 .help("write it like `wait=2` or `wait=0.5`")
         })?;
         Ok((max as usize, wait))

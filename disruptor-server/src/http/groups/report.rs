@@ -7,9 +7,10 @@ use disruptor_api::{Accepted, Ack, Extension, Nack, Rejection, build};
 use disruptor_engine::{Group, GroupError, Sequence};
 
 use super::{Names, change, find_group, find_writable};
+use crate::http::Shared;
+use crate::http::extract::{Path, Payload};
 use crate::http::object::parse;
 use crate::http::problem::{ApiError, OtherResponses, json};
-use crate::http::{Path, Payload, Shared};
 
 const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42]}"#;
 

@@ -7,10 +7,12 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use disruptor_api::Published;
 
-use super::{ConditionHeaders, OtherResponses, PublishHeaders, PublishQuery, publish_to};
-use crate::http::forward::Caller;
-use crate::http::problem::ApiError;
-use crate::http::{Path, Query, Shared};
+use super::publish_to;
+use super::query::{ConditionHeaders, PublishHeaders, PublishQuery};
+use crate::http::Shared;
+use crate::http::access::Caller;
+use crate::http::extract::{Path, Query};
+use crate::http::problem::{ApiError, OtherResponses};
 
 /// Publish several events
 ///

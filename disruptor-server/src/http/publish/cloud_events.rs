@@ -16,9 +16,9 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
-use super::envelope::{MAX_FIELD_CHARS, invalid};
-use super::{Media, PublishQuery};
-use crate::http::headers::CLOUD_EVENT_PREFIX;
+use super::media::Media;
+use super::query::{MAX_FIELD_CHARS, PublishQuery};
+use crate::http::headers::{CLOUD_EVENT_PREFIX, is_structured};
 use crate::http::problem::ApiError;
 
 /// The memory that [`CloudFields`] need, besides the strings that they copy from the event.
@@ -78,9 +78,8 @@ impl Identity<'_> {
         for (name, text) in [("key", key.unwrap_or_default()), ("kind", kind)] {
             if text.chars().count() > MAX_FIELD_CHARS {
                 let detail = format!("the {name} of a CloudEvent has more than {MAX_FIELD_CHARS} characters");
-                return Err(
-                    invalid(detail).help(format!("shorten the attribute, or add the parameter `{name}`"))
-                );
+                return Err(ApiError::invalid_parameter(detail)
+                    .help(format!("shorten the attribute, or add the parameter `{name}`")));
             }
         }
         let texts = [Some(&*self.source), Some(&*self.id), Some(&*self.kind), self.subject.as_deref(), key];
@@ -120,13 +119,6 @@ fn decode_header(value: &[u8]) -> Option<String> {
     String::from_utf8(percent_decode(value).collect()).ok()
 }
 
-/// Whether a request's body holds CloudEvents together with their attributes.
-pub(in crate::http) fn is_structured(headers: &HeaderMap) -> bool {
-    const PREFIX: &[u8] = b"application/cloudevents";
-    let start = headers.get(CONTENT_TYPE).and_then(|media| media.as_bytes().get(..PREFIX.len()));
-    start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
-}
-
 impl Mode {
     /// Returns `None` if the request doesn't carry CloudEvents.
     pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
@@ -140,12 +132,12 @@ impl Mode {
         let mut attributes = Attributes::default();
         let mut add = |header: &str, name: &str, value: Option<&str>| {
             let value = value.ok_or_else(|| {
-                invalid(format!("the header `{header}` isn't UTF-8"))
+                ApiError::invalid_parameter(format!("the header `{header}` isn't UTF-8"))
                     .help("percent-encode the UTF-8 bytes of the value")
             })?;
-            attributes
-                .add(name, value)
-                .map_err(|error| invalid(format!("the header `{header}` is invalid: {error}")))
+            attributes.add(name, value).map_err(|error| {
+                ApiError::invalid_parameter(format!("the header `{header}` is invalid: {error}"))
+            })
         };
         for (header, value) in headers {
             // The binding takes `datacontenttype` from Content-Type.
@@ -159,7 +151,7 @@ impl Mode {
         }
         let is_missing = |name: &&str| attributes.get(name).is_none_or(str::is_empty);
         if let Some(name) = ["id", "source", "type"].into_iter().find(is_missing) {
-            return Err(invalid(format!("the CloudEvent has no header `ce-{name}`"))
+            return Err(ApiError::invalid_parameter(format!("the CloudEvent has no header `ce-{name}`"))
                 .help("send `ce-specversion`, `ce-id`, `ce-source` and `ce-type`"));
         }
         Ok(Some(Self::Binary(attributes)))

@@ -4,10 +4,9 @@ use axum::http::header::IF_MATCH;
 use axum::http::{HeaderMap, StatusCode};
 use disruptor_engine::{Condition, Sequence};
 
-use super::PublishQuery;
-use super::envelope::invalid;
+use super::query::PublishQuery;
+use crate::http::last_event::LastEvent;
 use crate::http::problem::ApiError;
-use crate::http::read::LastEvent;
 use crate::pipelines::Hosted;
 
 /// What a request expects the last event to be.
@@ -28,16 +27,19 @@ impl Expectation {
     pub(super) fn parse(query: &PublishQuery, headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let Some(expect) = &query.expect else { return Ok(Self::of_header(headers)) };
         if headers.contains_key(IF_MATCH) {
-            return Err(invalid("the request has both `expect` and If-Match").help("send only one of them"));
+            return Err(ApiError::invalid_parameter("the request has both `expect` and If-Match")
+                .help("send only one of them"));
         }
         if query.key.is_none() {
             let help = "add `key`, or use the header If-Match for a condition on the whole pipeline";
-            return Err(invalid("`expect` needs a `key`").help(help));
+            return Err(ApiError::invalid_parameter("`expect` needs a `key`").help(help));
         }
         match parse_event(expect) {
             Some(last) => Ok(Some(Self::Key(last))),
             None if expect == "none-retained" => Ok(Some(Self::NoRetainedEvent)),
-            None => Err(invalid("`expect` must be a sequence, SEQUENCE@TIME, `none` or `none-retained`")),
+            None => Err(ApiError::invalid_parameter(
+                "`expect` must be a sequence, SEQUENCE@TIME, `none` or `none-retained`",
+            )),
         }
     }
 

@@ -2,29 +2,24 @@
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
-use disruptor_api::Code;
 use disruptor_decode::{Events, Part};
 use disruptor_engine::{Attributes, IdempotencyKey, Message, Next, PublishError, Receipt};
 
 use super::cloud_events::{CloudFields, FIELDS_BYTES, Mode};
 use super::condition::Expectation;
-use super::{Media, PublishQuery};
+use super::media::Media;
+use super::progress::Sent;
+use super::query::{MAX_FIELD_CHARS, PublishQuery};
 use crate::content;
 use crate::http::body::BodyMemory;
-use crate::http::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_PART};
+use crate::http::headers::IDEMPOTENCY_PART;
+use crate::http::idempotency::idempotency_key;
 use crate::http::problem::ApiError;
 use crate::inlet::messages;
 use crate::pipelines::{Claim, Hosted};
 
 /// The maximum number of events in a request with an `Idempotency-Key`.
 const MAX_EVENTS_WITH_KEY: u64 = 10_000;
-
-/// The prefixes of the ids that the server assigns to timers, resent dead letters, events from other
-/// pipelines and events from inputs.
-const RESERVED: [&str; 4] = ["timer/", "dead/", "route/", "input/"];
-
-/// The maximum length of a key and of the other fields of an event.
-pub(super) const MAX_FIELD_CHARS: usize = 1000;
 
 /// The fields that a request sets on all its events.
 #[derive(Clone, Debug)]
@@ -48,46 +43,14 @@ struct RequestKey {
     end: Next,
 }
 
-/// Events that were published to the queue, as the receipt of the last event and the event count.
-pub(super) type Sent = (Receipt, u64);
-
-pub(super) fn invalid(detail: impl Into<String>) -> ApiError {
-    ApiError::bad_request(detail).code(Code::InvalidParameter)
-}
-
-/// Returns the value of the header `Idempotency-Key`, if the request has a valid one.
-pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
-    let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
-    let Some(key) = keys.next().map(|key| key.to_str().unwrap_or_default()) else { return Ok(None) };
-    if keys.any(|other| other != key) {
-        return Err(invalid("the request has several Idempotency-Keys").help("send one"));
-    }
-    check_key(key).map(Some)
-}
-
-/// Returns the key in the value of an `Idempotency-Key` header.
-pub(in crate::http) fn check_key(key: &str) -> Result<&str, ApiError> {
-    // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
-    // forms.
-    let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
-    let key = quoted.filter(|key| !key.is_empty()).unwrap_or(key);
-    if !(1..=MAX_FIELD_CHARS).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let detail = "the Idempotency-Key must have 1 to 1,000 ASCII characters, and no spaces";
-        return Err(invalid(detail));
-    }
-    if let Some(reserved) = RESERVED.iter().find(|reserved| key.starts_with(**reserved)) {
-        let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
-        return Err(invalid(detail).help("add a prefix of your own"));
-    }
-    Ok(key)
-}
-
 impl RequestKey {
     fn parse(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let part = headers.get(IDEMPOTENCY_PART);
         let key = match (idempotency_key(headers)?, part) {
             (None, None) => return Ok(None),
-            (None, Some(_)) => return Err(invalid("Idempotency-Part needs an Idempotency-Key")),
+            (None, Some(_)) => {
+                return Err(ApiError::invalid_parameter("Idempotency-Part needs an Idempotency-Key"));
+            }
             (Some(key), _) => key,
         };
         let Some(part) = part else {
@@ -105,7 +68,7 @@ impl RequestKey {
         };
         let detail =
             "Idempotency-Part must be `more`, `last` or `unknown`, and the key must end in `-NUMBER`";
-        parse().map(Some).ok_or_else(|| invalid(detail))
+        parse().map(Some).ok_or_else(|| ApiError::invalid_parameter(detail))
     }
 
     /// Returns the idempotency key for a run of `events` events. `before` is the number of earlier events in
@@ -129,11 +92,15 @@ impl Envelope {
             [("key", key), ("kind", kind), ("correlation", correlation), ("causation", causation)]
         {
             if text.as_ref().is_some_and(|text| text.chars().count() > MAX_FIELD_CHARS) {
-                return Err(invalid(format!("`{name}` has more than {MAX_FIELD_CHARS} characters")));
+                return Err(ApiError::invalid_parameter(format!(
+                    "`{name}` has more than {MAX_FIELD_CHARS} characters"
+                )));
             }
         }
         if correlation.as_ref().is_some_and(|id| id.starts_with("\0attributes")) {
-            return Err(invalid("`correlation` can't begin with a NUL character and `attributes`"));
+            return Err(ApiError::invalid_parameter(
+                "`correlation` can't begin with a NUL character and `attributes`",
+            ));
         }
         let (key, expectation) = (RequestKey::parse(headers)?, Expectation::parse(&query, headers)?);
         Ok(Self { query, key, expectation, cloud_mode: None, cloud_fields: Vec::new(), content_type: None })

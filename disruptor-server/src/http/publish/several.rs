@@ -15,12 +15,18 @@ use serde::Deserialize;
 use serde::de::{Deserializer, Error, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::{Envelope, Layout, PublishHeaders, PublishQuery, decode, read_all, store};
-use crate::http::forward::{Caller, Leader};
+use super::decode::{Layout, decode};
+use super::envelope::Envelope;
+use super::query::{PublishHeaders, PublishQuery};
+use super::store::store;
+use crate::http::Shared;
+use crate::http::access::{Access, Caller};
+use crate::http::body::read_all;
+use crate::http::extract::Query;
+use crate::http::forward::Leader;
 use crate::http::headers::DRY_RUN;
+use crate::http::ownership::find_writable;
 use crate::http::problem::{ApiError, OtherResponses, json};
-use crate::http::service::find_writable;
-use crate::http::{Access, Query, Shared};
 
 /// The maximum number of pipelines in one request.
 const MAX_PIPELINES: usize = 100_000;

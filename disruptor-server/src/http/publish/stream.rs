@@ -12,11 +12,13 @@ use disruptor_engine::{Next, Receipt};
 use futures_util::future::{Either, select};
 use tokio::sync::{mpsc, watch};
 
-use super::{Envelope, Progress, Sent, committed};
+use super::envelope::Envelope;
+use super::progress::{Progress, Sent, acknowledge, committed};
+use super::store::take_turn;
 use crate::http::Shared;
+use crate::http::access::Caller;
 use crate::http::body::{BodyMemory, COPIES};
 use crate::http::encoding::Encoded;
-use crate::http::forward::Caller;
 use crate::http::headers::UNBUFFERED;
 use crate::http::problem::ApiError;
 use crate::pipelines::Hosted;
@@ -46,7 +48,7 @@ pub(super) async fn publish_lines(
     (body, encoded): (Body, Option<Box<Encoded>>),
     acknowledges: bool,
 ) -> Result<Response, ApiError> {
-    let turn = super::take_turn(&hosted)?;
+    let turn = take_turn(&hosted)?;
     let (sender, mut state) = watch::channel(State::default());
     let linger = if acknowledges { Duration::ZERO } else { LINGER };
     let app = Arc::clone(app);
@@ -58,7 +60,7 @@ pub(super) async fn publish_lines(
     };
     if !acknowledges {
         work.await;
-        return result(&state.borrow()).map(|progress| super::acknowledge(&progress.to_published()));
+        return result(&state.borrow()).map(|progress| acknowledge(&progress.to_published()));
     }
     tokio::spawn(work);
     // Delay the response until the first events are acknowledged or the request fails, so that an early

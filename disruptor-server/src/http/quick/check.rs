@@ -13,7 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 
-use super::take_request;
+use super::parse::take_request;
 
 /// A request's method, target and version, its headers, and its body if the body is complete.
 type Parsed = (String, HeaderMap, Option<Bytes>);

@@ -9,14 +9,15 @@ use std::time::Instant;
 use axum::response::IntoResponse;
 use futures_util::future::BoxFuture;
 
-use super::MAX_HEADERS;
 use super::output::{Answer, collect};
+use super::parse::MAX_HEADERS;
 use crate::app::{App, Policy};
 use crate::clients::Client;
 use crate::http::body::{COPIES, FREE_BYTES};
 use crate::http::guard::{self, Pass};
-use crate::http::publish::check_key;
-use crate::http::service::{self, Route};
+use crate::http::idempotency::check_key;
+use crate::http::service;
+use crate::http::target::{Route, find_route};
 use crate::traces;
 
 /// The effect of these headers depends only on their values and the settings, and they add nothing to a
@@ -131,7 +132,7 @@ impl Head {
         let target = read.strip_prefix(b"POST ")?.split(|byte| *byte == b' ').next()?;
         // Other requests are recognised before their headers are parsed.
         let target = target.ends_with(b"/call").then(|| str::from_utf8(target).ok())??;
-        let (service, Route::Call) = service::find_route(target)? else { return None };
+        let (service, Route::Call) = find_route(target)? else { return None };
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);
         let parsed = request.parse(&read[..read.len().min(MAX_HEAD_BYTES)]).ok()?;
@@ -183,7 +184,7 @@ impl Head {
 mod tests {
     use bytes::BytesMut;
 
-    use super::super::take_request;
+    use super::super::parse::take_request;
     use super::*;
 
     fn call(key: &str, headers: &str, body: &str) -> String {

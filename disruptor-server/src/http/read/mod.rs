@@ -22,20 +22,21 @@ use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
+use super::Shared;
+use super::access::Caller;
 use super::conditions::Volatile;
 use super::connection::Connection;
-use super::forward::Caller;
+use super::extract::{Count, Path, Query};
 use super::headers::{
     INSTANCE, LAST_EVENT_ID, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json,
     wants_lines,
 };
+use super::last_event::LastEvent;
+use super::lookup::{check_stage, find};
 use super::problem::{ApiError, OtherResponses};
-use super::{Count, Path, Query, Shared, find};
-use crate::http::publish::check_stage;
 use crate::lines::{Frame, Writer};
 use outlet::Outlet;
 use reading::{End, Reading, Step, id_block};
-pub(super) use resume::LastEvent;
 
 /// The number of bytes that are sent at a time.
 const WRITE_BYTES: usize = 128 << 10;
@@ -184,7 +185,7 @@ pub(super) async fn read(
         Start::First | Start::Live => first,
     };
     if wanted < first {
-        return Err(super::service::gone(&app, &hosted, wanted, first));
+        return Err(start::gone(&app, &hosted, wanted, first));
     }
     let consumer = hosted.pipeline.reader(query.after.as_deref(), Start::At(wanted))?;
     let consumer = query.key.iter().fold(consumer, |consumer, key| consumer.with_key(key));

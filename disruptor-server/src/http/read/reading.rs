@@ -15,8 +15,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
 use super::outlet::Outlet;
-use super::resume::LastEvent;
 use crate::app::App;
+use crate::http::last_event::LastEvent;
 use crate::http::problem::ApiError;
 use crate::lines::{Frame, Writer};
 use crate::pipeline::Reader;

@@ -1,92 +1,18 @@
-//! Determines where a reader resumes, and checks that the pipeline wasn't replaced in the meantime.
-//!
-//! A pipeline that is deleted and recreated restarts at sequence 0. A reader therefore identifies its last
-//! event by both sequence and time. These two values are the same on every replica, and survive changes to
-//! the definition. The server also adds the pipeline's [`Instance`], because a routed event has the same time
-//! in every pipeline.
-
-use std::fmt;
-use std::str::FromStr;
-use std::time::SystemTime;
+//! Checks that a reader resumes in the pipeline that it has read before, and not in a replacement.
 
 use axum::body::Body;
-use axum::http::header::ETAG;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
+use axum::http::{HeaderMap, Request, StatusCode};
 use disruptor_api::{Code, ServicePhase};
-use disruptor_engine::Sequence;
 
 use crate::http::Shared;
-use crate::http::forward::{Caller, Leader};
+use crate::http::access::Caller;
+use crate::http::forward::Leader;
 use crate::http::headers::LAST_EVENT_ID;
+use crate::http::last_event::LastEvent;
 use crate::http::problem::ApiError;
-use crate::pipelines::{Hosted, Instance};
-
-/// The last event that a reader has received: `41@2026-12-20T21:39:00.123456789Z`, or `41` if the event's
-/// time isn't known. Before the first event, the value is `-1`. The time may be followed by `~` and the
-/// instance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::http) struct LastEvent {
-    pub(in crate::http) sequence: Sequence,
-    pub(in crate::http) time: Option<SystemTime>,
-    pub(super) instance: Option<Instance>,
-}
-
-impl FromStr for LastEvent {
-    type Err = ApiError;
-
-    fn from_str(text: &str) -> Result<Self, ApiError> {
-        let parse = || {
-            let (text, instance) = match text.split_once('~') {
-                Some((text, instance)) => (text, Some(Instance::parse(instance)?)),
-                None => (text, None),
-            };
-            let (sequence, time) = match text.split_once('@') {
-                Some((sequence, time)) => (sequence, Some(humantime::parse_rfc3339(time).ok()?)),
-                None => (text, None),
-            };
-            Some(Self { sequence: sequence.parse().ok().filter(|sequence| *sequence >= -1)?, time, instance })
-        };
-        parse().ok_or_else(|| {
-            ApiError::bad_request("the last event's id must be a sequence, or SEQUENCE@TIME")
-                .code(Code::InvalidParameter)
-                .help("use the event's `sequence` and `time`, as in 41@2026-12-20T21:39:00.123456789Z")
-        })
-    }
-}
-
-impl fmt::Display for LastEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.sequence)?;
-        let Some(time) = self.time else { return Ok(()) };
-        write!(f, "@{}", humantime::format_rfc3339_nanos(time))?;
-        self.instance.map_or(Ok(()), |instance| write!(f, "~{instance}"))
-    }
-}
+use crate::pipelines::Hosted;
 
 impl LastEvent {
-    /// Returns the id of a committed event.
-    pub(in crate::http) fn of(hosted: &Hosted, sequence: Sequence) -> Self {
-        Self { sequence, time: hosted.time_of(sequence), instance: hosted.instance }
-    }
-
-    /// Returns the id as a strict `ETag`.
-    pub(in crate::http) fn to_tag(self) -> (HeaderName, HeaderValue) {
-        (ETAG, HeaderValue::try_from(format!("\"{self}\"")).expect("it is ASCII"))
-    }
-
-    /// Whether the id has a time, and names no event that this pipeline has committed.
-    pub(in crate::http) fn is_foreign_to(self, hosted: &Hosted) -> bool {
-        self.time.is_some_and(|time| {
-            self.sequence >= hosted.pipeline.stream().committed()
-                || self.instance.is_some_and(|instance| hosted.lacks(instance, self.sequence))
-                || hosted.time_of(self.sequence).is_some_and(|own| own != time)
-        })
-    }
-
-    pub(super) fn to_header(self) -> HeaderValue {
-        HeaderValue::try_from(self.to_string()).expect("it is ASCII")
-    }
-
     /// Rejects a reader whose last event doesn't belong to this pipeline.
     pub(super) async fn verify(
         self,

@@ -2,23 +2,21 @@
 
 use std::sync::Arc;
 
-use disruptor_api::{Code, parse_time};
-use disruptor_engine::{Sequence, Start};
+use disruptor_api::{Retention, parse_time};
+use disruptor_engine::{ConsumeError, Sequence, Start};
 
 use super::ReadQuery;
-use crate::http::manage::blocking;
+use crate::app::App;
+use crate::http::blocking::blocking;
 use crate::http::problem::ApiError;
 use crate::pipeline::Pipeline;
 use crate::pipelines::Hosted;
-use crate::services;
-
-fn invalid(detail: impl Into<String>) -> ApiError {
-    ApiError::bad_request(detail).code(Code::InvalidParameter)
-}
+use crate::services::{find_last_calls, is_log};
 
 pub(super) async fn find(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
     let since = query.since.as_deref().map(parse_time).transpose();
-    let since = since.map_err(|reason| invalid(format!("`since` is invalid: {reason}")))?;
+    let since =
+        since.map_err(|reason| ApiError::invalid_parameter(format!("`since` is invalid: {reason}")))?;
     let (start, last_events) = match query.from.as_deref() {
         None => (Start::First, None),
         Some("live") => return Ok(Start::At(hosted.pipeline.stream().committed())),
@@ -26,7 +24,7 @@ pub(super) async fn find(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Star
             Ok(from) if from < 0 => (Start::First, Some(from.unsigned_abs())),
             Ok(from) => (Start::At(from), None),
             Err(_) => {
-                return Err(invalid(
+                return Err(ApiError::invalid_parameter(
                     "`from` must be a sequence, `live`, or a negative number for the last events",
                 ));
             }
@@ -60,7 +58,24 @@ fn find_last(pipeline: &Pipeline, key: Option<&str>, count: u64) -> Result<Seque
     let end = stream.committed();
     Ok(match key {
         Some(key) => stream.last_of_key(key, count)?.unwrap_or(end),
-        None if services::is_log(pipeline.spec()) => services::find_last_calls(stream, count)?,
+        None if is_log(pipeline.spec()) => find_last_calls(stream, count)?,
         None => end.saturating_sub_unsigned(count).max(stream.first_sequence()?),
     })
+}
+
+/// Explains why a pipeline begins after the event that a reader wants. Retention is the only possible cause,
+/// unless the pipeline holds a service's outputs, which can begin at a snapshot.
+pub(super) fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiError {
+    let definition = hosted.pipeline.spec();
+    let is_outputs = definition.service.is_some() && !is_log(definition);
+    let is_clustered = app.cluster.is_some();
+    let cause = match definition.retention.unwrap_or_default() {
+        Retention::All if is_outputs => "this server started from a snapshot",
+        _ if is_outputs && is_clustered => "of retention, or because this server started from a snapshot",
+        _ => return ConsumeError::Gone { wanted, first }.into(),
+    };
+    let detail =
+        format!("output {wanted} isn't on this server: its outputs begin at {first} because {cause}");
+    let elsewhere = if is_clustered { "read from another server, or " } else { "" };
+    ApiError::gone(detail, first).help(format!("{elsewhere}skip the earlier outputs with ?from={first}"))
 }

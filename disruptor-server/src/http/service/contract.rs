@@ -4,9 +4,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use super::service_of;
+use crate::http::Shared;
+use crate::http::extract::Path;
+use crate::http::lookup::{find, service_of};
 use crate::http::problem::{ApiError, OtherResponses, json};
-use crate::http::{Path, Shared, find};
 
 /// Get a service's contract
 ///

@@ -9,12 +9,16 @@ use axum::response::Response;
 use disruptor_api::{AtSequence, ResumeChannel, ServicePhase, ServiceStatus, Upgrade};
 use disruptor_service::{CallError, Error};
 
-use super::{RECOVERY_TIMEOUT, Route, failure, service_of, wait_for_change};
+use super::failure::failure;
+use super::wait::{RECOVERY_TIMEOUT, wait_for_change};
 use crate::app::App;
-use crate::http::manage::blocking;
+use crate::http::Shared;
+use crate::http::blocking::blocking;
+use crate::http::extract::{Path, Payload};
+use crate::http::lookup::{find, service_of};
 use crate::http::object::parse;
 use crate::http::problem::{ApiError, OtherResponses, json};
-use crate::http::{Path, Payload, Shared, find};
+use crate::http::target::Route;
 use crate::services::Action;
 use crate::util::log;
 

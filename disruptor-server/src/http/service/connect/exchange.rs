@@ -19,9 +19,10 @@ use super::socket::{End, Socket};
 use super::{Peer, SERVICE_TIMEOUT, leadership};
 use crate::http::body::{COPIES, refuse};
 use crate::http::problem::ApiError;
-use crate::http::service::{
-    Route, check_size, check_timeout, failure, no_input, read_index, run_query, wait_for_change,
-};
+use crate::http::service::failure::failure;
+use crate::http::service::input::{check_size, check_timeout, no_input};
+use crate::http::service::wait::{read_index, run_query, wait_for_change};
+use crate::http::target::Route;
 use crate::services::{Calls, Changed, Encoding, QueryLimits, Replied};
 
 /// How long a client may be idle or not read, if the server is stopping or other requests need its memory.

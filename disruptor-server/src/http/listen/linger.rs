@@ -16,8 +16,8 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::socket::Socket;
 use crate::app::App;
+use crate::http::socket::Socket;
 use crate::util::lock;
 
 /// A client that is silent for this long has finished sending.

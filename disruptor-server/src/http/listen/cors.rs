@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use tower::{Layer, ServiceExt, service_fn};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 
-use super::headers::{INSTANCE, RESUME_ID, WARNING};
+use crate::http::headers::{INSTANCE, RESUME_ID, WARNING};
 
 /// How long a browser may cache the response to a preflight request.
 const MAX_AGE: Duration = Duration::from_secs(600);

@@ -8,14 +8,16 @@ use std::sync::LazyLock;
 
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, HeaderValue, Method, Request};
-use disruptor_api::Code;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::headers::{CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID};
-use super::problem::ApiError;
-use super::{DESCRIPTION, publish};
+use crate::http::DESCRIPTION;
+use crate::http::headers::{
+    CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID, is_structured,
+};
+use crate::http::problem::ApiError;
+use crate::http::target::takes_conditions;
 
 /// Parameters with which a client means to prevent a change, in lower case and without `_` or `-`.
 const SAFEGUARDS: [&str; 4] = ["dryrun", "expect", "lease", "revision"];
@@ -75,16 +77,12 @@ fn quote(name: &str) -> String {
     format!("`{}`", name.chars().take(MAX_NAME_CHARS).flat_map(char::escape_default).collect::<String>())
 }
 
-fn invalid(detail: String) -> ApiError {
-    ApiError::bad_request(detail).code(Code::InvalidParameter)
-}
-
 /// Returns a warning for each part of a request that will have no effect.
 pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiError> {
     let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
     check_transfer_coding(headers)?;
     let Some(operation) = Operation::find(method, path) else { return Ok(Vec::new()) };
-    let publishes = method == Method::POST && publish::takes_conditions(path);
+    let publishes = method == Method::POST && takes_conditions(path);
     let mut warnings = Vec::new();
     let mut warn = |text: String| {
         if warnings.len() < MAX_WARNINGS {
@@ -98,13 +96,16 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiErro
         if !operation.takes_parameter(&name) {
             if !method.is_safe() && SAFEGUARDS.contains(&&*name.to_lowercase().replace(['_', '-'], "")) {
                 let detail = format!("this route has no parameter {}, so nothing was changed", quote(&name));
-                return Err(invalid(detail).help("correct the parameter's name, or remove the parameter"));
+                return Err(ApiError::invalid_parameter(detail)
+                    .help("correct the parameter's name, or remove the parameter"));
             }
             warn(format!("this route has no parameter {}", quote(&name)));
         } else if percent_decode_str(value).decode_utf8().is_err() {
             // The query's parser replaces invalid bytes, which would make different keys equal.
             let detail = format!("the parameter {} isn't UTF-8", quote(&name));
-            return Err(invalid(detail).help("percent-encode the UTF-8 bytes of the value"));
+            return Err(
+                ApiError::invalid_parameter(detail).help("percent-encode the UTF-8 bytes of the value")
+            );
         } else if publishes && name == "timeout" && !pairs.clone().any(|(name, _)| name == "until") {
             warn("the parameter `timeout` has no effect without `until`".to_owned());
         }
@@ -113,7 +114,7 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiErro
         let is_unused = if name.as_str().starts_with(CLOUD_EVENT_PREFIX) {
             !publishes
                 || !headers.contains_key("ce-specversion")
-                || publish::is_structured(headers)
+                || is_structured(headers)
                 || name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE)
         } else if name == DRY_RUN {
             !publishes || !headers.contains_key(IDEMPOTENCY_KEY)
@@ -141,9 +142,10 @@ fn check_transfer_coding(headers: &HeaderMap) -> Result<(), ApiError> {
         |coding: &str| ["", "chunked", "identity"].iter().any(|it| coding.eq_ignore_ascii_case(it));
     match values.flat_map(|value| value.split(',')).map(str::trim).find(|coding| !is_known(coding)) {
         None => Ok(()),
-        Some(coding) => {
-            Err(invalid(format!("the server doesn't support the Transfer-Encoding {}", quote(coding)))
-                .help("declare compression in Content-Encoding"))
-        }
+        Some(coding) => Err(ApiError::invalid_parameter(format!(
+            "the server doesn't support the Transfer-Encoding {}",
+            quote(coding)
+        ))
+        .help("declare compression in Content-Encoding")),
     }
 }

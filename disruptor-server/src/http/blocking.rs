@@ -1,0 +1,30 @@
+//! The work of a handler that blocks its thread.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+
+use super::problem::ApiError;
+use crate::pipelines::Hosted;
+
+/// How long a request waits for its change to be replicated.
+pub(super) const NOTES_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs a function that blocks on the disk, without holding up other requests.
+pub(super) async fn blocking<T: Send + 'static>(
+    run: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    let failed = |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("this failed: {error}"));
+    tokio::task::spawn_blocking(run).await.map_err(failed)
+}
+
+/// Waits until the notes that a request has saved are replicated, so that they survive a failover.
+pub(super) fn wait_for_notes(hosted: &Hosted) -> Result<(), ApiError> {
+    if hosted.pipeline.stream().wait_for_notes(NOTES_TIMEOUT) {
+        return Ok(());
+    }
+    Err(ApiError::later(
+        "the change was applied here, but the replicas haven't confirmed it, so a failover may undo it",
+    )
+    .help("send the request again"))
+}

@@ -1,0 +1,86 @@
+//! The parts of the OpenAPI description that can't be derived from the handlers.
+
+use super::LINES;
+use super::access::{Reach, Rule};
+
+/// Declares the bearer token, and the parameter `ticket` of the routes that take one.
+pub(super) struct Token;
+
+impl utoipa::Modify for Token {
+    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
+        use utoipa::openapi::path::{ParameterBuilder, ParameterIn};
+        use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
+        let token = SecurityScheme::Http(HttpBuilder::new().scheme(HttpAuthScheme::Bearer).build());
+        api.components.get_or_insert_default().add_security_scheme("token", token);
+        let ticket = ParameterBuilder::new()
+            .name("ticket")
+            .parameter_in(ParameterIn::Query)
+            .description(Some("A ticket for this pipeline, in place of a token."))
+            .schema(Some(<String as utoipa::PartialSchema>::schema()))
+            .build();
+        let takes_ticket = |rule: &Rule| matches!(rule.reach, Reach::PipelineOrTicket | Reach::Service);
+        for (_, path, _) in LINES.iter().filter(|line| line.0 == "get" && takes_ticket(&line.2)) {
+            let operation = api.paths.paths.get_mut(*path).and_then(|path| path.get.as_mut());
+            operation
+                .expect("the route has this method")
+                .parameters
+                .get_or_insert_default()
+                .push(ticket.clone().into());
+        }
+    }
+}
+
+/// Adds the new names of keys, which the derived schemas lack.
+pub(super) struct RenamedKeys;
+
+impl utoipa::Modify for RenamedKeys {
+    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
+        use utoipa::openapi::{RefOr, Schema};
+        let schemas = &mut api.components.get_or_insert_default().schemas;
+        for &(owner, old, new) in disruptor_api::renamed::KEYS {
+            let description = match schemas.get_mut(owner) {
+                Some(RefOr::T(Schema::Object(object))) => {
+                    object.properties.insert(new.to_owned(), object.properties[old].clone());
+                    &mut object.description
+                }
+                Some(RefOr::T(Schema::OneOf(variants))) => {
+                    let renamed = variants.items.iter().find_map(|variant| {
+                        let RefOr::T(Schema::Object(mut object)) = variant.clone() else { return None };
+                        let value = object.properties.remove(old)?;
+                        object.properties.insert(new.to_owned(), value);
+                        object.required = vec![new.to_owned()];
+                        Some(RefOr::T(Schema::Object(object)))
+                    });
+                    variants.items.extend(renamed);
+                    &mut variants.description
+                }
+                _ => continue,
+            };
+            let note = format!(" Requests accept `{new}` or its old name `{old}`. Responses use `{old}`.");
+            description.get_or_insert_default().push_str(&note);
+        }
+    }
+}
+
+/// Declares an `Accept` header on the routes that respond with NDJSON unless a client asks for JSON.
+/// Generated clients can parse only JSON, and most of them send only the headers that are declared.
+pub(super) struct AcceptJson;
+
+impl utoipa::Modify for AcceptJson {
+    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
+        let header = serde_json::json!({
+            "name": "Accept",
+            "in": "header",
+            "required": false,
+            "description": "The format of the response. Without this header, the response is NDJSON.",
+            "schema": {"type": "string", "default": "application/json"},
+        });
+        for operation in api.paths.paths.values_mut().filter_map(|path| path.get.as_mut()) {
+            let content = &serde_json::json!(operation.responses)["200"]["content"];
+            if ["application/json", "application/x-ndjson"].iter().all(|media| content.get(media).is_some()) {
+                let header = serde_json::from_value(header.clone()).expect("a parameter");
+                operation.parameters.get_or_insert_default().push(header);
+            }
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Decides which web pages may call the server, and under which host names.
+
+use std::borrow::Cow;
+
+use axum::http::header::{AsHeaderName, HOST, ORIGIN};
+use axum::http::{HeaderMap, StatusCode};
+
+use crate::app::App;
+use crate::http::problem::ApiError;
+use crate::settings::Settings;
+
+/// Returns a header as a string. A value that isn't valid text is replaced by a string that can't match any
+/// name.
+fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<Cow<'_, str>> {
+    headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
+}
+
+/// Returns the host and the port of an origin.
+fn site(origin: &str) -> Option<&str> {
+    origin.split_once("://").map(|(_, site)| site)
+}
+
+/// Whether a request comes from a page that may call the server.
+pub(in crate::http) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> bool {
+    text(headers, ORIGIN).is_some_and(|origin| is_allowed(&app.settings(), &origin, headers))
+}
+
+fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
+    let is_own = site(origin).is_some_and(|site| {
+        // Behind a proxy, `Host` doesn't match the page's origin, so trust the browser's `Sec-Fetch-Site:
+        // same-origin` instead. If the server has no tokens, trust that header only for a local origin,
+        // because DNS rebinding can make a foreign page same-origin with the proxy.
+        let is_proxied = text(headers, "sec-fetch-site").is_some_and(|site| site == "same-origin")
+            && (!settings.tokens.is_empty() || is_local(site));
+        is_proxied || text(headers, HOST).is_some_and(|host| host == site)
+    });
+    is_own || settings.origins.iter().any(|allowed| allowed == origin)
+}
+
+/// Rejects cross-site requests, which a foreign page could make through the browser of a user who can reach
+/// the server.
+pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
+    if let Some(origin) = text(headers, ORIGIN).filter(|origin| !is_allowed(settings, origin, headers)) {
+        let detail = format!("web pages from {} may not call this server", origin.escape_debug());
+        let help = "add the origin to `server.origins` in the configuration";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, detail).help(help));
+    }
+    // Without tokens, a page could reach the server by pointing its own DNS name at this machine (DNS
+    // rebinding).
+    let host = text(headers, HOST).unwrap_or_default();
+    let is_listed = || settings.origins.iter().any(|origin| site(origin) == Some(&host));
+    if settings.tokens.is_empty() && !is_local(&host) && !is_listed() {
+        let detail = format!(
+            "the server has no tokens, so it accepts only requests addressed to localhost, not to {}",
+            host.escape_debug()
+        );
+        return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, detail)
+            .help("call it as localhost or 127.0.0.1, or add the proxy's origin to `server.origins`"));
+    }
+    Ok(())
+}
+
+/// Whether a `Host` header refers to this machine. IP addresses are safe, because DNS rebinding needs a name.
+fn is_local(host: &str) -> bool {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let name = name.trim_start_matches('[').trim_end_matches(']');
+    name.is_empty()
+        || name.eq_ignore_ascii_case("localhost")
+        || name.parse::<std::net::IpAddr>().is_ok()
+        || name.to_ascii_lowercase().ends_with(".localhost")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_of_this_machine_are_local() {
+        for host in ["localhost", "localhost:8080", "127.0.0.1:8080", "[::1]:8080", "api.localhost"] {
+            assert!(is_local(host), "{host}");
+        }
+        for host in ["evil.example", "evil.example:8080", "localhost.evil.example", "127.0.0.1.evil.example"]
+        {
+            assert!(!is_local(host), "{host}");
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! The header `Idempotency-Key`, which follows the same rules for publish requests and for calls.
+
+use axum::http::HeaderMap;
+
+use super::headers::IDEMPOTENCY_KEY;
+use super::problem::ApiError;
+
+/// The prefixes of the ids that the server assigns to timers, resent dead letters, events from other
+/// pipelines and events from inputs.
+const RESERVED: [&str; 4] = ["timer/", "dead/", "route/", "input/"];
+
+const MAX_KEY_BYTES: usize = 1000;
+
+/// Returns the value of the header `Idempotency-Key`, if the request has a valid one.
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
+    let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
+    let Some(key) = keys.next().map(|key| key.to_str().unwrap_or_default()) else { return Ok(None) };
+    if keys.any(|other| other != key) {
+        return Err(ApiError::invalid_parameter("the request has several Idempotency-Keys").help("send one"));
+    }
+    check_key(key).map(Some)
+}
+
+/// Returns the key in the value of an `Idempotency-Key` header.
+pub(super) fn check_key(key: &str) -> Result<&str, ApiError> {
+    // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
+    // forms.
+    let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
+    let key = quoted.filter(|key| !key.is_empty()).unwrap_or(key);
+    if !(1..=MAX_KEY_BYTES).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let detail = "the Idempotency-Key must have 1 to 1,000 ASCII characters, and no spaces";
+        return Err(ApiError::invalid_parameter(detail));
+    }
+    if let Some(reserved) = RESERVED.iter().find(|reserved| key.starts_with(**reserved)) {
+        let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
+        return Err(ApiError::invalid_parameter(detail).help("add a prefix of your own"));
+    }
+    Ok(key)
+}

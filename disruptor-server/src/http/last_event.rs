@@ -1,0 +1,83 @@
+//! The id of an event, with which a reader resumes and a publisher states a condition.
+//!
+//! A pipeline that is deleted and recreated restarts at sequence 0. A reader therefore identifies its last
+//! event by both sequence and time. These two values are the same on every replica, and survive changes to
+//! the definition. The server also adds the pipeline's [`Instance`], because a routed event has the same time
+//! in every pipeline.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::SystemTime;
+
+use axum::http::header::ETAG;
+use axum::http::{HeaderName, HeaderValue};
+use disruptor_engine::Sequence;
+
+use super::problem::ApiError;
+use crate::pipelines::{Hosted, Instance};
+
+/// The last event that a reader has received: `41@2026-12-20T21:39:00.123456789Z`, or `41` if the event's
+/// time isn't known. Before the first event, the value is `-1`. The time may be followed by `~` and the
+/// instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LastEvent {
+    pub(super) sequence: Sequence,
+    pub(super) time: Option<SystemTime>,
+    pub(super) instance: Option<Instance>,
+}
+
+impl FromStr for LastEvent {
+    type Err = ApiError;
+
+    fn from_str(text: &str) -> Result<Self, ApiError> {
+        let parse = || {
+            let (text, instance) = match text.split_once('~') {
+                Some((text, instance)) => (text, Some(Instance::parse(instance)?)),
+                None => (text, None),
+            };
+            let (sequence, time) = match text.split_once('@') {
+                Some((sequence, time)) => (sequence, Some(humantime::parse_rfc3339(time).ok()?)),
+                None => (text, None),
+            };
+            Some(Self { sequence: sequence.parse().ok().filter(|sequence| *sequence >= -1)?, time, instance })
+        };
+        parse().ok_or_else(|| {
+            ApiError::invalid_parameter("the last event's id must be a sequence, or SEQUENCE@TIME")
+                .help("use the event's `sequence` and `time`, as in 41@2026-12-20T21:39:00.123456789Z")
+        })
+    }
+}
+
+impl fmt::Display for LastEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.sequence)?;
+        let Some(time) = self.time else { return Ok(()) };
+        write!(f, "@{}", humantime::format_rfc3339_nanos(time))?;
+        self.instance.map_or(Ok(()), |instance| write!(f, "~{instance}"))
+    }
+}
+
+impl LastEvent {
+    /// Returns the id of a committed event.
+    pub(super) fn of(hosted: &Hosted, sequence: Sequence) -> Self {
+        Self { sequence, time: hosted.time_of(sequence), instance: hosted.instance }
+    }
+
+    /// Returns the id as a strict `ETag`.
+    pub(super) fn to_tag(self) -> (HeaderName, HeaderValue) {
+        (ETAG, HeaderValue::try_from(format!("\"{self}\"")).expect("it is ASCII"))
+    }
+
+    /// Whether the id has a time, and names no event that this pipeline has committed.
+    pub(super) fn is_foreign_to(self, hosted: &Hosted) -> bool {
+        self.time.is_some_and(|time| {
+            self.sequence >= hosted.pipeline.stream().committed()
+                || self.instance.is_some_and(|instance| hosted.lacks(instance, self.sequence))
+                || hosted.time_of(self.sequence).is_some_and(|own| own != time)
+        })
+    }
+
+    pub(super) fn to_header(self) -> HeaderValue {
+        HeaderValue::try_from(self.to_string()).expect("it is ASCII")
+    }
+}

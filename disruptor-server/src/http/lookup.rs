@@ -1,0 +1,104 @@
+//! Finds the pipeline, the service or the stage that a request names, or explains why there is none.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use disruptor_api::Code;
+use disruptor_cluster::replication::Role;
+use disruptor_engine::PublishError;
+
+use super::access::Access;
+use super::problem::ApiError;
+use crate::app::App;
+use crate::pipelines::Hosted;
+use crate::services::ServiceHost;
+
+/// The maximum number of alternatives that an error lists for an unknown name.
+pub(super) const MAX_LISTED_NAMES: usize = 20;
+
+const CREATE_HELP: &str = "create it with POST /api/v1/disruptor";
+
+/// Returns the pipeline with this name.
+pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
+    if let Some(hosted) = app.pipelines.get(name) {
+        return Ok(hosted);
+    }
+    // Ask before looking for a replica, which may appear at any moment.
+    let is_in_doubt = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
+    if let Some(problems) = app.pipelines.failure(name) {
+        return Err(ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems));
+    }
+    if is_replicated(app, name) {
+        return Err(ApiError::later(format!("this server's replica of `{name}` isn't open yet")));
+    }
+    if let Some(cluster) = app.cluster.as_ref().filter(|cluster| cluster.has_service(name)) {
+        let reason = cluster.problem().unwrap_or_else(|| "this server is joining the cluster".to_owned());
+        return Err(ApiError::later(format!("the service `{name}` hasn't started yet: {reason}")));
+    }
+    if is_in_doubt {
+        let problem = app.cluster.as_ref().and_then(|cluster| cluster.problem());
+        let cause = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
+        let text = format!("this server doesn't know yet which pipelines the cluster has{cause}");
+        return Err(ApiError::later(text));
+    }
+    Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
+        .code(Code::PipelineNotFound)
+        .help(CREATE_HELP))
+}
+
+/// Adds the pipelines that the caller may see to the error for an unknown pipeline.
+pub(super) fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -> ApiError {
+    let names = app.pipelines.list().into_iter().map(|it| it.pipeline.spec().name.clone());
+    let names: Vec<_> = names.filter(|name| access.allows(app, name)).take(MAX_LISTED_NAMES + 1).collect();
+    if names.is_empty() || names.len() > MAX_LISTED_NAMES {
+        return failure;
+    }
+    failure.help(format!("{CREATE_HELP}, or choose from `{}`", names.join("`, `"))).known(names)
+}
+
+/// Returns a pipeline for a change that only its leader may make. A standby reaches this function only if the
+/// leader has just changed, or if the name is percent-encoded in the URL.
+pub(super) fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
+    let hosted = find(app, name)?;
+    match app.cluster.as_ref().and_then(|cluster| cluster.status(name)) {
+        Some(status) if status.role != Role::Leader => Err(PublishError::Standby.into()),
+        _ => Ok(hosted),
+    }
+}
+
+pub(super) fn is_replicated(app: &App, name: &str) -> bool {
+    app.cluster.as_ref().is_some_and(|cluster| cluster.status(name).is_some())
+}
+
+/// Returns the service whose log this pipeline is.
+pub(super) fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, ApiError> {
+    hosted.pipeline.service().cloned().ok_or_else(|| {
+        let name = hosted.pipeline.spec().name.as_str();
+        let (detail, help) = match hosted.pipeline.spec().service.as_deref() {
+            Some(service) if service == name => (
+                format!("this server has the log of `{name}`, but doesn't run the service"),
+                "send the request to the program that declares the service".to_owned(),
+            ),
+            Some(service) => (
+                format!("`{name}` holds the outputs of a service"),
+                format!("send the request to the service `{service}`"),
+            ),
+            None => (
+                format!("the pipeline `{name}` isn't a service"),
+                format!("publish events to it with POST /api/v1/disruptor/{name}/events"),
+            ),
+        };
+        ApiError::new(StatusCode::NOT_FOUND, detail).code(Code::NotService).help(help)
+    })
+}
+
+/// Returns an error if the pipeline has no stage with this name.
+pub(super) fn check_stage(hosted: &Hosted, stage: &str) -> Result<(), ApiError> {
+    let names = hosted.pipeline.stage_names();
+    if names.iter().any(|name| name == stage) {
+        return Ok(());
+    }
+    let help = format!("choose from `{}`", names.join("`, `"));
+    let detail = format!("the pipeline has no stage `{}`", stage.escape_debug());
+    Err(ApiError::new(StatusCode::NOT_FOUND, detail).code(Code::StageNotFound).known(names).help(help))
+}

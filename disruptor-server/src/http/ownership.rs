@@ -1,0 +1,54 @@
+//! Refuses the changes to a service's log and outputs that only the service may make.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use disruptor_api::Code;
+
+use super::lookup::find;
+use super::problem::ApiError;
+use crate::app::App;
+use crate::pipelines::Hosted;
+use crate::services::write_protection;
+
+/// Returns the pipeline with this name. Fails if only a service may write to the pipeline.
+pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
+    let hosted = find(app, name)?;
+    match write_protection(hosted.pipeline.spec()) {
+        Some(problem) => Err(owned(problem.text).help(problem.help.unwrap_or_default())),
+        None => Ok(hosted),
+    }
+}
+
+/// Refuses to delete a pipeline that one of this program's services needs.
+pub(super) fn check_deletion(app: &App, name: &str) -> Result<(), ApiError> {
+    let kinds = app.pipelines.kinds();
+    let Some(service) = kinds.services.owner_of(name) else { return Ok(()) };
+    let help =
+        "stop the program, and delete the pipeline through `disruptor serve` on the same data directory";
+    Err(owned(format!("the running service `{}` needs the pipeline `{name}`", service.name)).help(help))
+}
+
+/// Refuses to start or stop the stages of a service's log, because only the service controls them.
+pub(super) fn check_switch(hosted: &Hosted) -> Result<(), ApiError> {
+    let Some(service) = hosted.pipeline.service() else { return Ok(()) };
+    let detail =
+        format!("the stages of the service `{}` can't be started or stopped separately", service.name);
+    Err(owned(detail).help(format!("restart the service with `disruptor service restart {}`", service.name)))
+}
+
+/// Refuses to add a copy of a dead letter to the outputs of a replicated service.
+pub(super) fn check_resend(app: &App, hosted: &Hosted) -> Result<(), ApiError> {
+    let service = hosted.pipeline.spec().service.as_deref();
+    if service.zip(app.cluster.as_ref()).is_some_and(|(service, cluster)| cluster.has(service)) {
+        let detail = "a resent output would make the sequences on this server differ from the other replicas";
+        return Err(
+            owned(detail.to_owned()).help("deliver the event yourself, and then dismiss the dead letter")
+        );
+    }
+    Ok(())
+}
+
+fn owned(detail: String) -> ApiError {
+    ApiError::new(StatusCode::CONFLICT, detail).code(Code::OwnedByService)
+}

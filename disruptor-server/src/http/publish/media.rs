@@ -1,0 +1,39 @@
+//! Tells from a request's content type how its body holds events.
+
+use axum::http::HeaderMap;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+
+/// The format of the events in a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Media {
+    Json,
+    Lines,
+    /// The content type that curl sends by default, whatever the body is.
+    Unknown,
+    /// A single event with arbitrary bytes.
+    Bytes,
+}
+
+impl Media {
+    pub(super) fn of(headers: &HeaderMap) -> Self {
+        let media = headers.get(CONTENT_TYPE).map_or("", |media| media.to_str().unwrap_or_default());
+        let media = media.split(';').next().unwrap_or_default().trim();
+        if media == "application/json" {
+            return Self::Json;
+        }
+        match &media.to_ascii_lowercase()[..] {
+            "application/json" => Self::Json,
+            "application/x-ndjson"
+            | "application/ndjson"
+            | "application/jsonl"
+            | "application/x-jsonlines"
+            | "application/jsonlines" => Self::Lines,
+            // If a body has neither a specific content type nor a `Content-Length`, treat it as a stream of
+            // NDJSON lines.
+            "" | "application/x-www-form-urlencoded" if headers.get(CONTENT_LENGTH).is_none() => Self::Lines,
+            "" | "application/x-www-form-urlencoded" => Self::Unknown,
+            media if media.ends_with("+json") => Self::Json,
+            _ => Self::Bytes,
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Waits until a request's events are committed, and counts them for its response or its failure.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use disruptor_api::{Code, Published, build};
+use disruptor_engine::Receipt;
+
+use crate::http::headers::entity_tag;
+use crate::http::problem::{ApiError, json};
+use crate::pipelines::Hosted;
+
+/// How long a request waits for its events to be replicated.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Events that were published to the queue, as the receipt of the last event and the event count.
+pub(super) type Sent = (Receipt, u64);
+
+/// The events of a request that are committed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Progress {
+    /// The sequence of the last committed event.
+    sequence: i64,
+    pub(super) events: u64,
+    /// Whether this request stored any of the events. If not, an earlier request with the same key stored
+    /// them all.
+    pub(super) has_new: bool,
+}
+
+impl Progress {
+    pub(super) fn add(&mut self, sequence: i64, (receipt, events): &Sent) {
+        *self = Self { sequence, events: self.events + events, has_new: self.has_new || receipt.is_new() };
+    }
+
+    pub(super) fn to_published(self) -> Published {
+        let Self { sequence, events, has_new } = self;
+        build!(Published { sequence, events, duplicate: !has_new })
+    }
+
+    /// Records in a failure how many events were stored despite the failure.
+    pub(super) fn fail(self, failure: ApiError) -> ApiError {
+        // If the idempotency key was rejected and this request stored nothing new, report no stored events.
+        // The events that matched were stored by the earlier request with that key.
+        let is_refused = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
+        if is_refused { failure } else { failure.stored_before(self.events) }
+    }
+}
+
+/// Waits until an event is committed. Replication can stall indefinitely, so this times out and lets the
+/// client retry. A failure says how many events of the receipt's batch are stored.
+pub(super) async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, ApiError> {
+    let count_stored = |failure: ApiError| failure.stored_before(receipt.committed_events() as u64);
+    if !hosted.pipeline.spec().is_replicated() {
+        return receipt.committed_unless_broken().await.map_err(|error| count_stored(error.into()));
+    }
+    match tokio::time::timeout(REPLICATION_TIMEOUT, receipt.committed()).await {
+        Ok(committed) => committed.map_err(|error| count_stored(error.into())),
+        Err(_) => {
+            let detail = "replication timed out; the event may still be committed";
+            Err(count_stored(ApiError::later(detail).help("send it again with the same Idempotency-Key")))
+        }
+    }
+}
+
+/// Returns the response to a request whose events are committed.
+pub(super) fn acknowledge(published: &Published) -> Response {
+    let (mut response, (name, tag)) = (json(StatusCode::OK, published), entity_tag(published.sequence));
+    response.headers_mut().insert(name, tag);
+    response
+}

@@ -1,0 +1,111 @@
+//! The parameters and the headers of a publish request.
+
+use disruptor_decode::{CsvOptions, Format, Options, Syntax};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+/// The maximum length of a key and of the other fields of an event.
+pub(super) const MAX_FIELD_CHARS: usize = 1000;
+
+/// The parameters that apply to all events of a request.
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, default)]
+#[into_params(parameter_in = Query)]
+pub(in crate::http) struct PublishQuery {
+    /// What the events are about, such as an account.
+    #[param(required = false, max_length = 1000)]
+    pub(super) key: Option<String>,
+    /// Publish only if the last event with this `key` has this sequence. Otherwise the status is 412. `none`
+    /// expects that the key has never had an event, and `none-retained` that it has no retained event.
+    /// Append `@` and the event's time, so that no other event with the same sequence matches.
+    #[param(required = false, pattern = "^(none|none-retained|-1|[0-9]{1,18}(@[0-9T:.-]+Z(~[0-9a-z]+)?)?)$")]
+    pub(super) expect: Option<String>,
+    /// The kind of the events, such as `order`.
+    #[param(required = false, max_length = 1000)]
+    pub(super) kind: Option<String>,
+    /// The correlation id of the events, such as the id of a request.
+    #[param(required = false, max_length = 1000)]
+    pub(super) correlation: Option<String>,
+    /// The event that caused these events.
+    #[param(required = false, max_length = 1000)]
+    pub(super) causation: Option<String>,
+    /// Respond only after this stage has handled the event, and include the outcome. The request must have
+    /// exactly one event.
+    #[param(required = false)]
+    pub(super) until: Option<String>,
+    /// How long to wait for the stage, in seconds. The default is 30.
+    #[param(required = false, minimum = 0, maximum = 300)]
+    pub(super) timeout: Option<f64>,
+    /// `csv` publishes each CSV row as an event, regardless of the request's content type.
+    #[param(required = false, pattern = "^csv$")]
+    pub(super) format: Option<String>,
+    /// The CSV separator, such as `;` or `tab`. By default it is inferred from the header row.
+    #[param(required = false)]
+    pub(super) separator: Option<String>,
+    /// The decimal mark in the CSV, `point` or `comma`. By default it is inferred from the numbers.
+    #[param(required = false)]
+    pub(super) decimal: Option<String>,
+    /// The types of the CSV columns, such as `zip:string,price:number`. By default each is inferred from the
+    /// column's first value.
+    #[param(required = false)]
+    pub(super) types: Option<String>,
+}
+
+impl PublishQuery {
+    /// Returns the CSV options, if the request asks for CSV.
+    pub(super) fn table(&self) -> Result<Option<Options>, String> {
+        match self.format.as_deref() {
+            Some("csv") => {}
+            Some(other) => return Err(format!("`format` can only be `csv`, not `{}`", other.escape_debug())),
+            None if [&self.separator, &self.decimal, &self.types].into_iter().all(Option::is_none) => {
+                return Ok(None);
+            }
+            None => return Err("`separator`, `decimal` and `types` need `format=csv`".to_owned()),
+        }
+        let mut options = Options::new(Format::Csv);
+        options.csv = CsvOptions::new(Syntax::Query);
+        self.separator.iter().try_for_each(|separator| options.csv.set_separator(separator))?;
+        self.decimal.iter().try_for_each(|mark| mark.parse().map(|mark| options.csv.set_decimal(mark)))?;
+        self.types.iter().try_for_each(|list| options.csv.set_types(list))?;
+        Ok(Some(options))
+    }
+}
+
+/// The headers for retrying a request safely.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "this is only the schema of a header")]
+pub(super) struct PublishHeaders {
+    /// Makes a request safe to retry: its events are published only once. A request with the same key and
+    /// different events gets 422.
+    #[param(
+        rename = "Idempotency-Key",
+        required = false,
+        value_type = String,
+        min_length = 1,
+        max_length = 1000,
+        pattern = "^[!-~]+$"
+    )]
+    idempotency_key: Option<String>,
+    /// For several requests under one key: whether `more` follow, this is the `last`, or that is `unknown`.
+    /// Their keys are `KEY-0`, `KEY-1` and so on.
+    #[param(
+        rename = "Idempotency-Part",
+        required = false,
+        value_type = String,
+        pattern = "^(more|last|unknown)$"
+    )]
+    idempotency_part: Option<String>,
+}
+
+/// The header for a condition on the whole pipeline.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "this is only the schema of a header")]
+pub(super) struct ConditionHeaders {
+    /// Publish only if the pipeline's last event has this sequence, such as `"41"`, or `"-1"` for an empty
+    /// pipeline. Otherwise the status is 412. Reads and publish requests return this value as their `ETag`.
+    /// The tag of a read with `strict_etag` works too.
+    #[param(rename = "If-Match", required = false, value_type = String)]
+    if_match: Option<String>,
+}

@@ -1,0 +1,91 @@
+//! Publishes the events of a complete body, and waits for their commit and for a stage's outcome.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use disruptor_api::{Code, Outcome as StageOutcome, Published, build};
+use disruptor_decode::Events;
+use disruptor_engine::Outcome;
+
+use super::envelope::Envelope;
+use super::progress::{Progress, committed};
+use crate::http::OnLogged;
+use crate::http::lookup::check_stage;
+use crate::http::problem::ApiError;
+use crate::pipeline::Turn;
+use crate::pipelines::{Claim, Hosted};
+
+/// The maximum time for which a request waits for a stage.
+const MAX_WAIT_SECONDS: f64 = 300.0;
+
+/// Publishes events, and waits for the outcome if the request asks for that.
+pub(super) async fn store(
+    hosted: &Hosted,
+    envelope: &Envelope,
+    events: &Events,
+    claim: Option<Claim<'_>>,
+    on_logged: OnLogged<'_>,
+) -> Result<Published, ApiError> {
+    let until = envelope.query.until.as_deref();
+    if let Some(stage) = until {
+        check_stage(hosted, stage)?;
+        if events.len() > 1 {
+            let detail = format!("`until` needs exactly one event, but the request has {}", events.len());
+            return Err(ApiError::bad_request(detail).help("send them one by one, or leave `until` out"));
+        }
+    }
+    let timeout = envelope.query.timeout.unwrap_or(30.0);
+    if !(0.0..=MAX_WAIT_SECONDS).contains(&timeout) {
+        return Err(ApiError::invalid_parameter(format!(
+            "`timeout` must be from 0 to {MAX_WAIT_SECONDS} seconds"
+        )));
+    }
+    let turn = take_turn(hosted)?;
+    let (mut sent, stream) = (Vec::new(), hosted.pipeline.stream());
+    let result =
+        envelope.publish(hosted, (events, stream.ring_size() / 2), (0, None), (None, &mut sent)).await;
+    drop(claim);
+    // The next request of a single producer needs the turn, which this one keeps until its events are committed.
+    if !turn.is_exclusive() {
+        on_logged();
+    }
+    let mut progress = Progress::default();
+    for sent in &sent {
+        progress.add(committed(hosted, &sent.0).await.map_err(|failure| progress.fail(failure))?, sent);
+    }
+    result.map_err(|failure| progress.fail(failure))?;
+    drop(turn);
+    let Some((receipt, _)) = sent.last() else {
+        envelope.check(hosted, events, 0)?;
+        return Ok(build!(Published { sequence: stream.committed() - 1 }));
+    };
+    let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
+    if let Some(stage) = until {
+        let outcome =
+            tokio::time::timeout(Duration::from_secs_f64(timeout), hosted.pipeline.outcome(receipt, stage));
+        let (outcome, reason) = match outcome.await {
+            Err(_) => (StageOutcome::Pending, None),
+            Ok(outcome) => match outcome? {
+                Outcome::Handled => (StageOutcome::Handled, None),
+                Outcome::Rejected(reason) => (StageOutcome::Rejected, Some(reason)),
+                Outcome::Dead(reason) => (StageOutcome::Dead, Some(reason)),
+                Outcome::Withheld { by } => (StageOutcome::Withheld, Some(format!("by `{by}`"))),
+                _ => (StageOutcome::Pending, None),
+            },
+        };
+        (published.outcome, published.reason) = (Some(outcome), reason);
+    }
+    Ok(published)
+}
+
+/// Acquires the right to publish. If the pipeline has a single producer, another request may already hold
+/// that right.
+pub(super) fn take_turn(hosted: &Hosted) -> Result<Turn, ApiError> {
+    hosted.pipeline.turn().ok_or_else(|| {
+        let detail = "another request is publishing, and this pipeline has a single producer";
+        ApiError::new(StatusCode::CONFLICT, detail)
+            .code(Code::ProducerBusy)
+            .help("retry when that request has finished")
+            .retry(Duration::from_secs(1))
+    })
+}

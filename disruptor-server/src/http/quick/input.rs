@@ -1,0 +1,75 @@
+//! Reads the requests of the fast path into one buffer, within the memory budget.
+
+use std::pin::pin;
+use std::task::{Context, Poll};
+
+use axum::body::Bytes;
+use axum::http::Request;
+use bytes::{Buf, BytesMut};
+use disruptor_engine::memory::{Account, Reservation, Use};
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+use super::parse::{MAX_REQUEST_BYTES, take_request};
+
+/// The number of bytes that are read at a time.
+const READ_BYTES: usize = 4 << 10;
+const MIN_READ_BYTES: usize = 512;
+
+/// The receiving side of a connection.
+pub(super) struct Input {
+    pub(super) read: BytesMut,
+    /// Whether `read` has no complete request.
+    pub(super) needs_more: bool,
+    /// A request with its size, which waits for the requests before it.
+    pub(super) next: Option<(Request<Bytes>, usize)>,
+    enlarged: Option<Reservation>,
+    /// Whether no more requests for the fast path will arrive.
+    pub(super) has_ended: bool,
+}
+
+impl Input {
+    pub(super) fn new() -> Self {
+        Self { read: BytesMut::new(), needs_more: true, next: None, enlarged: None, has_ended: false }
+    }
+
+    /// Returns true if more bytes have arrived. `is_idle` says that no request is in flight.
+    pub(super) fn poll_read<S: AsyncRead + Unpin>(
+        &mut self,
+        stream: &mut S,
+        is_idle: bool,
+        account: impl Fn() -> Account,
+        context: &mut Context<'_>,
+    ) -> bool {
+        // Without memory for a larger buffer, the request waits for memory in hyper, like any large one.
+        self.has_ended = self.has_ended || self.read.len() >= READ_BYTES && !self.enlarge(account);
+        if self.has_ended {
+            return false;
+        }
+        // A request in flight shares the buffer, so more room would take a new allocation.
+        self.read.reserve(if is_idle { READ_BYTES } else { MIN_READ_BYTES });
+        let Poll::Ready(bytes) = pin!(stream.read_buf(&mut self.read)).poll(context) else { return false };
+        self.has_ended = bytes.unwrap_or(0) == 0;
+        !self.has_ended
+    }
+
+    /// Moves the first request to `next`, if it is complete.
+    pub(super) fn parse(&mut self) {
+        let before = self.read.len();
+        let taken = take_request(&mut self.read);
+        self.has_ended = taken.is_err();
+        self.next = taken.ok().flatten().map(|request| (request, before - self.read.len()));
+        self.needs_more = self.next.is_none() || self.read.is_empty();
+    }
+
+    pub(super) fn skip(&mut self, bytes: usize) {
+        self.read.advance(bytes);
+        self.needs_more = self.read.is_empty();
+    }
+
+    fn enlarge(&mut self, account: impl Fn() -> Account) -> bool {
+        if self.enlarged.is_none() {
+            self.enlarged = account().try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
+        }
+        self.enlarged.is_some()
+    }
+}

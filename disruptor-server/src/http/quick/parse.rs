@@ -1,0 +1,142 @@
+//! Parses the requests that suit the fast path, and leaves the bytes of all others untouched for hyper.
+
+use std::mem::MaybeUninit;
+
+use axum::body::Bytes;
+use axum::http::header::{
+    CONNECTION, CONTENT_LENGTH, EXPECT, HeaderName, ORIGIN, TRANSFER_ENCODING, UPGRADE,
+};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri};
+use bytes::{Buf, BytesMut};
+use httparse::Status;
+
+use crate::http::headers::{IDEMPOTENCY_KEY, wants_lines};
+use crate::http::target::{find_pipeline, find_route};
+
+/// The maximum size of a request on the fast path, including its head.
+pub(super) const MAX_REQUEST_BYTES: usize = 32 << 10;
+
+pub(super) const MAX_HEADERS: usize = 32;
+
+/// The fast path can't handle this request.
+#[derive(Debug)]
+pub(super) struct Unusual;
+
+/// Takes the first request out of the read buffer, once it is complete.
+pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> {
+    if read.is_empty() {
+        return Ok(None);
+    }
+    let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+    let mut head = httparse::Request::new(&mut []);
+    let begin = match head.parse_with_uninit_headers(read, &mut headers) {
+        Ok(Status::Complete(begin)) => begin,
+        Ok(Status::Partial) if read.len() < MAX_REQUEST_BYTES => return Ok(None),
+        _ => return Err(Unusual),
+    };
+    let path = head.path.unwrap_or_default();
+    let is_known = find_pipeline(path).is_some() || find_route(path).is_some();
+    if head.method != Some("POST") || head.version != Some(1) || !is_known {
+        return Err(Unusual);
+    }
+    let length = body_length(head.headers).ok_or(Unusual)?;
+    if begin.saturating_add(length) > MAX_REQUEST_BYTES {
+        return Err(Unusual);
+    }
+    // The target and the values of the headers share one copy of the head.
+    let copy = Bytes::copy_from_slice(&read[..begin]);
+    let share = |part: &[u8]| {
+        let start = part.as_ptr().addr().wrapping_sub(read.as_ptr().addr());
+        if part.is_empty() { Bytes::new() } else { copy.slice(start..start + part.len()) }
+    };
+    let headers = to_map(head.headers, share).ok_or(Unusual)?;
+    // Acks for NDJSON lines are streamed, which the fast path doesn't support.
+    if wants_lines(&headers) {
+        return Err(Unusual);
+    }
+    if read.len() < begin + length {
+        return Ok(None);
+    }
+    let uri = Uri::from_maybe_shared(share(path.as_bytes())).map_err(|_| Unusual)?;
+    read.advance(begin);
+    let mut request = Request::new(read.split_to(length).freeze());
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = uri;
+    *request.headers_mut() = headers;
+    Ok(Some(request))
+}
+
+/// Returns the length of the body, if exactly one header states it.
+fn body_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
+    let mut lengths =
+        headers.iter().filter(|header| header.name.eq_ignore_ascii_case(CONTENT_LENGTH.as_str()));
+    let digits = lengths.next().map(|header| header.value).filter(|it| it.iter().all(u8::is_ascii_digit))?;
+    str::from_utf8(digits).ok()?.parse().ok().filter(|_| lengths.next().is_none())
+}
+
+/// Returns the headers, unless one requires something that the fast path doesn't support.
+fn to_map(headers: &[httparse::Header<'_>], share: impl Fn(&[u8]) -> Bytes) -> Option<HeaderMap> {
+    let mut map = HeaderMap::with_capacity(headers.len());
+    for header in headers {
+        // Parsing a name that the `http` crate doesn't know would allocate.
+        let is_key = header.name.eq_ignore_ascii_case(IDEMPOTENCY_KEY.as_str());
+        let name =
+            if is_key { IDEMPOTENCY_KEY } else { HeaderName::from_bytes(header.name.as_bytes()).ok()? };
+        let keeps = name == CONNECTION && header.value.eq_ignore_ascii_case(b"keep-alive");
+        if !keeps && [CONNECTION, EXPECT, ORIGIN, TRANSFER_ENCODING, UPGRADE].contains(&name) {
+            return None;
+        }
+        map.append(name, HeaderValue::from_maybe_shared(share(header.value)).ok()?);
+    }
+    Some(map)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEAD: &str = "POST /api/v1/disruptor/a/events HTTP/1.1\r\nHost: localhost\r\n";
+
+    fn find(text: &str) -> (Result<Option<Request<Bytes>>, Unusual>, String) {
+        let mut read = BytesMut::from(text);
+        let found = take_request(&mut read);
+        (found, String::from_utf8(read.to_vec()).expect("a text"))
+    }
+
+    #[test]
+    fn whole_requests_are_taken_one_by_one() {
+        let request = format!("{HEAD}Connection: Keep-Alive\r\nContent-Length: 2\r\n\r\n{{}}");
+        let (Ok(Some(found)), rest) = find(&format!("{request}{HEAD}")) else { panic!("a request") };
+        assert_eq!((found.uri().path(), &found.body()[..]), ("/api/v1/disruptor/a/events", &b"{}"[..]));
+        assert_eq!((found.headers()["host"].as_bytes(), rest.as_str()), (&b"localhost"[..], HEAD));
+        for length in 0..request.len() {
+            let (found, rest) = find(&request[..length]);
+            assert!(matches!(found, Ok(None)) && rest == request[..length], "{length} bytes");
+        }
+    }
+
+    #[test]
+    fn unusual_requests_are_left_as_they_are() {
+        let length = "Content-Length: 2\r\n";
+        for text in [
+            "GET /api/v1/disruptor/a/events HTTP/1.1\r\nContent-Length: 0\r\n\r\n".to_owned(),
+            format!("POST /api/v1/disruptor/a/events HTTP/1.0\r\n{length}\r\n{{}}"),
+            format!("POST /api/v1/disruptor/a/events?key=b HTTP/1.1\r\n{length}\r\n{{}}"),
+            format!("POST /api/v1/disruptor HTTP/1.1\r\n{length}\r\n{{}}"),
+            format!("{HEAD}\r\n"),
+            format!("{HEAD}{length}{length}\r\n{{}}"),
+            format!("{HEAD}Content-Length: +2\r\n\r\n{{}}"),
+            format!("{HEAD}Content-Length: 99999\r\n\r\n{{}}"),
+            format!("{HEAD}Content-Length: {}\r\n\r\n{{}}", u64::MAX),
+            format!("{HEAD}{length}Origin: http://localhost\r\n\r\n{{}}"),
+            format!("{HEAD}{length}Connection: close\r\n\r\n{{}}"),
+            format!("{HEAD}{length}Expect: 100-continue\r\n\r\n{{}}"),
+            format!("{HEAD}{length}Transfer-Encoding: chunked\r\n\r\n{{}}"),
+            format!("{HEAD}{length}Upgrade: websocket\r\n\r\n{{}}"),
+            "\u{16}\u{3}\u{1}".to_owned(),
+        ] {
+            let (found, rest) = find(&text);
+            assert!(found.is_err() && rest == text, "{text}");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Turns the errors of calls and queries into responses.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use disruptor_api::Code;
+use disruptor_engine::PublishError;
+use disruptor_service::{CallError, FailureKind};
+
+use crate::http::problem::ApiError;
+use crate::http::target::Route;
+use crate::services::{RequestError, ServiceHost};
+
+/// Converts an error to a response. Clients retry a 503 even without an idempotency key, so a call that may
+/// have been applied never gets that status.
+pub(super) fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> ApiError {
+    let internal = |detail: String| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, detail);
+    let error = match error {
+        RequestError::Service(error) => error,
+        RequestError::Invalid(detail) => return ApiError::bad_request(detail).code(Code::InvalidInput),
+        RequestError::Stopping => return ApiError::later("the server is stopping"),
+        RequestError::NoQuery => return no_query(service, route),
+        RequestError::Reply(sequence, error) => {
+            return internal(format!(
+                "the service replied at sequence {sequence}, but not with JSON or postcard: {error}"
+            ));
+        }
+    };
+    let unknown = |reason: &str| {
+        ApiError::new(StatusCode::GATEWAY_TIMEOUT, format!("the call may have been applied: {reason}"))
+            .code(Code::OutcomeUnknown)
+            .help("repeat the call with the same Idempotency-Key to get its reply")
+    };
+    let unprocessable =
+        |code, detail: String| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail).code(code);
+    match error {
+        CallError::Timeout if route == Route::Call => unknown("no reply arrived before the timeout"),
+        CallError::Interrupted { reason } if route == Route::Call => unknown(&reason),
+        CallError::Timeout => {
+            ApiError::new(StatusCode::GATEWAY_TIMEOUT, "no reply arrived before the timeout")
+        }
+        CallError::Interrupted { reason } => {
+            ApiError::later(format!("the request was interrupted: {reason}"))
+        }
+        CallError::Recovering => match service.outage() {
+            Some(reason) => ApiError::later(reason).code(Code::ServiceRecovering),
+            None => ApiError::later(format!(
+                "the service hasn't caught up: it has only applied the log entries before sequence {}",
+                service.status().processed
+            )),
+        },
+        CallError::Closed => {
+            ApiError::later(service.outage().unwrap_or_else(|| "the service is restarting".into()))
+        }
+        CallError::Busy => ApiError::later("the service has too many calls in flight").code(Code::RingFull),
+        error @ CallError::ChannelFull { .. } => ApiError::later(error.to_string()),
+        CallError::NotLeader => PublishError::Standby.into(),
+        CallError::Failed(failure) => {
+            let described = service.describe_failure(&failure);
+            let failed =
+                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, described.reason).help(described.help);
+            // The service recovers from a storage failure automatically, so tell the client to retry.
+            if failure.kind == FailureKind::Storage {
+                failed.retry(Duration::from_secs(1))
+            } else {
+                failed.code(Code::ServiceFailed)
+            }
+        }
+        CallError::IdReused { sequence } => {
+            let detail = format!(
+                "the Idempotency-Key belongs to call {sequence}, which has a different input or caller"
+            );
+            let help = "that call was accepted, so don't send it again with a new key: repeat its body to \
+                        get its reply, and use a new key only for an additional call";
+            unprocessable(Code::IdempotencyKeyReused, detail).help(help)
+        }
+        CallError::Skipped { sequence } => unprocessable(
+            Code::CallSkipped,
+            format!("this call was skipped at sequence {sequence}, by an operator or because of its output"),
+        )
+        .help("use a new Idempotency-Key to send the input again"),
+        CallError::Invalid { reason } => ApiError::bad_request(reason).code(Code::InvalidInput),
+        CallError::SessionClosed => {
+            ApiError::new(StatusCode::GONE, "the session is closed, so the call has no effect")
+                .code(Code::SessionClosed)
+                .help("connect as a new client")
+        }
+        error @ CallError::TooManySessions { .. } => {
+            ApiError::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()).retry(Duration::from_secs(1))
+        }
+        error @ CallError::HistoryLost { .. } => ApiError::new(StatusCode::CONFLICT, error.to_string())
+            .code(Code::HistoryLost)
+            .help("query the service to learn which of your calls it has, and connect as a new client"),
+        CallError::Publish(error) => error.into(),
+        error => internal(error.to_string()),
+    }
+}
+
+fn no_query(service: &ServiceHost, route: Route<'_>) -> ApiError {
+    let (name, known) = (&service.name, service.backend.query_names());
+    let (code, lack) = match route {
+        Route::Query(Some(query)) => (Code::NotFound, format!("no query `{}`", query.escape_debug())),
+        _ if known.is_empty() => (Code::NotService, "no queries".to_owned()),
+        _ => (Code::NotService, "only named queries".to_owned()),
+    };
+    let help = if known.is_empty() {
+        "the service's program can add queries with `Served::named_query`".to_owned()
+    } else {
+        format!("use POST /api/v1/disruptor/{name}/query/NAME with one of `{}`", known.join("`, `"))
+    };
+    ApiError::new(StatusCode::NOT_FOUND, format!("the service `{name}` has {lack}"))
+        .code(code)
+        .help(help)
+        .known(known)
+}

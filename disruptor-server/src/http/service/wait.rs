@@ -1,0 +1,100 @@
+//! Waits for a service: for its replies, and for it to take requests while it is busy or recovering.
+
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use disruptor_service::CallError;
+
+use crate::app::App;
+use crate::http::problem::ApiError;
+use crate::services::{Changed, QueryLimits, Replied, RequestError, Responding, ServiceHost};
+
+/// How long a request waits for a recovery to end. Most recoveries are short.
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) async fn wait_for_reply(
+    responding: Responding,
+    deadline: Instant,
+) -> Result<Replied, RequestError> {
+    let replied = tokio::time::timeout_at(deadline.into(), responding).await;
+    replied.unwrap_or(Err(CallError::Timeout.into()))
+}
+
+/// Returns the sequence that a linearizable query waits for.
+pub(super) async fn read_index(
+    app: &App,
+    service: &ServiceHost,
+    limits: QueryLimits,
+) -> Result<i64, ApiError> {
+    let Some(cluster) = &app.cluster else { return Ok(-1) };
+    let reading =
+        tokio::time::timeout_at((limits.arrived + limits.timeout).into(), cluster.read_index(&service.name));
+    match reading.await {
+        Ok(Ok(sequence)) => Ok(sequence),
+        Ok(Err(error)) if cluster.is_raft() => Err(ApiError::later(error.to_string())),
+        Ok(Err(error)) => Err(ApiError::new(StatusCode::CONFLICT, error.to_string())),
+        Err(_) => Err(ApiError::later("no majority has confirmed the leader within the timeout")),
+    }
+}
+
+/// A query applies its own timeout, and its error says what it was waiting for.
+pub(super) async fn run_query(
+    app: &App,
+    service: &ServiceHost,
+    (name, identity): (Option<&str>, Option<&disruptor_service::Caller>),
+    body: &[u8],
+    limits: QueryLimits,
+) -> Result<Replied, RequestError> {
+    let query = || service.backend.query(name, body, identity, limits);
+    let mut responding = send_patiently(app, service, (limits.arrived, limits.timeout), query).await?;
+    if limits.after >= 0 {
+        let mut stops = app.stops();
+        tokio::select! {
+            biased;
+            replied = &mut responding => return replied,
+            _ = stops.wait_for(|stops| *stops) => {}
+        }
+        if service.status().processed <= limits.after {
+            return Err(RequestError::Stopping);
+        }
+    }
+    responding.await
+}
+
+/// Repeats `send` after each change of the service, while the service is busy or recovering.
+pub(super) async fn send_patiently<T>(
+    app: &App,
+    service: &ServiceHost,
+    (arrived, timeout): (Instant, Duration),
+    send: impl Fn() -> Result<T, RequestError>,
+) -> Result<T, RequestError> {
+    // Most requests succeed at once, so only a second attempt listens for changes.
+    let mut changed = None;
+    loop {
+        let (patience, error) = match send() {
+            Err(error @ RequestError::Service(CallError::Busy)) => (timeout, error),
+            Err(error @ RequestError::Service(CallError::Recovering)) => {
+                (timeout.min(RECOVERY_TIMEOUT), error)
+            }
+            sent => return sent,
+        };
+        if let Some(changed) = changed
+            && !Box::pin(wait_for_change(app, changed, arrived + patience)).await
+        {
+            return Err(error);
+        }
+        changed = Some(service.backend.changed());
+    }
+}
+
+/// Returns false if the deadline passes first, or the server stops.
+pub(super) async fn wait_for_change(app: &App, changed: Changed, deadline: Instant) -> bool {
+    let mut stops = app.stops();
+    Instant::now() < deadline
+        && tokio::select! {
+            biased;
+            _ = stops.wait_for(|stops| *stops) => false,
+            () = changed => true,
+            () = tokio::time::sleep_until(deadline.into()) => false,
+        }
+}

@@ -1,0 +1,38 @@
+//! Recognises the targets of publish requests, calls and queries without the router.
+
+use crate::services::is_plain_name;
+
+/// Returns the pipeline name from the target of a publish request, or `None` if the target isn't in the plain
+/// format.
+pub(super) fn find_pipeline(target: &str) -> Option<&str> {
+    let name = target.strip_prefix("/api/v1/disruptor/")?.strip_suffix("/events")?;
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
+    (is_plain && !name.is_empty()).then_some(name)
+}
+
+/// Whether this route supports `If-Match`. The router rejects the methods that the route lacks.
+pub(super) fn takes_conditions(path: &str) -> bool {
+    let route = path.strip_prefix("/api/v1/disruptor/").and_then(|rest| rest.split_once('/'));
+    matches!(route, Some((_, "events" | "events/batch")))
+}
+
+/// The routes that clients of a service use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Route<'a> {
+    Call,
+    /// A query, with its name if it has one.
+    Query(Option<&'a str>),
+}
+
+/// Returns the service and the route from the target of a request, or `None` if the target isn't a plain call
+/// or query.
+pub(super) fn find_route(target: &str) -> Option<(&str, Route<'_>)> {
+    let (name, route) = match target.strip_prefix("/api/v1/disruptor/")?.split_once('/')? {
+        (name, "call") => (name, Route::Call),
+        (name, "query") => (name, Route::Query(None)),
+        (name, rest) => {
+            (name, Route::Query(Some(rest.strip_prefix("query/").filter(|it| is_plain_name(it))?)))
+        }
+    };
+    is_plain_name(name).then_some((name, route))
+}
