@@ -87,8 +87,9 @@ pub(super) async fn change(
 /// Checks the revision that a request names, and returns the definition with that revision.
 fn original(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Definition>, ApiError> {
     let hosted = find(app, pipeline)?;
-    if expected.is_some_and(|expected| expected != revision(&hosted)) {
+    let Some(expected) = expected else { return Ok(None) };
+    if expected != revision(&hosted) {
         return Err(Refusal::Outdated.into());
     }
-    Ok(expected.map(|_| hosted.pipeline.spec().clone()))
+    Ok(Some(hosted.pipeline.spec().clone()))
 }

@@ -11,7 +11,7 @@ use disruptor_api::{
     RecoveredPipeline, RecoveryPlan, Replica, ReplicaRole, ReplicatedPipeline, Seed, SurvivingReplica, build,
 };
 use disruptor_cluster::membership;
-use disruptor_cluster::replication::Role;
+use disruptor_cluster::replication::{Role, Status};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -45,51 +45,58 @@ fn details(app: &App, access: &Access, cluster: &Cluster) -> ClusterDetails {
     let is_visible = |name: &str| access.allows(app, name);
     let members = cluster.membership.members();
     let problems = cluster.membership.problem().map(|problem| problem.to_string());
-    let copies = |name: &str| {
-        let copy = |member: &membership::Member| {
-            let pipeline = member.pipeline(name)?;
-            Some(build!(Replica {
-                node: member.name.clone(),
-                role: match pipeline.role {
-                    membership::Role::Leader => ReplicaRole::Leader,
-                    membership::Role::Standby => ReplicaRole::Standby,
-                },
-                lag: pipeline.lag,
-                state: member_state(member.state),
-            }))
-        };
-        members.iter().filter_map(copy).collect()
-    };
-    let copy = |(name, status): (String, disruptor_cluster::replication::Status)| {
-        let details = cluster.details(&name);
-        build!(ReplicatedPipeline {
-            copies: copies(&name),
-            name,
-            leader: status.leader,
-            url: status.url,
-            epoch: status.epoch,
-            role: if status.role == Role::Leader { ReplicaRole::Leader } else { ReplicaRole::Standby },
-            next: status.next,
-            lag: status.lag,
-            voters: details.as_ref().map(|details| details.voters.clone()).unwrap_or_default(),
-            problem: status.problem,
-            warning: details.and_then(|details| details.warning),
-        })
-    };
+
     // These texts may name any pipeline.
     let (problems, warnings) = if access.is_scoped() {
         Default::default()
     } else {
         (problems.into_iter().chain(cluster.problem()).collect(), cluster.warnings())
     };
+    let visible = cluster.statuses().into_iter().filter(|(name, _)| is_visible(name));
     build!(ClusterDetails {
         node: cluster.node().to_owned(),
         raft: cluster.is_raft(),
         members: members.iter().map(|it| member(it, &is_visible)).collect(),
-        pipelines: cluster.statuses().into_iter().filter(|(name, _)| is_visible(name)).map(copy).collect(),
+        pipelines: visible.map(|(name, status)| replicated(cluster, &members, name, status)).collect(),
         problems,
         warnings,
     })
+}
+
+fn replicated(
+    cluster: &Cluster,
+    members: &[membership::Member],
+    name: String,
+    status: Status,
+) -> ReplicatedPipeline {
+    let details = cluster.details(&name);
+    build!(ReplicatedPipeline {
+        copies: members.iter().filter_map(|member| replica(member, &name)).collect(),
+        name,
+        leader: status.leader,
+        url: status.url,
+        epoch: status.epoch,
+        role: if status.role == Role::Leader { ReplicaRole::Leader } else { ReplicaRole::Standby },
+        next: status.next,
+        lag: status.lag,
+        voters: details.as_ref().map(|details| details.voters.clone()).unwrap_or_default(),
+        problem: status.problem,
+        warning: details.and_then(|details| details.warning),
+    })
+}
+
+/// Describes a server's replica of a pipeline, if it has one.
+fn replica(member: &membership::Member, name: &str) -> Option<Replica> {
+    let pipeline = member.pipeline(name)?;
+    Some(build!(Replica {
+        node: member.name.clone(),
+        role: match pipeline.role {
+            membership::Role::Leader => ReplicaRole::Leader,
+            membership::Role::Standby => ReplicaRole::Standby,
+        },
+        lag: pipeline.lag,
+        state: member_state(member.state),
+    }))
 }
 
 fn member(member: &membership::Member, is_visible: &dyn Fn(&str) -> bool) -> MemberDetails {
@@ -192,7 +199,8 @@ async fn steer(
     command: fn(&Cluster, &str) -> Option<Result<(), disruptor_cluster::Error>>,
 ) -> Result<Response, ApiError> {
     let cluster = cluster(app)?;
-    let (it, name) = (Arc::clone(&cluster), pipeline.clone());
+    let it = Arc::clone(&cluster);
+    let name = pipeline.clone();
     match blocking(move || command(&it, &name)).await? {
         Some(Ok(())) => Ok(json(StatusCode::OK, &details(app, access, &cluster))),
         Some(Err(error)) => Err(ApiError::later(error.to_string())),
@@ -272,7 +280,8 @@ pub(super) async fn remove_member(
     access: Access,
 ) -> Result<Response, ApiError> {
     let cluster = raft_cluster(&app, "on NATS, an absent server loses its votes by itself")?;
-    let (it, name) = (Arc::clone(&cluster), node.clone());
+    let it = Arc::clone(&cluster);
+    let name = node.clone();
     if !blocking(move || it.remove_server(&name)).await?? {
         let detail = format!("the cluster has no voter `{}`", node.escape_debug());
         return Err(ApiError::new(StatusCode::NOT_FOUND, detail).help("GET /api/v1/cluster lists the voters"));

@@ -19,13 +19,13 @@ pub(super) struct Conditions {
 
 fn joined(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     let values: Vec<_> = headers.get_all(name).iter().map(|it| it.to_str().unwrap_or_default()).collect();
-    (!values.is_empty()).then(|| values.join(","))
+    if values.is_empty() { None } else { Some(values.join(",")) }
 }
 
 /// Whether a list is `*` or has the current tag. As for publishing, the quotes are optional.
 fn has_tag(list: &str, current: Option<&str>, allows_weak: bool) -> bool {
     list.split(',').map(str::trim).any(|tag| {
-        let opaque = tag.strip_prefix("W/").filter(|_| allows_weak).unwrap_or(tag);
+        let opaque = if allows_weak { tag.strip_prefix("W/").unwrap_or(tag) } else { tag };
         tag == "*" || current.is_some_and(|current| current.trim_matches('"') == opaque.trim_matches('"'))
     })
 }
@@ -36,9 +36,12 @@ impl Conditions {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             return None;
         }
-        let [if_match, if_none_match] =
-            [IF_MATCH, IF_NONE_MATCH].map(|name| joined(request.headers(), &name));
-        (if_match.is_some() || if_none_match.is_some()).then(|| Box::new(Self { if_match, if_none_match }))
+        let if_match = joined(request.headers(), &IF_MATCH);
+        let if_none_match = joined(request.headers(), &IF_NONE_MATCH);
+        if if_match.is_none() && if_none_match.is_none() {
+            return None;
+        }
+        Some(Box::new(Self { if_match, if_none_match }))
     }
 
     /// Replaces a successful response if a condition doesn't hold. Errors take precedence over conditions.
@@ -53,10 +56,11 @@ impl Conditions {
             let failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
             return failure.help("read again without the header").into_response();
         }
-        let tag = tag.filter(|_| response.extensions().get::<Volatile>().is_none());
+        let tag = if response.extensions().get::<Volatile>().is_some() { None } else { tag };
         if self.if_none_match.as_ref().is_some_and(|list| has_tag(list, tag, true)) {
             response.headers_mut().remove(CONTENT_TYPE);
-            (*response.status_mut(), *response.body_mut()) = (StatusCode::NOT_MODIFIED, Body::empty());
+            *response.status_mut() = StatusCode::NOT_MODIFIED;
+            *response.body_mut() = Body::empty();
         }
         response
     }

@@ -41,15 +41,13 @@ impl Connection {
     /// Returns a connection, and a receiver that completes when the connection's last clone is dropped.
     pub(super) fn new(socket: Socket) -> (Self, oneshot::Receiver<()>) {
         let (is_open, ended) = oneshot::channel();
-        (
-            Self(Arc::new(State {
-                socket,
-                ends_when_closed: AtomicBool::new(false),
-                closer: Mutex::default(),
-                _is_open: is_open,
-            })),
-            ended,
-        )
+        let state = State {
+            socket,
+            ends_when_closed: AtomicBool::new(false),
+            closer: Mutex::default(),
+            _is_open: is_open,
+        };
+        (Self(Arc::new(state)), ended)
     }
 
     pub(super) fn socket(&self) -> &Socket {
@@ -152,7 +150,7 @@ impl<R: AsyncRead> Input<R> {
     /// Sets whether the next bytes are the head of a request. The memory of a body is counted by its handler.
     pub(super) fn expect_head(&self, is_head: bool) {
         let mut metered = lock(&self.0);
-        metered.head_bytes = is_head.then_some(0);
+        metered.head_bytes = if is_head { Some(0) } else { None };
         metered.head.resize(0);
     }
 }
@@ -169,7 +167,8 @@ impl<R: AsyncRead + Unpin> AsyncRead for Input<R> {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (mut metered, before) = (lock(&self.0), into.filled().len());
+        let mut metered = lock(&self.0);
+        let before = into.filled().len();
         ready!(Pin::new(&mut metered.reader).poll_read(context, into))?;
         Poll::Ready(metered.count(into.filled().len() - before))
     }

@@ -68,7 +68,9 @@ struct DeadLetterPage {
 
 fn write(letter: &DeadLetter<'_>, done: Option<Settlement>, writer: &mut Writer, into: &mut BytesMut) {
     let text = |text: &str| serde_json::to_string(text).unwrap_or_default();
-    let (number, stage, reason) = (letter.number, text(letter.consumer), text(letter.reason));
+    let number = letter.number;
+    let stage = text(letter.consumer);
+    let reason = text(letter.reason);
     let time = humantime::format_rfc3339_millis(letter.time);
     let done = match done {
         None => String::new(),
@@ -128,7 +130,8 @@ fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, ApiError> {
 
 fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<BytesMut, ApiError> {
     let most = query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS));
-    let (mut lines, mut count) = (BytesMut::new(), 0);
+    let mut lines = BytesMut::new();
+    let mut count = 0;
     let mut writer = Writer::new(Frame::Nothing, false);
     let is_wanted = |letter: &DeadLetter<'_>| {
         query.stage.as_ref().is_none_or(|stage| stage == letter.consumer)
@@ -142,25 +145,31 @@ fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Resul
         count < most && lines.len() < MAX_RESPONSE_BYTES
     };
     // Unless `done` is set, read only from the first to the last unsettled dead letter in the range.
-    let (from, open) = (query.from.map(|from| from.0 as Sequence), settled.open_numbers());
+    let from = query.from.map(|from| from.0 as Sequence);
+    let open = settled.open_numbers();
     if !query.newest {
         let from = from.unwrap_or(0);
-        let (first, last) = match query.done {
-            true => (Some(&from), Some(&Sequence::MAX)),
-            false => (open.range(from..).next(), open.last()),
-        };
-        if let Some((first, last)) = first.zip(last) {
-            letters.read_while(*first, |letter| add(letter) && letter.number < *last)?;
+        let first = if query.done { Some(from) } else { open.range(from..).next().copied() };
+        let last = if query.done { Some(Sequence::MAX) } else { open.last().copied() };
+        if let Some(first) = first
+            && let Some(last) = last
+        {
+            letters.read_while(first, |letter| add(letter) && letter.number < last)?;
         }
         return Ok(lines);
     }
     let at_or_below =
         |number: Sequence| if query.done { Some(number) } else { open.range(..=number).next_back().copied() };
     let mut next = at_or_below(from.unwrap_or(Sequence::MAX).min(letters.len() as Sequence - 1));
-    while let Some(last) = next.filter(|last| *last >= 0) {
-        let (first, mut wanted) = ((last - BLOCK_LETTERS + 1).max(0), Vec::new());
+    while let Some(last) = next
+        && last >= 0
+    {
+        let first = (last - BLOCK_LETTERS + 1).max(0);
+        let mut wanted = Vec::new();
         letters.read_while(first, |letter| {
-            wanted.extend(is_wanted(letter).then_some(letter.number));
+            if is_wanted(letter) {
+                wanted.push(letter.number);
+            }
             letter.number < last
         })?;
         for number in wanted.into_iter().rev() {
@@ -195,8 +204,11 @@ impl Named {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
         let found = hosted.settled.read(&letters, |settled| {
             letters.get(number, |letter| {
-                let (stage, scope, event) = (letter.consumer.to_owned(), scope(letter), EventId::of(letter));
-                let (settlement, own_settlement) = (settled.find(letter), settled.find_own(letter));
+                let stage = letter.consumer.to_owned();
+                let scope = scope(letter);
+                let event = EventId::of(letter);
+                let settlement = settled.find(letter);
+                let own_settlement = settled.find_own(letter);
                 Self { letters: letters.clone(), stage, scope, event, settlement, own_settlement }
             })
         });
@@ -220,7 +232,7 @@ impl Named {
             // Retention has removed the event.
             Err(_) => false,
         };
-        (!is_lost).then_some(sent)
+        if is_lost { None } else { Some(sent) }
     }
 
     fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), ApiError> {
@@ -271,8 +283,11 @@ pub(super) async fn resend(
         let settlement = if body.is_empty() { named.settlement } else { named.own_settlement };
         let stream = hosted.pipeline.stream();
         // A retry may have come to nothing, for example in a rewind, so it doesn't rule out a resend.
-        if let Some(sequence) = named.sent(stream, settlement).filter(|it| *it != named.event.sequence) {
-            return wait_for_notes(&hosted).map(|()| answer(sequence, true));
+        if let Some(sequence) = named.sent(stream, settlement)
+            && sequence != named.event.sequence
+        {
+            wait_for_notes(&hosted)?;
+            return Ok(answer(sequence, true));
         }
         let receipt = named.letters.get(number, |letter| {
             if body.is_empty() {
@@ -295,7 +310,8 @@ pub(super) async fn resend(
         let sequence = receipt.wait()?;
         let scopes: &[&str] = if body.is_empty() { &[&named.scope, ALL_STAGES] } else { &[&named.scope] };
         named.settle(&hosted, scopes, Settlement::Sent(sequence))?;
-        wait_for_notes(&hosted).map(|()| answer(sequence, !receipt.is_new()))
+        wait_for_notes(&hosted)?;
+        Ok::<_, ApiError>(answer(sequence, !receipt.is_new()))
     };
     Ok(json(StatusCode::OK, &blocking(publish).await??))
 }
@@ -326,7 +342,8 @@ pub(super) async fn retry(
     let hosted = find_writable(&app, &pipeline)?;
     expect_empty(&body, "no body, or resend the dead letter to change its data")?;
     let reopen = move |hosted: &Hosted| {
-        let (named, stream) = (Named::find(hosted, number)?, hosted.pipeline.stream());
+        let named = Named::find(hosted, number)?;
+        let stream = hosted.pipeline.stream();
         let conflict = |detail: String| ApiError::new(StatusCode::CONFLICT, detail);
         let Some(group) = named.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
             let detail =
@@ -385,7 +402,8 @@ pub(super) async fn dismiss(
         if named.settlement.is_none() {
             named.settle(&hosted, &[&named.scope], Settlement::Dismissed)?;
         }
-        wait_for_notes(&hosted).map(|()| StatusCode::NO_CONTENT)
+        wait_for_notes(&hosted)?;
+        Ok(StatusCode::NO_CONTENT)
     };
     blocking(dismiss).await?
 }

@@ -50,7 +50,7 @@ fn ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, f32)> {
 
 /// Returns the weight of exactly this range.
 fn listed_weight(headers: &HeaderMap, range: &str) -> Option<f32> {
-    ranges(headers).find(|it| it.0.eq_ignore_ascii_case(range)).map(|it| it.1)
+    ranges(headers).find(|(media, _)| media.eq_ignore_ascii_case(range)).map(|(_, weight)| weight)
 }
 
 /// Returns the weight of the most specific range that covers a type in `application` (RFC 9110, section 12.5.1).

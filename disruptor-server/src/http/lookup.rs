@@ -31,7 +31,9 @@ pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     if is_replicated(app, name) {
         return Err(ApiError::later(format!("this server's replica of `{name}` isn't open yet")));
     }
-    if let Some(cluster) = app.cluster.as_ref().filter(|cluster| cluster.has_service(name)) {
+    if let Some(cluster) = &app.cluster
+        && cluster.has_service(name)
+    {
         let reason = cluster.problem().unwrap_or_else(|| "this server is joining the cluster".to_owned());
         return Err(ApiError::later(format!("the service `{name}` hasn't started yet: {reason}")));
     }

@@ -132,7 +132,7 @@ pub(super) async fn create(
 ) -> Result<Response, ApiError> {
     let definition = read_definition(&app, &access, &body, None).map_err(ApiError::definition)?;
     let _permit = app.pipelines.creations.acquire().await.expect("the semaphore is never closed");
-    let pipelines = std::sync::Arc::clone(&app.pipelines);
+    let pipelines = Arc::clone(&app.pipelines);
     let created = blocking(move || pipelines.create(definition)).await??;
     let (status, hosted) = match created {
         Created::New(hosted) => (StatusCode::CREATED, hosted),
@@ -210,13 +210,14 @@ pub(super) async fn delete(
     Path(pipeline): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     check_deletion(&app, &pipeline)?;
-    let (all, name) = (Arc::clone(&app), pipeline.clone());
+    let all = Arc::clone(&app);
+    let name = pipeline.clone();
     if blocking(move || all.pipelines.delete(&name)).await?? {
         return Ok(StatusCode::NO_CONTENT);
     }
-    Err(find(&app, &pipeline)
-        .err()
-        .unwrap_or_else(|| ApiError::later("the pipeline has just been recreated")))
+    // Nothing was deleted, and the look-up says why.
+    find(&app, &pipeline)?;
+    Err(ApiError::later("the pipeline has just been recreated"))
 }
 
 /// Start the stages of a pipeline
@@ -241,7 +242,8 @@ pub(super) async fn start(
             .pipeline
             .start_and_save()
             .map_err(|error| ApiError::later(format!("cannot store the stages' started state: {error}")))?;
-        wait_for_notes(&hosted).map(|()| hosted.pipeline.report())
+        wait_for_notes(&hosted)?;
+        Ok::<_, ApiError>(hosted.pipeline.report())
     });
     Ok(json(StatusCode::OK, &status.await??))
 }
@@ -273,7 +275,8 @@ pub(super) async fn stop(
                 "the stages are stopped, but a restart or a failover would start them again: {error}"
             ))
         })?;
-        wait_for_notes(&hosted).map(|()| (busy, hosted.pipeline.report()))
+        wait_for_notes(&hosted)?;
+        Ok::<_, ApiError>((busy, hosted.pipeline.report()))
     });
     let (busy, status) = stopped.await??;
     Ok(json(if busy.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, &status))

@@ -39,8 +39,10 @@ pub(super) fn check_switch(hosted: &Hosted) -> Result<(), ApiError> {
 
 /// Refuses to add a copy of a dead letter to the outputs of a replicated service.
 pub(super) fn check_resend(app: &App, hosted: &Hosted) -> Result<(), ApiError> {
-    let service = hosted.pipeline.spec().service.as_deref();
-    if service.zip(app.cluster.as_ref()).is_some_and(|(service, cluster)| cluster.has(service)) {
+    if let Some(service) = &hosted.pipeline.spec().service
+        && let Some(cluster) = &app.cluster
+        && cluster.has(service)
+    {
         let detail = "a resent output would make the sequences on this server differ from the other replicas";
         return Err(
             owned(detail.to_owned()).help("deliver the event yourself, and then dismiss the dead letter")

@@ -7,7 +7,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::{Code, Problem, Refusal, build};
 use disruptor_decode::ErrorKind;
-use disruptor_engine::{CommitError, ConsumeError, Error, PublishError};
+use disruptor_engine::{CommitError, ConsumeError, Error, PublishError, Sequence};
 use serde::Serialize;
 use utoipa::{IntoResponses, ToSchema};
 
@@ -74,9 +74,12 @@ impl ApiError {
         } else {
             // The server failed for a reason other than the definition, so replace the problems' codes with
             // the failure's own code.
-            problems.iter_mut().for_each(|problem| problem.code = failure.0.code);
+            for problem in &mut problems {
+                problem.code = failure.0.code;
+            }
         }
-        (failure.0.problems, failure.0.help) = (problems, help);
+        failure.0.problems = problems;
+        failure.0.help = help;
         failure
     }
 
@@ -90,7 +93,11 @@ impl ApiError {
     }
 
     pub(crate) fn into_problem(self) -> Problem {
-        self.0.help.into_iter().fold(Problem::new(self.0.detail).code(self.0.code), Problem::help)
+        let problem = Problem::new(self.0.detail).code(self.0.code);
+        match self.0.help {
+            Some(help) => problem.help(help),
+            None => problem,
+        }
     }
 
     pub(crate) fn status(&self) -> u16 {
@@ -104,6 +111,13 @@ impl ApiError {
     pub(crate) fn help(mut self, help: impl Into<String>) -> Self {
         self.0.help = Some(help.into());
         self
+    }
+
+    fn help_if_any(self, help: Option<impl Into<String>>) -> Self {
+        match help {
+            Some(help) => self.help(help),
+            None => self,
+        }
     }
 
     pub(crate) fn known(mut self, names: Vec<String>) -> Self {
@@ -159,7 +173,7 @@ impl From<disruptor_decode::Error> for ApiError {
             ErrorKind::NotJson => Self::bad_request(error.text).code(Code::NotJson),
             _ => Self::bad_request(error.text),
         };
-        error.help.into_iter().fold(failure, Self::help)
+        failure.help_if_any(error.help)
     }
 }
 
@@ -203,38 +217,9 @@ impl From<PublishError> for ApiError {
             )
             .code(Code::IdempotencyKeyReused)
             .help("repeat the first request exactly, or give these events a new key"),
-            PublishError::KeyExpired { last, is_complete } => Self::new(
-                StatusCode::UNPROCESSABLE_ENTITY,
-                format!(
-                    "the Idempotency-Key was last used for event {last}, and its first events are too old to \
-                     compare with this request"
-                ),
-            )
-            .code(Code::IdempotencyKeyExpired)
-            .help(if is_complete {
-                "all events of the original request are stored; if these are different events, give them a \
-                 new key"
-                    .to_owned()
-            } else {
-                format!("read event {last}, and publish the remaining events with a new key")
-            }),
-            PublishError::Conflict { actual } => {
-                let found =
-                    actual.map_or("there is no event".to_owned(), |it| format!("the last event is {it}"));
-                let detail = format!("the condition doesn't hold, because {found}");
-                let mut failure = Self::new(StatusCode::PRECONDITION_FAILED, detail);
-                failure.0.actual = Some(actual.unwrap_or(-1));
-                failure.help("read the new events, and then publish with the sequence of the last event")
-            }
-            PublishError::HistoryRemoved { first } => {
-                let detail = format!(
-                    "the condition can't be checked, because the key has no retained event, and retention has \
-                     removed the events before {first}"
-                );
-                let mut failure = Self::new(StatusCode::PRECONDITION_FAILED, detail);
-                failure.0.first = Some(first);
-                failure.help("if removed events don't matter, expect `none-retained`")
-            }
+            PublishError::KeyExpired { last, is_complete } => key_expired(last, is_complete),
+            PublishError::Conflict { actual } => conflict(actual),
+            PublishError::HistoryRemoved { first } => history_removed(first),
             error @ PublishError::TooManyEvents { .. } => {
                 Self::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string())
                     .help("send fewer events, or raise the pipeline's `size`")
@@ -244,17 +229,48 @@ impl From<PublishError> for ApiError {
     }
 }
 
+fn key_expired(last: Sequence, is_complete: bool) -> ApiError {
+    let detail = format!(
+        "the Idempotency-Key was last used for event {last}, and its first events are too old to compare \
+         with this request"
+    );
+    let help = if is_complete {
+        "all events of the original request are stored; if these are different events, give them a new key"
+            .to_owned()
+    } else {
+        format!("read event {last}, and publish the remaining events with a new key")
+    };
+    ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail).code(Code::IdempotencyKeyExpired).help(help)
+}
+
+fn conflict(actual: Option<Sequence>) -> ApiError {
+    let found = actual.map_or("there is no event".to_owned(), |it| format!("the last event is {it}"));
+    let detail = format!("the condition doesn't hold, because {found}");
+    let mut failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
+    failure.0.actual = Some(actual.unwrap_or(-1));
+    failure.help("read the new events, and then publish with the sequence of the last event")
+}
+
+fn history_removed(first: Sequence) -> ApiError {
+    let detail = format!(
+        "the condition can't be checked, because the key has no retained event, and retention has removed \
+         the events before {first}"
+    );
+    let mut failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
+    failure.0.first = Some(first);
+    failure.help("if removed events don't matter, expect `none-retained`")
+}
+
 impl From<pipelines::Refusal> for ApiError {
     fn from(refusal: pipelines::Refusal) -> Self {
-        let plain = |failure: Self, help: Option<String>| help.into_iter().fold(failure, Self::help);
         match refusal {
             pipelines::Refusal::Wrong(problems) => Self::problems(StatusCode::UNPROCESSABLE_ENTITY, problems),
-            pipelines::Refusal::Conflict(it) => plain(Self::new(StatusCode::CONFLICT, it.text), it.help),
+            pipelines::Refusal::Conflict(it) => Self::new(StatusCode::CONFLICT, it.text).help_if_any(it.help),
             pipelines::Refusal::Outdated => Self::new(StatusCode::PRECONDITION_FAILED, OUTDATED)
                 .help("read it again, and repeat your edit"),
-            pipelines::Refusal::Later(it) => plain(Self::later(it.text), it.help),
+            pipelines::Refusal::Later(it) => Self::later(it.text).help_if_any(it.help),
             pipelines::Refusal::NoRoom(it) => {
-                plain(Self::new(StatusCode::INSUFFICIENT_STORAGE, it.text), it.help)
+                Self::new(StatusCode::INSUFFICIENT_STORAGE, it.text).help_if_any(it.help)
             }
             pipelines::Refusal::Failed(it) => Self::problems(StatusCode::INTERNAL_SERVER_ERROR, vec![it]),
         }

@@ -70,10 +70,10 @@ pub(super) fn has_other_version(headers: &HeaderMap) -> bool {
 pub(super) async fn relay(client: OnUpgrade, server: OnUpgrade) {
     use tokio::io::{AsyncWriteExt, BufReader, copy_buf, split};
     let (Ok(client), Ok(server)) = tokio::join!(client, server) else { return };
-    let [(from_client, mut to_client), (from_server, mut to_server)] =
-        [client, server].map(|stream| split(TokioIo::new(stream)));
-    let [mut from_client, mut from_server] =
-        [from_client, from_server].map(|half| BufReader::with_capacity(RELAY_BUFFER_BYTES, half));
+    let (from_client, mut to_client) = split(TokioIo::new(client));
+    let (from_server, mut to_server) = split(TokioIo::new(server));
+    let mut from_client = BufReader::with_capacity(RELAY_BUFFER_BYTES, from_client);
+    let mut from_server = BufReader::with_capacity(RELAY_BUFFER_BYTES, from_server);
     let up = async {
         // After an error or the end of the client's input, the other server closes its side.
         let _ = copy_buf(&mut from_client, &mut to_server).await;

@@ -53,7 +53,7 @@ pub(super) async fn overview(
     access: Access,
 ) -> Result<Response, ApiError> {
     app.pipelines.opened().await;
-    let role = (!app.settings().tokens.is_empty()).then(|| access.role().to_string());
+    let role = if app.settings().tokens.is_empty() { None } else { Some(access.role().to_string()) };
     let mut overview = blocking(move || evaluate(&app, &access, &overrides)).await?;
     overview.role = role;
     Ok(json(StatusCode::OK, &overview))
@@ -145,7 +145,8 @@ pub(super) async fn pipeline_history(
     if app.observer.embedded_status(&pipeline).is_none() {
         find(&app, &pipeline)?;
     }
-    let (span, points) = (query.span.unwrap_or_default(), query.points()?);
+    let span = query.span.unwrap_or_default();
+    let points = query.points()?;
     let history = lock(&app.observer.history).pipeline(&pipeline, span, points);
     Ok(json(StatusCode::OK, &history))
 }
