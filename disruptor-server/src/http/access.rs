@@ -1,4 +1,4 @@
-//! What a route requires, and what the caller of a request may do.
+//! What a route requires, who has sent a request, and what that caller may do.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -60,8 +60,13 @@ pub(super) struct Rule {
     pub(super) served_by: ServedBy,
 }
 
-/// A line of the route table: the method in lower case, the path, and the rule.
-pub(super) type Line = (&'static str, &'static str, Rule);
+/// A line of the route table.
+pub(super) struct Line {
+    /// The method in lower case.
+    pub(super) method: &'static str,
+    pub(super) path: &'static str,
+    pub(super) rule: Rule,
+}
 
 /// The methods that a path accepts, each with its rule.
 type Methods = [(Method, Rule)];
@@ -72,14 +77,14 @@ pub(super) struct Rules(matchit::Router<Vec<(Method, Rule)>>);
 impl Rules {
     pub(super) fn new(lines: &[Line]) -> Self {
         let mut router = matchit::Router::new();
-        for (index, (_, path, _)) in lines.iter().enumerate() {
-            if lines[..index].iter().any(|line| line.1 == *path) {
+        for (index, &Line { path, .. }) in lines.iter().enumerate() {
+            if lines[..index].iter().any(|line| line.path == path) {
                 continue;
             }
-            let methods = lines.iter().filter(|line| line.1 == *path).map(|(method, _, rule)| {
-                (method.to_ascii_uppercase().parse().expect("the table has valid methods"), *rule)
+            let methods = lines.iter().filter(|line| line.path == path).map(|line| {
+                (line.method.to_ascii_uppercase().parse().expect("the table has valid methods"), line.rule)
             });
-            router.insert(*path, methods.collect()).expect("the router accepts the same paths");
+            router.insert(path, methods.collect()).expect("the router accepts the same paths");
         }
         Self(router)
     }
@@ -99,13 +104,17 @@ impl Rules {
     }
 }
 
-/// The address of the client that has sent a request.
+/// The client that has sent a request, to this server or to the one that has forwarded it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Caller(pub(super) IpAddr);
+pub(super) struct Caller {
+    pub(super) address: IpAddr,
+}
 
 /// The token of a request. A request has no token if the server has none, or if the route is public.
 #[derive(Clone, Debug)]
-pub(super) struct Access(pub(super) Option<Arc<Grant>>);
+pub(super) struct Access {
+    pub(super) grant: Option<Arc<Grant>>,
+}
 
 impl<S: Sync> FromRequestParts<S> for Access {
     type Rejection = Infallible;
@@ -117,25 +126,25 @@ impl<S: Sync> FromRequestParts<S> for Access {
 
 impl Access {
     pub(super) fn role(&self) -> Role {
-        self.0.as_ref().map_or(Role::Admin, |grant| grant.role)
+        self.grant.as_ref().map_or(Role::Admin, |grant| grant.role)
     }
 
     /// Returns the identity that a service gets.
     pub(super) fn caller(&self) -> Option<disruptor_service::Caller> {
-        self.0.as_ref().map(|grant| grant.caller())
+        self.grant.as_ref().map(|grant| grant.caller())
     }
 
     pub(super) fn is_scoped(&self) -> bool {
-        self.0.as_ref().is_some_and(|grant| grant.pipelines.is_some())
+        self.grant.as_ref().is_some_and(|grant| grant.pipelines.is_some())
     }
 
     fn holder(&self) -> &str {
-        self.0.as_ref().map_or("", |grant| &grant.name)
+        self.grant.as_ref().map_or("", |grant| &grant.name)
     }
 
     /// Whether the token covers a pipeline. A token that covers a service also covers the service's outputs.
     pub(super) fn allows(&self, app: &App, name: &str) -> bool {
-        let Some(grant) = &self.0 else { return true };
+        let Some(grant) = &self.grant else { return true };
         let is_outputs_of = |service: &str| {
             grant.covers(service)
                 && app.pipelines.get(name).map_or_else(
@@ -150,7 +159,8 @@ impl Access {
         if self.role() >= role {
             return Ok(());
         }
-        let (holder, own) = (self.holder(), self.role());
+        let holder = self.holder();
+        let own = self.role();
         Err(forbidden(format!("the token of `{holder}` has the role {own}, but this request needs {role}")))
     }
 
@@ -161,7 +171,7 @@ impl Access {
         }
         let detail =
             format!("the token of `{}` doesn't cover the pipeline `{}`", self.holder(), name.escape_debug());
-        let scope = self.0.iter().flat_map(|grant| grant.pipelines.iter().flatten());
+        let scope = self.grant.iter().flat_map(|grant| grant.pipelines.iter().flatten());
         let scope: Vec<&str> = scope.map(String::as_str).collect();
         Err(forbidden(detail).help(format!("the token is limited to `{}`", scope.join("`, `"))))
     }
@@ -203,7 +213,8 @@ mod tests {
     fn a_request_gets_the_rule_of_its_method_and_a_decoded_name() {
         let rule = |role| Rule { role, reach: Reach::Server, served_by: ServedBy::Any };
         let path = "/new/{pipeline}";
-        let rules = Rules::new(&[("get", path, rule(Role::Read)), ("post", path, rule(Role::Admin))]);
+        let line = |method, role| Line { method, path, rule: rule(role) };
+        let rules = Rules::new(&[line("get", Role::Read), line("post", Role::Admin)]);
         for (method, role) in
             [(Method::GET, Role::Read), (Method::HEAD, Role::Read), (Method::POST, Role::Admin)]
         {

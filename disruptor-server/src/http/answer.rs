@@ -1,11 +1,12 @@
 //! The steps that apply to every request, both on the fast path and in hyper: access checks, forwarding to
-//! the leader, tracing, counting and logging.
+//! the leader, tracing, counting and logging. A new check belongs in `guard.rs`, because repeated calls and a
+//! WebSocket's frames don't come through here.
 
 use std::time::Instant;
 
 use axum::body::Body;
 use axum::http::header::{ACCEPT_ENCODING, ALLOW, SEC_WEBSOCKET_VERSION};
-use axum::http::{Request, StatusCode};
+use axum::http::{HeaderValue, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
 
@@ -32,24 +33,25 @@ where
     B: Into<Body>,
     F: Future<Output = Response>,
 {
-    let line = app.logs().then(|| format!("{} {}", request.method(), request.uri().path().escape_debug()));
+    let line = if app.logs() { Some(logged_line(&request)) } else { None };
     let span = traces::request_span(&request);
-    let forwarded_for = forward::forwarded_for(request.headers()).filter(|_| app.is_member(client));
-    let caller = Caller(forwarded_for.unwrap_or(client.address));
-    let (mut access, mut may_be_large) = (Access(None), request.method().is_safe());
+    // Only a server of the cluster may speak for another client. It has already admitted that client's
+    // request.
+    let forwarded_for = match forward::forwarded_for(request.headers()) {
+        Some(address) if app.is_member(client) => Some(address),
+        _ => None,
+    };
+    let caller = Caller { address: forwarded_for.unwrap_or(client.address) };
+    let counted = if forwarded_for.is_none() { Some(client) } else { None };
+    let mut access = Access { grant: None };
+    let mut may_be_large = request.method().is_safe();
     guard::move_ticket_to_header(&mut request);
-    let counted = forwarded_for.is_none().then_some(client);
-    let (conditions, mut warnings) = (Conditions::of(&request), Vec::new());
-    let has_unknown_coding = encoding::is_unsupported(request.headers());
-    let has_other_version = upgrade::has_other_version(request.headers());
-    let checked = guard::check(app, counted, &request, started, &mut access).map(|found| warnings = found);
+    let mut amendments = Amendments::of(&request);
+    let checked = guard::check(app, counted, &request, started, &mut access);
     let mut response = match checked {
-        Err(failure) if failure.has_code(Code::MethodNotAllowed) => {
-            (guard::allowed_methods(request.uri().path()).map(|methods| [(ALLOW, methods)]), failure)
-                .into_response()
-        }
-        Err(failure) => failure.into_response(),
-        Ok(()) => {
+        Err(failure) => rejection(failure, request.uri().path()),
+        Ok(warnings) => {
+            amendments.warnings = warnings;
             match forward::detour(app, request.method(), request.uri(), request.headers()).await {
                 Some(Detour::Respond(response)) => response,
                 Some(Detour::Forward(leader)) => {
@@ -69,17 +71,7 @@ where
     if let Some(failure) = response.extensions_mut().remove::<ApiError>() {
         response = suggest_pipelines(app, &access, failure).into_response();
     }
-    if let Some(conditions) = conditions {
-        response = conditions.apply(response);
-    }
-    if response.status().is_success() {
-        response.headers_mut().extend(warnings.into_iter().map(|warning| (WARNING, warning)));
-    } else if has_unknown_coding && response.status() == StatusCode::UNSUPPORTED_MEDIA_TYPE {
-        // A 415 with another cause must not have this header (RFC 9110, section 12.5.3).
-        response.headers_mut().insert(ACCEPT_ENCODING, encoding::SUPPORTED);
-    } else if has_other_version {
-        response.headers_mut().insert(SEC_WEBSOCKET_VERSION, upgrade::VERSION);
-    }
+    response = amendments.apply(response);
     if may_be_large {
         // Box this future, so that the futures of all other requests stay small.
         response = Box::pin(body::reserve_response(app, caller, response)).await;
@@ -87,10 +79,66 @@ where
     let status = response.status().as_u16();
     app.counters.count_answers(status, 1);
     if let Some(line) = line {
-        let by =
-            access.0.as_ref().map_or("-", |it| it.user.as_ref().map_or(&it.name, |(user, _)| user.as_str()));
         let ms = started.elapsed().as_secs_f64() * 1e3;
-        log(format_args!("{} {by} {line} {status} {ms:.1} ms", caller.0));
+        log(format_args!("{} {} {line} {status} {ms:.1} ms", caller.address, logged_name(&access)));
     }
     traces::end_with(span, response)
+}
+
+/// Returns the response to a request that the guard has rejected.
+fn rejection(failure: ApiError, path: &str) -> Response {
+    if failure.has_code(Code::MethodNotAllowed) {
+        let allow = guard::allowed_methods(path).map(|methods| [(ALLOW, methods)]);
+        return (allow, failure).into_response();
+    }
+    failure.into_response()
+}
+
+fn logged_line<B>(request: &Request<B>) -> String {
+    format!("{} {}", request.method(), request.uri().path().escape_debug())
+}
+
+/// Returns the end user or the token's holder, as the log names them.
+fn logged_name(access: &Access) -> &str {
+    let Some(grant) = &access.grant else { return "-" };
+    match &grant.user {
+        Some((user, _)) => user.as_str(),
+        None => &grant.name,
+    }
+}
+
+/// What a request's head changes in its response. It is noted beforehand, because the handler takes the
+/// request.
+struct Amendments {
+    conditions: Option<Box<Conditions>>,
+    warnings: Vec<HeaderValue>,
+    has_unknown_coding: bool,
+    has_other_version: bool,
+}
+
+impl Amendments {
+    fn of<B>(request: &Request<B>) -> Self {
+        Self {
+            conditions: Conditions::of(request),
+            warnings: Vec::new(),
+            has_unknown_coding: encoding::is_unsupported(request.headers()),
+            has_other_version: upgrade::has_other_version(request.headers()),
+        }
+    }
+
+    #[inline]
+    fn apply(self, mut response: Response) -> Response {
+        if let Some(conditions) = self.conditions {
+            response = conditions.apply(response);
+        }
+        if response.status().is_success() {
+            response.headers_mut().extend(self.warnings.into_iter().map(|warning| (WARNING, warning)));
+        } else if self.has_unknown_coding && response.status() == StatusCode::UNSUPPORTED_MEDIA_TYPE {
+            // A 415 with another cause must not have this header (RFC 9110, section 12.5.3).
+            response.headers_mut().insert(ACCEPT_ENCODING, encoding::SUPPORTED);
+        } else if self.has_other_version {
+            response.headers_mut().insert(SEC_WEBSOCKET_VERSION, upgrade::VERSION);
+        }
+        response
+    }
 }

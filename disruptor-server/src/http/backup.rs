@@ -62,7 +62,8 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
         // With this lock, a pipeline that is being changed can't be missing from both lists. A failover
         // doesn't take the lock, so the failures are read both before and after the open pipelines.
         let _one_at_a_time = app.pipelines.lock_changes();
-        let (mut failures, open) = (app.pipelines.failures(), app.pipelines.list());
+        let mut failures = app.pipelines.failures();
+        let open = app.pipelines.list();
         failures.extend(app.pipelines.failures());
         let mut all: BTreeMap<_, _> = open
             .iter()
@@ -204,7 +205,8 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     // The stages of a service's outputs run on the leader of the service's log.
     let service = find(&app, name)?.pipeline.spec().service.clone();
     let is_replicated = |log: &&str| app.cluster.as_ref().is_some_and(|cluster| cluster.has(log));
-    let (owner, caller) = (service.as_deref().filter(is_replicated).unwrap_or(name), caller(&request));
+    let owner = service.as_deref().filter(is_replicated).unwrap_or(name);
+    let caller = caller(&request);
     let (head, _) = request.into_parts();
     // A standby may lag, and doesn't know which of its events are committed.
     if let Some(leader) = Leader::find(&app, owner, &head.headers).await? {
@@ -212,7 +214,8 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
         return Ok(([(CACHE_CONTROL, "no-store")], forwarded).into_response());
     }
     confirm_lead(&app, owner).await?;
-    let (history, hosted) = (history(&app, owner)?, find(&app, name)?);
+    let history = history(&app, owner)?;
+    let hosted = find(&app, name)?;
     if !hosted.pipeline.runs_stages() {
         return Err(ApiError::later(format!("the service `{owner}` is still taking over its outputs")));
     }
@@ -223,59 +226,77 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
         let published = stream.next_sequence();
         wait_for_commit(stream, || published.min(stream.next_sequence())).await?;
     }
-    let mut memory = app.memory.account(name).with_client(caller.0).empty(Use::Requests);
+    let mut memory = app.memory.account(name).with_client(caller.address).empty(Use::Requests);
     if tokio::time::timeout(TIMEOUT, memory.resize_async(COPIES * RECORD_BYTES)).await.is_err() {
         return Err(refuse(&app, "the server has no memory for a backup now"));
     }
-    let (records, piece) = blocking(move || {
-        let mut records = match export {
+    let first = blocking(move || {
+        let records = match export {
             Export::State => export::state(&hosted, history)?,
             Export::End(hold) => export::end(&hosted, history, hold)?,
             Export::Events(wanted) => export::events(hosted.pipeline.stream(), history, wanted)?,
         };
-        let (piece, has_more) = next_piece(&mut records);
-        Ok::<_, ApiError>((has_more.then_some(records), piece))
+        Ok::<_, ApiError>(Piece::read(records))
     })
     .await??;
-    let pieces = futures_util::stream::unfold((Some(piece), records, memory), next_chunk);
+    let sending = Sending { unsent: Some(first.bytes), records: first.rest, memory };
+    let pieces = futures_util::stream::unfold(sending, Sending::next_chunk);
     let headers = [(CONTENT_TYPE, MEDIA_TYPE), (CACHE_CONTROL, "no-store")];
     Ok((headers, Body::from_stream(pieces)).into_response())
 }
 
-/// The piece that has been read but not sent, the remaining records, and the memory of both.
-type Sending = (Option<Vec<u8>>, Option<Records>, Reservation);
-
-async fn next_chunk((piece, records, mut memory): Sending) -> Option<(Result<Bytes, Infallible>, Sending)> {
-    let (piece, records) = match (piece, records) {
-        (Some(piece), records) => (piece, records),
-        (None, records) => {
-            let mut records = records?;
-            let ((piece, has_more), records) =
-                blocking(move || (next_piece(&mut records), records)).await.ok()?;
-            (piece, has_more.then_some(records))
-        }
-    };
-    // A large event or snapshot is already in memory. Other requests must make room for it.
-    memory.resize(piece.len().max(RECORD_BYTES).saturating_mul(COPIES));
-    Some((Ok(piece.into()), (None, records, memory)))
+/// An export while its response is sent.
+struct Sending {
+    /// The piece that has been read but not sent.
+    unsent: Option<Vec<u8>>,
+    /// The remaining records, if there may be any.
+    records: Option<Records>,
+    /// The memory of both.
+    memory: Reservation,
 }
 
-/// Reads records until they fill a piece of the response. Also returns whether more records may follow.
-fn next_piece(records: &mut Records) -> (Vec<u8>, bool) {
-    let mut piece = Vec::new();
-    while piece.len() < RECORD_BYTES {
-        match records.next() {
-            Some(Ok(record)) if piece.is_empty() => piece = record,
-            Some(Ok(record)) => piece.extend(record),
-            Some(Err(error)) => {
-                let failure = ApiError::from(error).to_line();
-                Record::new(Kind::Failure, "", 0, failure.as_bytes()).encode(&mut piece);
-                return (piece, false);
+impl Sending {
+    async fn next_chunk(mut self) -> Option<(Result<Bytes, Infallible>, Self)> {
+        let bytes = match self.unsent.take() {
+            Some(bytes) => bytes,
+            None => {
+                let records = self.records.take()?;
+                let piece = blocking(move || Piece::read(records)).await.ok()?;
+                self.records = piece.rest;
+                piece.bytes
             }
-            None => return (piece, false),
-        }
+        };
+        // A large event or snapshot is already in memory. Other requests must make room for it.
+        self.memory.resize(bytes.len().max(RECORD_BYTES).saturating_mul(COPIES));
+        Some((Ok(bytes.into()), self))
     }
-    (piece, true)
+}
+
+/// A piece of the response to an export.
+struct Piece {
+    bytes: Vec<u8>,
+    /// The records after this piece, if there may be any.
+    rest: Option<Records>,
+}
+
+impl Piece {
+    /// Reads records until they fill a piece. An error becomes the last record.
+    fn read(mut records: Records) -> Self {
+        let mut bytes = Vec::new();
+        while bytes.len() < RECORD_BYTES {
+            match records.next() {
+                Some(Ok(record)) if bytes.is_empty() => bytes = record,
+                Some(Ok(record)) => bytes.extend(record),
+                Some(Err(error)) => {
+                    let failure = ApiError::from(error).to_line();
+                    Record::new(Kind::Failure, "", 0, failure.as_bytes()).encode(&mut bytes);
+                    return Self { bytes, rest: None };
+                }
+                None => return Self { bytes, rest: None },
+            }
+        }
+        Self { bytes, rest: Some(records) }
+    }
 }
 
 /// Returns bounds that identify the history of a pipeline, which this server must lead.
@@ -289,7 +310,8 @@ fn history(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
             let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
             return Err(ApiError::later(format!("the leader of `{name}` can't commit events now{reason}")));
         }
-        (bounds.leader, bounds.epoch) = (cluster.node().to_owned(), status.epoch);
+        bounds.leader = cluster.node().to_owned();
+        bounds.epoch = status.epoch;
     }
     Ok(bounds)
 }
@@ -390,7 +412,8 @@ async fn unpack(
     memory: &mut BodyMemory<'_>,
     body: &mut Body,
 ) -> Result<Unpacker, ApiError> {
-    let (mut unpacker, mut buffer) = (Unpacker::new(app.pipelines.directory(), name), Vec::new());
+    let mut unpacker = Unpacker::new(app.pipelines.directory(), name);
+    let mut buffer = Vec::new();
     while let Some(part) = memory.next_part(body, app.settings().limits.pause.0).await? {
         let bytes = memory.bytes().max(COPIES * (buffer.len() + part.len()));
         if bytes > memory.max_bytes() {
@@ -405,13 +428,16 @@ async fn unpack(
                 return Err(ApiError::later("the server is stopping"));
             }
             let rest = buffer.split_off(size as usize);
-            let (record, is_local) = (std::mem::replace(&mut buffer, rest), query.local);
+            let record = std::mem::replace(&mut buffer, rest);
+            let is_local = query.local;
             let pipelines = Arc::clone(&app.pipelines);
             unpacker = blocking(move || {
                 let had_definition = unpacker.definition().is_some();
                 unpacker.add(&record)?;
-                let new = unpacker.definition().filter(|_| !had_definition);
-                new.map_or(Ok(()), |it| pipelines.check_restore(it, is_local)).map(|()| unpacker)
+                if !had_definition && let Some(definition) = unpacker.definition() {
+                    pipelines.check_restore(definition, is_local)?;
+                }
+                Ok::<_, ApiError>(unpacker)
             })
             .await??;
             if query.check && unpacker.definition().is_some() {

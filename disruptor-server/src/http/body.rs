@@ -61,8 +61,14 @@ pub(super) struct BodyMemory<'a> {
     /// lock.
     reservation: Option<Reservation>,
     pace: Pace,
-    /// For a compressed body, the decompressor and the reservation for its memory.
-    encoded: Option<(Box<Encoded>, Reservation)>,
+    /// `None` if the body isn't compressed, or has ended.
+    decompression: Option<Decompression>,
+}
+
+/// A decompressor with the reservation for its memory.
+struct Decompression {
+    encoded: Box<Encoded>,
+    reservation: Reservation,
 }
 
 /// Measures how fast a body arrives.
@@ -77,6 +83,11 @@ fn purpose(bytes: usize) -> Use {
     if bytes <= MAX_SMALL_BYTES { Use::SmallRequests } else { Use::Requests }
 }
 
+/// Returns false if the budget has no room for this size within [`MEMORY_TIMEOUT`].
+async fn resize_patiently(reservation: &mut Reservation, bytes: usize) -> bool {
+    reservation.try_resize(bytes) || timeout(MEMORY_TIMEOUT, reservation.resize_async(bytes)).await.is_ok()
+}
+
 /// Records that a request was rejected for lack of memory, and returns the error response.
 pub(super) fn refuse(app: &App, detail: &str) -> ApiError {
     // Relaxed: the counter guards no other data.
@@ -88,16 +99,25 @@ pub(super) fn refuse(app: &App, detail: &str) -> ApiError {
 
 impl<'a> BodyMemory<'a> {
     pub(super) fn new(app: &'a App, pipeline: &'a str, caller: Caller) -> Self {
-        Self { app, pipeline, caller, bytes: 0, reservation: None, pace: Pace::default(), encoded: None }
+        Self {
+            app,
+            pipeline,
+            caller,
+            bytes: 0,
+            reservation: None,
+            pace: Pace::default(),
+            decompression: None,
+        }
     }
 
     /// Makes all reads return the decompressed body, so that limits apply after decompression.
     pub(super) fn decompressing(self, encoded: Option<Box<Encoded>>) -> Self {
-        Self { encoded: encoded.map(|encoded| (encoded, self.account().empty(Use::Requests))), ..self }
+        let reserve = |encoded| Decompression { encoded, reservation: self.account().empty(Use::Requests) };
+        Self { decompression: encoded.map(reserve), ..self }
     }
 
     fn account(&self) -> Account {
-        self.app.memory.account(self.pipeline).with_client(self.caller.0)
+        self.app.memory.account(self.pipeline).with_client(self.caller.address)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -139,15 +159,14 @@ impl<'a> BodyMemory<'a> {
         if bytes > MAX_SMALL_BYTES && bytes > self.max_bytes() {
             return Err(self.too_large());
         }
-        let held = self.reservation.take_if(|_| purpose(self.bytes) == purpose(bytes));
+        let held = if purpose(self.bytes) == purpose(bytes) { self.reservation.take() } else { None };
         let mut reservation = held.unwrap_or_else(|| self.account().empty(purpose(bytes)));
-        if !reservation.try_resize(bytes)
-            && timeout(MEMORY_TIMEOUT, reservation.resize_async(bytes)).await.is_err()
-        {
+        if !resize_patiently(&mut reservation, bytes).await {
             self.charge(0);
             return Err(refuse(self.app, "the server has no memory for this request now"));
         }
-        (self.reservation, self.bytes) = (Some(reservation), bytes);
+        self.reservation = Some(reservation);
+        self.bytes = bytes;
         Ok(())
     }
 
@@ -157,7 +176,7 @@ impl<'a> BodyMemory<'a> {
         body: &mut Body,
         pause: Duration,
     ) -> Result<Option<Bytes>, ApiError> {
-        if self.encoded.is_none() {
+        if self.decompression.is_none() {
             return self.receive(body, pause).await;
         }
         // Box this future, so that the futures of all other requests stay small.
@@ -169,7 +188,9 @@ impl<'a> BodyMemory<'a> {
             // A few compressed bytes can take much CPU time, so let other requests run between the steps.
             tokio::task::coop::consume_budget().await;
             let available = self.max_bytes().saturating_sub(self.bytes);
-            let Some((encoded, reservation)) = &mut self.encoded else { return Ok(None) };
+            let Some(Decompression { encoded, reservation }) = &mut self.decompression else {
+                return Ok(None);
+            };
             let needed = encoded.needed_bytes();
             if needed > reservation.bytes() {
                 if needed > available {
@@ -177,9 +198,7 @@ impl<'a> BodyMemory<'a> {
                         .too_large()
                         .help("compress with a smaller window, or raise `server.memory`"));
                 }
-                if !reservation.try_resize(needed)
-                    && timeout(MEMORY_TIMEOUT, reservation.resize_async(needed)).await.is_err()
-                {
+                if !resize_patiently(reservation, needed).await {
                     return Err(refuse(self.app, "the server has no memory to decompress this request now"));
                 }
             }
@@ -187,12 +206,16 @@ impl<'a> BodyMemory<'a> {
                 Step::Output(Some(part)) if part.is_empty() => {}
                 Step::Output(part) => {
                     self.pace.bytes += part.as_ref().map_or(0, Bytes::len);
-                    self.encoded.take_if(|_| part.is_none());
+                    if part.is_none() {
+                        self.decompression = None;
+                    }
                     return Ok(part);
                 }
                 Step::NeedsInput => {
                     let part = self.receive(body, pause).await?;
-                    self.encoded.iter_mut().for_each(|(encoded, _)| encoded.push(part.clone()));
+                    if let Some(decompression) = &mut self.decompression {
+                        decompression.encoded.push(part);
+                    }
                 }
             }
         }
@@ -201,7 +224,7 @@ impl<'a> BodyMemory<'a> {
     /// Returns the next chunk as the client has sent it. A slow sender is refused if it holds memory that
     /// other requests are waiting for.
     async fn receive(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
-        let decompressor = self.encoded.as_ref().map(|(_, reservation)| reservation);
+        let decompressor = self.decompression.as_ref().map(|it| &it.reservation);
         let Some(reservation) = self.reservation.as_ref().or(decompressor) else {
             return next_part(body, pause).await;
         };
@@ -217,14 +240,16 @@ impl<'a> BodyMemory<'a> {
 
     /// Reads a whole body of at most `max_bytes`. Returns `None` if the body is larger.
     pub(super) async fn read(&mut self, mut body: Body, max_bytes: u64) -> Result<Option<Bytes>, ApiError> {
-        let (declared, pause) = (body.size_hint().exact(), self.app.settings().limits.pause.0);
+        let declared = body.size_hint().exact();
+        let pause = self.app.settings().limits.pause.0;
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         let declared = declared.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         // Compression can make a body slightly larger, but never twice as large.
         if declared.is_some_and(|bytes| bytes / 2 > max_bytes) {
             return Ok(None);
         }
-        let declared = declared.filter(|_| self.encoded.is_none());
+        // The length of a compressed body says nothing about the size of its contents.
+        let declared = if self.decompression.is_some() { None } else { declared };
         let mut whole = Vec::new();
         while let Some(part) = self.next_part(&mut body, pause).await? {
             let received = whole.len() + part.len();
@@ -318,12 +343,16 @@ pub(super) async fn verify_compression(
     body: Body,
 ) -> Result<Body, ApiError> {
     let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= MAX_VERIFIED_BYTES);
-    let Some(encoded) = Encoded::of(headers)?.filter(|_| is_small) else { return Ok(body) };
+    let encoded = match Encoded::of(headers)? {
+        Some(encoded) if is_small => encoded,
+        _ => return Ok(body),
+    };
     let mut memory = BodyMemory::new(app, pipeline, caller);
     let compressed = memory.read(body, MAX_VERIFIED_BYTES).await?.expect("the declared length is small");
     // The compressed bytes are never copied.
     memory.charge(compressed.len());
-    let (mut copy, pause) = (Body::from(compressed.clone()), app.settings().limits.pause.0);
+    let mut copy = Body::from(compressed.clone());
+    let pause = app.settings().limits.pause.0;
     let mut check = BodyMemory::new(app, pipeline, caller).decompressing(Some(encoded));
     while check.next_part(&mut copy, pause).await?.is_some() {}
     Ok(memory.attach_to(compressed).into())
@@ -374,7 +403,7 @@ async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Ap
 /// lasts until the body has been sent. The body itself is streamed.
 pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body, ApiError> {
     let queued = body.size_hint().exact().unwrap_or(u64::MAX).min(MAX_SMALL_BYTES as u64) as usize;
-    let reserved = app.memory.client(caller.0).try_reserve(Use::Connections, CONNECTION_BYTES + queued);
+    let reserved = app.memory.client(caller.address).try_reserve(Use::Connections, CONNECTION_BYTES + queued);
     let reservation =
         reserved.ok_or_else(|| refuse(app, "the server has no memory to forward this request now"))?;
     // Unlike other adapters, `map_err` preserves the body's length.
@@ -391,7 +420,8 @@ pub(super) async fn reserve_response(app: &App, caller: Caller, response: Respon
     else {
         return response;
     };
-    let Some(reservation) = app.memory.client(caller.0).try_reserve(Use::Requests, bytes as usize) else {
+    let Some(reservation) = app.memory.client(caller.address).try_reserve(Use::Requests, bytes as usize)
+    else {
         return refuse(app, "the server has no memory for this response now").into_response();
     };
     let (head, body) = response.into_parts();

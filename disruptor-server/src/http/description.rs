@@ -19,8 +19,8 @@ impl utoipa::Modify for Token {
             .schema(Some(<String as utoipa::PartialSchema>::schema()))
             .build();
         let takes_ticket = |rule: &Rule| matches!(rule.reach, Reach::PipelineOrTicket | Reach::Service);
-        for (_, path, _) in LINES.iter().filter(|line| line.0 == "get" && takes_ticket(&line.2)) {
-            let operation = api.paths.paths.get_mut(*path).and_then(|path| path.get.as_mut());
+        for line in LINES.iter().filter(|line| line.method == "get" && takes_ticket(&line.rule)) {
+            let operation = api.paths.paths.get_mut(line.path).and_then(|path| path.get.as_mut());
             operation
                 .expect("the route has this method")
                 .parameters

@@ -16,7 +16,9 @@ use axum::response::{IntoResponse, Response};
 use disruptor_cluster::replication::{Role, Status};
 use disruptor_engine::memory::Use;
 use futures_util::StreamExt;
-use http_body_util::BodyExt;
+use futures_util::future::BoxFuture;
+use http_body_util::{BodyDataStream, BodyExt};
+use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 
 use super::access::{Caller, ServedBy};
@@ -102,22 +104,28 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let name = &*name?;
     let reads = method.is_safe() && rule.served_by != ServedBy::Connection;
     let service = || app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone());
-    let (owner, can_redirect) = match rule.served_by {
+    let owner = match rule.served_by {
         ServedBy::Any => return None,
         ServedBy::LeaderIfAny if !cluster.is_available(name) => return None,
-        ServedBy::Leader | ServedBy::LeaderIfAny => (None, true),
-        ServedBy::Connection => (None, !headers.contains_key(ORIGIN)),
-        ServedBy::Stages => (service(), !reads),
-        ServedBy::StagesWithoutRedirect => (service(), false),
+        ServedBy::Leader | ServedBy::LeaderIfAny | ServedBy::Connection => None,
+        ServedBy::Stages | ServedBy::StagesWithoutRedirect => service(),
     };
-    Some(match Leader::find(app, owner.as_deref().unwrap_or(name), headers).await.transpose()? {
+    let leader = match Leader::find(app, owner.as_deref().unwrap_or(name), headers).await {
+        Ok(Some(leader)) => leader,
+        Ok(None) => return None,
         Err(_) if reads => return None,
-        Err(failure) => Detour::Respond(failure.into_response()),
-        Ok(leader) if leader.cluster.redirects() && can_redirect => {
-            Detour::Respond(leader.redirect(uri).unwrap_or_else(IntoResponse::into_response))
-        }
-        Ok(leader) => Detour::Forward(leader),
-    })
+        Err(failure) => return Some(Detour::Respond(failure.into_response())),
+    };
+    let can_redirect = match rule.served_by {
+        ServedBy::Any | ServedBy::Leader | ServedBy::LeaderIfAny => true,
+        ServedBy::Connection => !headers.contains_key(ORIGIN),
+        ServedBy::Stages => !reads,
+        ServedBy::StagesWithoutRedirect => false,
+    };
+    if cluster.redirects() && can_redirect {
+        return Some(Detour::Respond(leader.redirect(uri).unwrap_or_else(IntoResponse::into_response)));
+    }
+    Some(Detour::Forward(leader))
 }
 
 /// Returns the status of a replicated pipeline. Waits briefly if a leader is expected soon.
@@ -156,10 +164,9 @@ impl Leader {
         headers: &HeaderMap,
     ) -> Result<Option<Self>, ApiError> {
         let Some(cluster) = app.cluster.clone() else { return Ok(None) };
-        let Some(status) =
-            wait_for_status(app, &cluster, pipeline).await.filter(|status| status.role != Role::Leader)
-        else {
-            return Ok(None);
+        let status = match wait_for_status(app, &cluster, pipeline).await {
+            Some(status) if status.role != Role::Leader => status,
+            _ => return Ok(None),
         };
         let (Some(node), Some(url)) = (status.leader.filter(|node| node != cluster.node()), status.url)
         else {
@@ -204,27 +211,22 @@ impl Leader {
         caller: Caller,
         mut request: Request<Body>,
     ) -> Result<Response, ApiError> {
-        let (node, address) = (self.node.clone(), self.address(request.uri())?);
+        let node = self.node.clone();
+        let address = self.address(request.uri())?;
         let connection = request.extensions_mut().remove::<Connection>();
-        if is_pull(request.uri()) && request.uri().query().is_some_and(|query| query.contains("wait=")) {
+        if let Some(connection) = &connection
+            && is_pull(request.uri())
+            && request.uri().query().is_some_and(|query| query.contains("wait="))
+        {
             // Closing the connection to the leader cancels the pull, so a worker that has gone gets no
             // events.
-            connection.iter().for_each(Connection::end_when_closed);
+            connection.end_when_closed();
         }
-        let mut headers = only(request.headers(), &REQUEST_HEADERS);
-        let upgrade = request.extensions_mut().remove::<OnUpgrade>();
-        let upgrade = upgrade.filter(|_| request.uri().path().ends_with("/connect"));
-        if upgrade.is_some() {
-            headers.extend(only(request.headers(), &upgrade::HEADERS));
-        }
-        let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
-        if is_downgrade && headers.contains_key(AUTHORIZATION) {
-            let detail = format!("the leader `{node}` doesn't use HTTPS, so your token can't be forwarded");
-            return Err(ApiError::later(detail).help("set `server.tls` on all servers of the cluster"));
-        }
-        headers.insert(FORWARDED_FOR, HeaderValue::try_from(caller.0.to_string()).expect("it is ASCII"));
-        (*request.uri_mut(), *request.headers_mut()) = (address, headers);
-        *request.version_mut() = axum::http::Version::HTTP_11;
+        let upgrade = match request.extensions_mut().remove::<OnUpgrade>() {
+            Some(upgrade) if request.uri().path().ends_with("/connect") => Some(upgrade),
+            _ => None,
+        };
+        self.readdress(app, caller, &mut request, address, upgrade.is_some())?;
 
         let pool = app
             .connections
@@ -237,14 +239,10 @@ impl Leader {
             biased;
             response = sent => match response {
                 Ok(response) => response,
-                Err(error) => {
-                    let failure = if error.is_connect() {
-                        unreachable(&node, &error)
-                    } else {
-                        unanswered(&node, &cause(&error))
-                    };
-                    return Err(leader.after_failover(failure).await);
+                Err(error) if error.is_connect() => {
+                    return Err(leader.after_failover(unreachable(&node, &error)).await);
                 }
+                Err(error) => return Err(leader.after_failover(unanswered(&node, &cause(&error))).await),
             },
             reason = &mut abandoned => return Err(leader.after_failover(unanswered(&node, reason)).await),
         };
@@ -253,8 +251,11 @@ impl Leader {
             // version that redirects instead of forwarding.
             return Err(ApiError::later(format!("`{node}` no longer leads the pipeline")));
         }
-        if let Some(upgrade) = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
-            let memory = app.memory.client(caller.0).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
+        if let Some(upgrade) = upgrade
+            && response.status() == StatusCode::SWITCHING_PROTOCOLS
+        {
+            let memory =
+                app.memory.client(caller.address).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
             let memory =
                 memory.ok_or_else(|| refuse(app, "the server has no memory to relay a connection now"))?;
             let headers = only(response.headers(), &upgrade::HEADERS);
@@ -267,34 +268,34 @@ impl Leader {
             });
             return Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response());
         }
-        let (status, headers) = (response.status(), only(response.headers(), &RESPONSE_HEADERS));
-        let body = response.into_body();
-        let body = if body.size_hint().exact().is_some() {
-            let whole = tokio::select! {
-                biased;
-                whole = body.collect() => whole.map_err(|error| unanswered(&node, &cause(&error)))?,
-                reason = abandoned => return Err(unanswered(&node, reason)),
-            };
-            Body::from(whole.to_bytes())
-        } else {
-            // Streamed acks for NDJSON. As on the leader, an error is reported as the last line.
-            let begin = Some((body.into_data_stream(), abandoned, node));
-            Body::from_stream(futures_util::stream::unfold(begin, async |state| {
-                let (mut lines, mut abandoned, node) = state?;
-                let next = tokio::select! {
-                    biased;
-                    reason = &mut abandoned => Err(reason.to_owned()),
-                    next = lines.next() => next?.map_err(|error| cause(&error)),
-                };
-                Some(match next {
-                    Ok(line) => (Ok::<_, Infallible>(line), Some((lines, abandoned, node))),
-                    Err(reason) => (Ok(Bytes::from(unanswered(&node, &reason).to_line())), None),
-                })
-            }))
-        };
-        let mut response = Response::new(body);
-        (*response.status_mut(), *response.headers_mut()) = (status, headers);
-        Ok(response)
+        pass_back(response, node, abandoned).await
+    }
+
+    /// Turns a client's request into the request to the leader at `address`.
+    fn readdress(
+        &self,
+        app: &App,
+        caller: Caller,
+        request: &mut Request<Body>,
+        address: Uri,
+        is_upgrade: bool,
+    ) -> Result<(), ApiError> {
+        let mut headers = only(request.headers(), &REQUEST_HEADERS);
+        if is_upgrade {
+            headers.extend(only(request.headers(), &upgrade::HEADERS));
+        }
+        let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
+        if is_downgrade && headers.contains_key(AUTHORIZATION) {
+            let node = &self.node;
+            let detail = format!("the leader `{node}` doesn't use HTTPS, so your token can't be forwarded");
+            return Err(ApiError::later(detail).help("set `server.tls` on all servers of the cluster"));
+        }
+        headers
+            .insert(FORWARDED_FOR, HeaderValue::try_from(caller.address.to_string()).expect("it is ASCII"));
+        *request.uri_mut() = address;
+        *request.headers_mut() = headers;
+        *request.version_mut() = axum::http::Version::HTTP_11;
+        Ok(())
     }
 
     /// Delays reporting a connection error briefly, because the leader may have crashed. If another server
@@ -340,14 +341,66 @@ impl Leader {
     }
 }
 
+/// Returns the response of the leader `node` as the client gets it. Its body ends when `abandoned` completes.
+async fn pass_back(
+    response: Response<Incoming>,
+    node: String,
+    abandoned: BoxFuture<'static, &'static str>,
+) -> Result<Response, ApiError> {
+    let status = response.status();
+    let headers = only(response.headers(), &RESPONSE_HEADERS);
+    let body = response.into_body();
+    let body = if body.size_hint().exact().is_some() {
+        let whole = tokio::select! {
+            biased;
+            whole = body.collect() => whole.map_err(|error| unanswered(&node, &cause(&error)))?,
+            reason = abandoned => return Err(unanswered(&node, reason)),
+        };
+        Body::from(whole.to_bytes())
+    } else {
+        Streamed { lines: body.into_data_stream(), abandoned, node }.into_body()
+    };
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
+    Ok(response)
+}
+
+/// A leader's response of unknown length, such as the acks for NDJSON.
+struct Streamed {
+    lines: BodyDataStream<Incoming>,
+    abandoned: BoxFuture<'static, &'static str>,
+    node: String,
+}
+
+impl Streamed {
+    /// As on the leader, an error is reported as the last line.
+    fn into_body(self) -> Body {
+        Body::from_stream(futures_util::stream::unfold(Some(self), async |streamed| {
+            let mut streamed = streamed?;
+            let next = tokio::select! {
+                biased;
+                reason = &mut streamed.abandoned => Err(reason.to_owned()),
+                next = streamed.lines.next() => next?.map_err(|error| cause(&error)),
+            };
+            Some(match next {
+                Ok(line) => (Ok::<_, Infallible>(line), Some(streamed)),
+                Err(reason) => (Ok(Bytes::from(unanswered(&streamed.node, &reason).to_line())), None),
+            })
+        }))
+    }
+}
+
 /// Returns the URL at which others can reach a server. A wildcard host is replaced with the server's gossip
 /// address.
 fn reachable(url: &str, gossip: impl FnOnce() -> Option<IpAddr>) -> String {
     let url = url.trim_end_matches('/');
-    let any = ["//0.0.0.0:", "//[::]:"].into_iter().find(|any| url.contains(any));
-    match any.and_then(|any| Some((any, gossip()?))) {
-        Some((any, IpAddr::V4(host))) => url.replacen(any, &format!("//{host}:"), 1),
-        Some((any, IpAddr::V6(host))) => url.replacen(any, &format!("//[{host}]:"), 1),
+    let Some(any) = ["//0.0.0.0:", "//[::]:"].into_iter().find(|any| url.contains(any)) else {
+        return url.to_owned();
+    };
+    match gossip() {
+        Some(IpAddr::V4(host)) => url.replacen(any, &format!("//{host}:"), 1),
+        Some(IpAddr::V6(host)) => url.replacen(any, &format!("//[{host}]:"), 1),
         None => url.to_owned(),
     }
 }

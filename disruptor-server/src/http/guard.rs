@@ -1,8 +1,19 @@
-//! Decides whether a request may proceed.
+//! Decides whether a request may proceed. **A check for every request belongs in this file**, in one of two
+//! functions:
 //!
-//! A check belongs in one of two functions. [`check`] has those that depend only on a request's head and the
-//! settings. Repeated calls and a WebSocket's frames rely on its result for their first head. [`admit`] has
-//! those that can change between two requests with one head, and every way in calls it for each request.
+//! - [`check`] has the checks that depend only on a request's head and on the settings.
+//! - [`admit`] has those whose result can change between two requests with one head, such as the rate limit.
+//!
+//! They are separate because two of the ways in serve many requests with one head:
+//!
+//! | way in | `check` runs | `admit` runs |
+//! |---|---|---|
+//! | hyper and the fast path, through `answer.rs` | for each request | first thing in `check` |
+//! | repeated calls, in `quick/repeat.rs` | for the first call, which earns a [`Pass`] | for each call |
+//! | a service's WebSocket, in `service/connect/inbox.rs` | for the handshake | for all calls and queries |
+//!
+//! Repeated calls differ in their `Idempotency-Key` and their `Content-Length`, so `check` must not depend on
+//! those two values. A forwarded request is admitted only by the server that its client has called.
 
 mod credentials;
 mod origin;
@@ -47,29 +58,54 @@ pub(super) fn check<B>(
     access: &mut Access,
 ) -> Result<Vec<HeaderValue>, ApiError> {
     let settings = app.settings();
-    if let Some(client) = client.filter(|client| admit(&settings, client, now, 1) == 0) {
-        let detail =
-            format!("more than {} requests a second came from {}", settings.limits.requests, client.address);
-        let help = "batch several events into one request";
-        return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, detail)
-            .help(help)
-            .retry(Duration::from_secs(1)));
+    if let Some(client) = client
+        && admit(&settings, client, now, 1) == 0
+    {
+        return Err(too_many_requests(&settings, client));
     }
-    let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
-    // RFC 9112, section 3.2. A proxy and this server could otherwise each go by another host. A request without
-    // any is accepted, because released versions do that, and simple clients rely on it.
+    let method = request.method();
+    let path = request.uri().path();
+    let headers = request.headers();
+    check_single_host(headers)?;
+    // The dashboard's static files contain no data, so anyone may load them. The dashboard can then show the
+    // user why its API requests are rejected.
+    if !page::has(path) {
+        check_origin(&settings, headers)?;
+        if needs_check(&settings, credential(headers)) && *method != Method::OPTIONS {
+            authorize(app, &settings, method, path, headers, access)?;
+        }
+    }
+    check_preconditions(method, path, headers)?;
+    // Requests that follow, stream or wait can outlast a reload, also while they are forwarded.
+    if let Some(connection) = request.extensions().get::<Connection>()
+        && let Some(revocation) = revocation(app, access, method, path)
+    {
+        connection.close_after(revocation);
+    }
+    unused::check(request)
+}
+
+fn too_many_requests(policy: &Policy, client: &Client) -> ApiError {
+    let detail =
+        format!("more than {} requests a second came from {}", policy.limits.requests, client.address);
+    ApiError::new(StatusCode::TOO_MANY_REQUESTS, detail)
+        .help("batch several events into one request")
+        .retry(Duration::from_secs(1))
+}
+
+/// Rejects several `Host` headers, because a proxy and this server could each go by another one (RFC 9112,
+/// section 3.2). A request without any is accepted, because released versions do that, and simple clients
+/// rely on it.
+fn check_single_host(headers: &HeaderMap) -> Result<(), ApiError> {
     let hosts = headers.get_all(HOST).iter().count();
     if hosts > 1 {
         return Err(ApiError::bad_request(format!("the request has {hosts} `Host` headers")).help("send one"));
     }
-    // Skip the origin check for the dashboard's static files, which contain no data. The dashboard can then
-    // load, and show the user why its API requests are rejected.
-    if !page::has(path) {
-        check_origin(&settings, headers)?;
-    }
-    if needs_check(&settings, credential(headers)) && *method != Method::OPTIONS && !page::has(path) {
-        authorize(app, &settings, (method, path, headers), access)?;
-    }
+    Ok(())
+}
+
+/// Rejects a change with a precondition that its route would ignore.
+fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Result<(), ApiError> {
     let is_unsupported =
         |name: &&HeaderName| headers.contains_key(*name) && (*name != IF_MATCH || !takes_conditions(path));
     if !method.is_safe()
@@ -80,13 +116,7 @@ pub(super) fn check<B>(
         let detail = format!("this route doesn't support the header `{name}`");
         return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"));
     }
-    // Requests that follow, stream or wait can outlast a reload, also while they are forwarded.
-    if let Some(connection) = request.extensions().get::<Connection>()
-        && let Some(revocation) = revocation(app, access, method, path)
-    {
-        connection.close_after(revocation);
-    }
-    unused::check(request)
+    Ok(())
 }
 
 /// What [`check`] has found for the head of a call, for further calls with that head.
@@ -100,12 +130,12 @@ pub(super) struct Pass {
 impl Pass {
     /// Returns `None` if this `Authorization` is refused by now.
     pub(super) fn new(policy: Arc<Policy>, credential: &str, service: &str) -> Option<Self> {
-        let mut access = Access(None);
+        let mut access = Access { grant: None };
         if needs_check(&policy, credential) {
             let tickets = Tickets { plain: None, of_users: Some(service) };
-            access.0 = Some(identify(&policy, credential, tickets).ok()?);
+            access.grant = Some(identify(&policy, credential, tickets).ok()?);
         }
-        let user = access.0.as_ref().and_then(|grant| grant.user.as_ref());
+        let user = access.grant.as_ref().and_then(|grant| grant.user.as_ref());
         Some(Self { ticket_expiry: user.map(|(_, expiry)| *expiry), caller: access.caller(), policy })
     }
 
@@ -121,23 +151,29 @@ impl Pass {
 fn authorize(
     app: &App,
     policy: &Policy,
-    (method, path, headers): (&Method, &str, &HeaderMap),
+    method: &Method,
+    path: &str,
+    headers: &HeaderMap,
     access: &mut Access,
 ) -> Result<(), ApiError> {
     let (rule, pipeline) = match RULES.find(method, path) {
         Ok(found) => found,
         // The guard responds itself, so that a route outside the table can't be reached.
         Err(methods) => {
-            access.0 = Some(identify(policy, credential(headers), Tickets::default())?);
+            access.grant = Some(identify(policy, credential(headers), Tickets::default())?);
             return Err(if methods.is_empty() { unknown_route() } else { wrong_method() });
         }
     };
-    let of_users = pipeline.as_deref().filter(|_| rule.reach == Reach::Service);
+    let of_users = if rule.reach == Reach::Service { pipeline.as_deref() } else { None };
     let connects = of_users.is_some() && method.is_safe();
-    let plain = pipeline.as_deref().filter(|_| connects || rule.reach == Reach::PipelineOrTicket);
-    let plain = plain.map(|name| ticket_purpose(name, connects));
+    let plain = match pipeline.as_deref() {
+        Some(name) if connects || rule.reach == Reach::PipelineOrTicket => {
+            Some(ticket_purpose(name, connects))
+        }
+        _ => None,
+    };
     match identify(policy, credential(headers), Tickets { plain: plain.as_deref(), of_users }) {
-        Ok(grant) => access.0 = Some(grant),
+        Ok(grant) => access.grant = Some(grant),
         Err(_) if rule.reach == Reach::Public => {}
         Err(failure) => return Err(failure),
     }
@@ -166,7 +202,7 @@ fn revocation(
     method: &Method,
     path: &str,
 ) -> Option<impl Future<Output = ()> + use<>> {
-    let grant = access.0.clone()?;
+    let grant = access.grant.clone()?;
     let (rule, pipeline) = RULES.find(method, path).ok()?;
     // A service's connection needs only the role `read`, but can also call if its token may.
     let is_connection = rule.served_by == ServedBy::Connection;
@@ -181,13 +217,14 @@ fn loss_of_role(
     role: Role,
     pipeline: String,
 ) -> impl Future<Output = ()> + use<> {
-    let (app, mut reloads) = (Arc::clone(app), app.reloads());
+    let app = Arc::clone(app);
+    let mut reloads = app.reloads();
     async move {
         let is_allowed = || {
             let policy = app.settings();
-            let current = Access(policy.grant(&grant.sha256).cloned());
+            let current = Access { grant: policy.grant(&grant.sha256).cloned() };
             let may_issue = |current: &Arc<Grant>| grant.user.is_none() || current.is_issuer();
-            let is_known = current.0.as_ref().is_some_and(may_issue) || policy.grants.is_empty();
+            let is_known = current.grant.as_ref().is_some_and(may_issue) || policy.grants.is_empty();
             is_known && current.role() >= role && current.allows(&app, &pipeline)
         };
         while is_allowed() && reloads.changed().await.is_ok() {}

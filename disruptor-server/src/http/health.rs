@@ -33,7 +33,7 @@ use crate::observe::{CLUSTER, HttpMetrics};
 pub(super) async fn health(State(app): State<Shared>, access: Access) -> Response {
     let policy = app.settings();
     // Otherwise the holder of a scoped token could learn other names by omitting the token.
-    let hides_all = access.0.is_none() && policy.has_scopes();
+    let hides_all = access.grant.is_none() && policy.has_scopes();
     // This route is public, so it omits the reason. The pipeline's own health route includes the reason, and
     // requires a token.
     let problems = app.outages().0.into_iter().map(|(name, outage)| match name.as_str() {
@@ -106,9 +106,13 @@ pub(super) async fn pipeline_health(
         (PipelineState::Stopped, HealthStatus::Ok) => HealthStatus::Warning,
         (_, status) => status,
     };
-    let reason =
-        problem.or_else(|| (state == PipelineState::Stopped).then(|| "its stages are stopped".into()));
-    Ok(respond(reason.map(|reason| (pipeline, reason)).into_iter().collect(), status))
+    let mut problems = BTreeMap::new();
+    if let Some(problem) = problem {
+        problems.insert(pipeline, problem);
+    } else if state == PipelineState::Stopped {
+        problems.insert(pipeline, "its stages are stopped".to_owned());
+    }
+    Ok(respond(problems, status))
 }
 
 /// Show the version

@@ -45,10 +45,15 @@ const TLS_BYTES: usize = 24 << 10;
 /// How often the server logs that an OS limit prevents it from accepting connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How long the server waits after it has failed to accept a connection.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Accepts connections until the server stops, and then waits until all connections have closed.
 pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
-    let (mut connections, mut refusals) = (JoinSet::new(), JoinSet::new());
-    let (mut stops, mut logged_at) = (app.stops(), None);
+    let mut connections = JoinSet::new();
+    let mut refusals = JoinSet::new();
+    let mut stops = app.stops();
+    let mut logged_at = None;
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -57,35 +62,7 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
         };
         match accepted {
             Ok((stream, peer)) => {
-                let max_connections = app.pipelines.max_connections();
-                while refusals.try_join_next().is_some() {}
-                let may_linger =
-                    connections.len() + refusals.len() < max_connections.saturating_add(SPARE_REFUSALS);
-                let lingering = may_linger.then_some(&mut refusals);
-                let limit = app.settings().limits.connections;
-                if connections.len() >= limit.min(max_connections) {
-                    app.counters.refused_connections.fetch_add(1, Ordering::Relaxed);
-                    let mut text = "the server has too many connections".to_owned();
-                    if max_connections < limit {
-                        text = format!("{text} for its limit of open files: {}", Limit::Files.advice());
-                    }
-                    refuse(stream, &ApiError::later(text).code(Code::RateLimited), lingering);
-                    continue;
-                }
-                let acceptor = app.acceptor();
-                let bytes =
-                    CONNECTION_BYTES + if matches!(acceptor, Acceptor::Plain) { 0 } else { TLS_BYTES };
-                let Some(reservation) = app.memory.client(peer.ip()).try_reserve(Use::Connections, bytes)
-                else {
-                    refuse(
-                        stream,
-                        &body::refuse(&app, "the server has no memory for another connection now"),
-                        lingering,
-                    );
-                    continue;
-                };
-                let served = connect(stream, peer, acceptor, Arc::clone(&app), router.clone());
-                connections.spawn(served.map(move |()| drop(reservation)));
+                serve_or_refuse(stream, peer, &app, &router, &mut connections, &mut refusals)
             }
             // The client has disconnected, or this process has too many open files. Both errors are
             // transient.
@@ -96,12 +73,45 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
                     crate::util::log(format_args!("warning: cannot accept a connection, because {advice}"));
                     logged_at = Some(Instant::now());
                 }
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
             }
         }
     }
     drop(listener);
     while connections.join_next().await.is_some() {}
+}
+
+/// Starts the task of a new connection in `connections`, unless a limit or the memory budget forbids that.
+fn serve_or_refuse(
+    stream: TcpStream,
+    peer: SocketAddr,
+    app: &Shared,
+    router: &Router,
+    connections: &mut JoinSet<()>,
+    refusals: &mut JoinSet<()>,
+) {
+    let max_connections = app.pipelines.max_connections();
+    while refusals.try_join_next().is_some() {}
+    let may_linger = connections.len() + refusals.len() < max_connections.saturating_add(SPARE_REFUSALS);
+    let lingering = if may_linger { Some(refusals) } else { None };
+    let limit = app.settings().limits.connections;
+    if connections.len() >= limit.min(max_connections) {
+        // Relaxed: the counter guards no other data.
+        app.counters.refused_connections.fetch_add(1, Ordering::Relaxed);
+        let mut text = "the server has too many connections".to_owned();
+        if max_connections < limit {
+            text = format!("{text} for its limit of open files: {}", Limit::Files.advice());
+        }
+        return refuse(stream, &ApiError::later(text).code(Code::RateLimited), lingering);
+    }
+    let acceptor = app.acceptor();
+    let bytes = CONNECTION_BYTES + if matches!(acceptor, Acceptor::Plain) { 0 } else { TLS_BYTES };
+    let Some(reservation) = app.memory.client(peer.ip()).try_reserve(Use::Connections, bytes) else {
+        let failure = body::refuse(app, "the server has no memory for another connection now");
+        return refuse(stream, &failure, lingering);
+    };
+    let served = connect(stream, peer, acceptor, Arc::clone(app), router.clone());
+    connections.spawn(served.map(move |()| drop(reservation)));
 }
 
 /// Sends a response that explains why the connection is rejected. A task in `lingering` keeps the connection
@@ -172,7 +182,11 @@ where
     // connections contend for the same channel.
     let mut stops = app.stops();
     let mut stopped = pin!(stops.wait_for(|stops| *stops));
-    poll_fn(|context| Poll::Ready(_ = stopped.as_mut().poll(context))).await;
+    poll_fn(|context| {
+        let _ = stopped.as_mut().poll(context);
+        Poll::Ready(())
+    })
+    .await;
 
     // The fast path's future is boxed, so that its memory is freed when a connection switches to hyper.
     let rest = Box::pin(quick::serve(&mut stream, &app, &client)).await;

@@ -1,4 +1,21 @@
 //! The REST API.
+//!
+//! A request passes through these modules:
+//!
+//! | step | module | what happens |
+//! |---|---|---|
+//! | 1 | `listen` | accepts the connection |
+//! | 2 | `quick`, or hyper | parses the request; `quick` is the fast path for small requests |
+//! | 3 | `answer` | runs the next steps, and then counts and logs the response |
+//! | 4 | `guard` | decides whether the request may proceed |
+//! | 5 | `forward` | sends the request to the leader, if its route is served there |
+//! | 6 | a handler | serves the route; the table `routes!` below names its module |
+//!
+//! **A check for every request belongs in `guard.rs`.** Repeated calls and a WebSocket's frames skip `answer`
+//! and the router, so a check in any other place would miss them.
+//!
+//! A new route needs a handler and a line in the table. Handlers read a request with `extract` and `body`,
+//! find its pipeline with `lookup`, and fail with `problem`.
 
 mod access;
 mod agents;
@@ -94,8 +111,16 @@ macro_rules! routes {
         struct Api;
 
         const LINES: &[Line] = &[
-            $((stringify!($method), $path, Rule { role: crate::Role::$role, reach: Reach::$reach, served_by: ServedBy::$by }),)*
-            ("get", "/api/v1/openapi.json", Rule { role: crate::Role::Read, reach: Reach::Filtered, served_by: ServedBy::Any }),
+            $(Line {
+                method: stringify!($method),
+                path: $path,
+                rule: Rule { role: crate::Role::$role, reach: Reach::$reach, served_by: ServedBy::$by },
+            },)*
+            Line {
+                method: "get",
+                path: "/api/v1/openapi.json",
+                rule: Rule { role: crate::Role::Read, reach: Reach::Filtered, served_by: ServedBy::Any },
+            },
         ];
 
         fn operations() -> Router<Shared> {

@@ -1,6 +1,10 @@
-//! The fast path for small publish requests, calls and queries. Serving these requests with hyper would spend half of the CPU
-//! time in hyper. A connection switches to hyper permanently at the first request of any other kind.
-//! `tests/api/paths.rs` compares the two paths.
+//! The fast path for small publish requests, calls and queries. Serving these requests with hyper would spend
+//! half of the CPU time in hyper. A connection switches to hyper permanently at the first request of any
+//! other kind. `tests/api/paths.rs` compares the two paths.
+//!
+//! A client may send requests without waiting for their responses. A request starts only once the one before
+//! it has its place in the log, so they are logged in order and still share a sync. Responses keep the same
+//! order.
 
 #[cfg(any(test, feature = "_fuzzing"))]
 pub(crate) mod check;
@@ -12,7 +16,7 @@ mod queue;
 mod repeat;
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -22,18 +26,19 @@ use axum::http::header::{CONTENT_ENCODING, IF_MATCH};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::time::Sleep;
 
 use super::access::{Access, Caller};
 use super::answer::answer;
 use super::publish::{self, PublishQuery};
-use super::target::{Route, find_pipeline, find_route};
+use super::target::{Route, Target, find_pipeline, find_route};
 use super::{OnLogged, Shared, service};
 use crate::clients::Client;
 use gather::Gather;
 use input::Input;
 use output::{Answer, Output, collect};
 use queue::{Logged, Queue};
-use repeat::Repeats;
+use repeat::{Repeated, Repeats};
 
 /// Hyper gets a request that stays incomplete for this long, because it has the timeouts for heads and bodies, and
 /// rejects a request without waiting for its body.
@@ -54,69 +59,74 @@ pub(super) async fn serve<S>(stream: &mut S, app: &Shared, client: &Client) -> R
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (logged, pause) = (Logged::default(), app.settings().limits.pause.0);
-    let on_logged = &|| logged.set(true);
-    let start = |request, now| -> BoxFuture<'_, Answer> {
-        let route = move |request, caller, access| route(app, (caller, access), request, on_logged);
-        // The future has several KiB. This way, it is built in its box instead of being copied there.
-        let answer = async move { collect(answer(app, client, request, now, route).await).await };
-        let boxed = Box::write(Box::new_uninit(), answer);
-        Box::into_pin(boxed) as _
+    let logged = Logged::default();
+    let on_logged = || logged.set(true);
+    let pause = app.settings().limits.pause.0;
+    let timer = pin!(tokio::time::sleep(pause));
+    let mut path = FastPath {
+        stream,
+        app,
+        client,
+        logged: &logged,
+        on_logged: &on_logged,
+        repeats: Repeats::default(),
+        output: Output::default(),
+        input: Input::new(),
+        queue: Queue::new(&logged),
+        pause,
+        timer,
+        last_request: Instant::now(),
+        incomplete_since: None,
     };
-    let account = || app.memory.client(client.address);
-    let (mut queue, mut input, mut output) = (Queue::new(&logged), Input::new(), Output::default());
-    let (mut gather, mut repeats) = (Gather::default(), Repeats::default());
-    let mut last_request = Instant::now();
-    let mut incomplete_since = None::<Instant>;
-    let mut timer = pin!(tokio::time::sleep(pause));
-    let mut advance = |gather: &mut Gather, context: &mut Context<'_>| {
+    let mut gather = Gather::default();
+    let mut advance = |gather: &mut Gather, context: &mut Context<'_>| path.advance(gather, context);
+    let ending = poll_fn(|context| gather.poll(context, &mut advance)).await;
+    match ending {
+        // Copy the bytes instead of passing on the buffer. Hyper's connection keeps what it is given, and the
+        // bytes are usually much smaller than the buffer.
+        Ending::HandOver if !path.input.read.is_empty() => {
+            return Rest::Request(Bytes::copy_from_slice(&path.input.read));
+        }
+        Ending::HandOver => {}
+        // An error means that the client has disconnected.
+        Ending::Close => drop(path.stream.shutdown().await),
+        Ending::Drop => return Rest::Nothing,
+    }
+    if app.is_stopping() && path.queue.has_overlapped() { Rest::Unread } else { Rest::Nothing }
+}
+
+/// A connection while it is on the fast path.
+struct FastPath<'a, S> {
+    stream: &'a mut S,
+    app: &'a Shared,
+    client: &'a Client,
+    logged: &'a Logged,
+    /// Sets `logged`.
+    on_logged: OnLogged<'a>,
+    repeats: Repeats,
+    output: Output,
+    input: Input,
+    queue: Queue<'a>,
+    /// For how long after its last request a client may be silent, or leave its responses unread.
+    pause: Duration,
+    timer: Pin<&'a mut Sleep>,
+    last_request: Instant,
+    /// Since when the input has held only a part of a request.
+    incomplete_since: Option<Instant>,
+}
+
+impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
+    /// Starts requests and sends responses, until neither can go on.
+    fn advance(&mut self, gather: &mut Gather, context: &mut Context<'_>) -> Poll<Ending> {
         loop {
-            while !output.is_last && queue.poll_turn(context) && (queue.is_empty() || !app.is_stopping()) {
-                if input.next.is_none() {
-                    // Each request that was parsed has been started, so the flag belongs to the last one.
-                    if logged.get() {
-                        repeats.confirm();
-                    }
-                    if input.needs_more && !input.poll_read(stream, queue.is_empty(), account, context) {
-                        break;
-                    }
-                    let now = Instant::now();
-                    if (queue.is_empty() || queue.may_overlap(account))
-                        && let Some((answer, bytes)) = repeats.try_call((app, client), &input.read, now)
-                    {
-                        last_request = now;
-                        input.skip(bytes);
-                        queue.push(answer, bytes, true);
-                        gather.count_request();
-                        continue;
-                    }
-                    let head = Repeats::head_of(app, &input.read);
-                    input.parse();
-                    repeats.propose(head.filter(|_| input.next.is_some()));
-                }
-                let Some((request, bytes)) = input.next.take() else { continue };
-                if !queue.is_empty() && (needs_earlier_results(&request) || !queue.may_overlap(account)) {
-                    input.next = Some((request, bytes));
-                    break;
-                }
-                last_request = Instant::now();
-                queue.push(start(request, last_request), bytes, false);
-                gather.count_request();
-            }
-            let mut has_responses = false;
-            while output.has_room()
-                && let Some(response) = queue.poll_response(context)
-            {
-                output.is_last = queue.is_empty() && app.is_stopping();
-                output.push(response, last_request);
-                has_responses = true;
-            }
-            if has_responses && queue.is_empty() && !output.is_last && gather.gives_way(context) {
+            self.start_requests(gather, context);
+            let has_responses = self.collect_responses(context);
+            if has_responses && self.queue.is_empty() && !self.output.is_last && gather.gives_way(context) {
                 return Poll::Pending;
             }
-            let was_full = !output.has_room();
-            let is_sent = match output.poll_send(stream, context) {
-                Poll::Ready(Ok(())) if !output.is_last => true,
+            let was_full = !self.output.has_room();
+            let is_sent = match self.output.poll_send(self.stream, context) {
+                Poll::Ready(Ok(())) if !self.output.is_last => true,
                 Poll::Pending => false,
                 // A write error means that the client has disconnected.
                 Poll::Ready(_) => return Poll::Ready(Ending::Close),
@@ -124,42 +134,109 @@ where
             if has_responses || was_full && is_sent {
                 continue;
             }
-            if is_sent && !queue.is_empty() {
+            if is_sent && !self.queue.is_empty() {
                 return Poll::Pending;
             }
-            if is_sent && (input.has_ended || app.is_stopping()) {
+            if is_sent && (self.input.has_ended || self.app.is_stopping()) {
                 return Poll::Ready(Ending::HandOver);
             }
-            let mut deadline = last_request + pause;
-            if is_sent && !input.read.is_empty() {
-                incomplete_since.take_if(|since| *since < last_request);
-                deadline = *incomplete_since.get_or_insert_with(Instant::now) + MAX_INCOMPLETE_TIME;
-                if timer.deadline().into_std() > deadline {
-                    timer.as_mut().reset(deadline.into());
-                }
-            }
-            // Resetting the timer for each request would cost more than checking the deadline when it fires.
-            while timer.as_mut().poll(context).is_ready() {
-                if Instant::now() >= deadline {
-                    return Poll::Ready(if is_sent { Ending::HandOver } else { Ending::Drop });
-                }
-                timer.as_mut().reset(deadline.into());
-            }
-            return Poll::Pending;
+            return self.poll_deadline(is_sent, context);
         }
-    };
-    match poll_fn(|context| gather.poll(context, &mut advance)).await {
-        // Copy the bytes instead of passing on the buffer. Hyper's connection keeps what it is given, and the
-        // bytes are usually much smaller than the buffer.
-        Ending::HandOver if !input.read.is_empty() => {
-            return Rest::Request(Bytes::copy_from_slice(&input.read));
-        }
-        Ending::HandOver => {}
-        // An error means that the client has disconnected.
-        Ending::Close => drop(stream.shutdown().await),
-        Ending::Drop => return Rest::Nothing,
     }
-    if app.is_stopping() && queue.has_overlapped() { Rest::Unread } else { Rest::Nothing }
+
+    /// Starts the requests that have arrived, as far as the requests in flight allow.
+    #[inline]
+    fn start_requests(&mut self, gather: &mut Gather, context: &mut Context<'_>) {
+        let Self { app, client, .. } = *self;
+        let account = || app.memory.client(client.address);
+        while !self.output.is_last
+            && self.queue.poll_turn(context)
+            && (self.queue.is_empty() || !app.is_stopping())
+        {
+            if self.input.next.is_none() {
+                // Each request that was parsed has been started, so the flag belongs to the last one.
+                if self.logged.get() {
+                    self.repeats.confirm();
+                }
+                if self.input.needs_more
+                    && !self.input.poll_read(self.stream, self.queue.is_empty(), account, context)
+                {
+                    break;
+                }
+                let now = Instant::now();
+                if (self.queue.is_empty() || self.queue.may_overlap(account))
+                    && let Some(Repeated { answer, bytes }) =
+                        self.repeats.try_call(app, client, &self.input.read, now)
+                {
+                    self.last_request = now;
+                    self.input.skip(bytes);
+                    self.queue.push(answer, bytes, true);
+                    gather.count_request();
+                    continue;
+                }
+                let head = Repeats::head_of(app, &self.input.read);
+                self.input.parse();
+                self.repeats.propose(if self.input.next.is_some() { head } else { None });
+            }
+            let Some(next) = self.input.next.take() else { continue };
+            if !self.queue.is_empty()
+                && (needs_earlier_results(&next.request) || !self.queue.may_overlap(account))
+            {
+                self.input.next = Some(next);
+                break;
+            }
+            self.last_request = Instant::now();
+            let answer = self.start(next.request, self.last_request);
+            self.queue.push(answer, next.bytes, false);
+            gather.count_request();
+        }
+    }
+
+    /// Returns the future that checks and serves a request.
+    #[inline]
+    fn start(&self, request: Request<Bytes>, now: Instant) -> BoxFuture<'a, Answer> {
+        let Self { app, client, on_logged, .. } = *self;
+        let route = move |request, caller, access| route(app, caller, access, request, on_logged);
+        // The future has several KiB. This way, it is built in its box instead of being copied there.
+        let answer = async move { collect(answer(app, client, request, now, route).await).await };
+        let boxed = Box::write(Box::new_uninit(), answer);
+        Box::into_pin(boxed) as _
+    }
+
+    /// Moves the responses that are ready to the output. Returns whether there were any.
+    #[inline]
+    fn collect_responses(&mut self, context: &mut Context<'_>) -> bool {
+        let mut has_responses = false;
+        while self.output.has_room()
+            && let Some(response) = self.queue.poll_response(context)
+        {
+            self.output.is_last = self.queue.is_empty() && self.app.is_stopping();
+            self.output.push(response, self.last_request);
+            has_responses = true;
+        }
+        has_responses
+    }
+
+    /// Ends the fast path if the client takes too long to send a request or, unless `is_sent`, to read.
+    #[inline]
+    fn poll_deadline(&mut self, is_sent: bool, context: &mut Context<'_>) -> Poll<Ending> {
+        let mut deadline = self.last_request + self.pause;
+        if is_sent && !self.input.read.is_empty() {
+            self.incomplete_since.take_if(|since| *since < self.last_request);
+            deadline = *self.incomplete_since.get_or_insert_with(Instant::now) + MAX_INCOMPLETE_TIME;
+            if self.timer.deadline().into_std() > deadline {
+                self.timer.as_mut().reset(deadline.into());
+            }
+        }
+        // Resetting the timer for each request would cost more than checking the deadline when it fires.
+        while self.timer.as_mut().poll(context).is_ready() {
+            if Instant::now() >= deadline {
+                return Poll::Ready(if is_sent { Ending::HandOver } else { Ending::Drop });
+            }
+            self.timer.as_mut().reset(deadline.into());
+        }
+        Poll::Pending
+    }
 }
 
 /// Why the fast path ends.
@@ -173,7 +250,7 @@ enum Ending {
 
 /// Whether a request reads what the requests before it have written.
 fn needs_earlier_results(request: &Request<Bytes>) -> bool {
-    let is_query = matches!(find_route(request.uri().path()), Some((_, Route::Query(_))));
+    let is_query = matches!(find_route(request.uri().path()), Some(Target { route: Route::Query(_), .. }));
     // The response to a request without events names the last committed event.
     let may_be_empty = !request.body().iter().any(|byte| byte.is_ascii_graphic() && !b"[]".contains(byte));
     is_query
@@ -181,29 +258,25 @@ fn needs_earlier_results(request: &Request<Bytes>) -> bool {
         || [IF_MATCH, CONTENT_ENCODING].iter().any(|it| request.headers().contains_key(it))
 }
 
+/// Passes a request to its handler, in place of the router.
 async fn route(
     app: &Shared,
-    (caller, access): (Caller, Access),
+    caller: Caller,
+    access: Access,
     request: Request<Bytes>,
     on_logged: OnLogged<'_>,
 ) -> Response {
     let (parts, body) = request.into_parts();
-    let (path, headers) = (parts.uri.path(), &parts.headers);
-    if let Some(found) = find_route(path) {
-        return service::respond(
-            app,
-            found,
-            Default::default(),
-            (caller, access),
-            headers,
-            body.into(),
-            on_logged,
-        )
-        .await
-        .unwrap_or_else(IntoResponse::into_response);
+    let path = parts.uri.path();
+    let headers = &parts.headers;
+    if let Some(target) = find_route(path) {
+        let request = service::Request { target, options: Default::default(), caller, access, headers };
+        return service::respond(app, request, body.into(), on_logged)
+            .await
+            .unwrap_or_else(IntoResponse::into_response);
     }
-    let (pipeline, query) = (find_pipeline(path).unwrap_or_default(), PublishQuery::default());
-    publish::publish_to(app, pipeline, caller, query, headers, body.into(), on_logged)
+    let pipeline = find_pipeline(path).unwrap_or_default();
+    publish::publish_to(app, pipeline, caller, PublishQuery::default(), headers, body.into(), on_logged)
         .await
         .unwrap_or_else(IntoResponse::into_response)
 }

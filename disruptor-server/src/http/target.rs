@@ -7,7 +7,7 @@ use crate::services::is_plain_name;
 pub(super) fn find_pipeline(target: &str) -> Option<&str> {
     let name = target.strip_prefix("/api/v1/disruptor/")?.strip_suffix("/events")?;
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
-    (is_plain && !name.is_empty()).then_some(name)
+    if is_plain && !name.is_empty() { Some(name) } else { None }
 }
 
 /// Whether this route supports `If-Match`. The router rejects the methods that the route lacks.
@@ -24,15 +24,24 @@ pub(super) enum Route<'a> {
     Query(Option<&'a str>),
 }
 
+/// Where a call or a query goes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Target<'a> {
+    pub(super) service: &'a str,
+    pub(super) route: Route<'a>,
+}
+
 /// Returns the service and the route from the target of a request, or `None` if the target isn't a plain call
 /// or query.
-pub(super) fn find_route(target: &str) -> Option<(&str, Route<'_>)> {
-    let (name, route) = match target.strip_prefix("/api/v1/disruptor/")?.split_once('/')? {
-        (name, "call") => (name, Route::Call),
-        (name, "query") => (name, Route::Query(None)),
-        (name, rest) => {
-            (name, Route::Query(Some(rest.strip_prefix("query/").filter(|it| is_plain_name(it))?)))
-        }
+pub(super) fn find_route(target: &str) -> Option<Target<'_>> {
+    let (service, rest) = target.strip_prefix("/api/v1/disruptor/")?.split_once('/')?;
+    let route = match rest {
+        "call" => Route::Call,
+        "query" => Route::Query(None),
+        _ => match rest.strip_prefix("query/") {
+            Some(name) if is_plain_name(name) => Route::Query(Some(name)),
+            _ => return None,
+        },
     };
-    is_plain_name(name).then_some((name, route))
+    if is_plain_name(service) { Some(Target { service, route }) } else { None }
 }

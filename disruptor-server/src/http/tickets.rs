@@ -70,22 +70,24 @@ pub(super) async fn create_ticket(
             ApiError::bad_request("this route takes no body").help("set the lifetime with `?ttl=SECONDS`")
         );
     }
-    let ttl = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
-    if !(1..=MAX_TTL_SECONDS).contains(&ttl) {
+    let ttl_seconds = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
+    if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
         let detail = format!("`ttl` must be from 1 to {MAX_TTL_SECONDS} seconds");
         return Err(ApiError::invalid_parameter(detail));
     }
     let grant = match &query.subject {
         Some(subject) => Some(issuer(access, subject)?),
-        None => access.0,
+        None => access.grant,
     };
     // A replica is closed for a moment during a failover, which is when browsers need new tickets.
     if !is_replicated(&app, &pipeline) {
         let hosted = find(&app, &pipeline)?;
-        query.subject.as_ref().map(|_| service_of(&hosted)).transpose()?;
+        if query.subject.is_some() {
+            service_of(&hosted)?;
+        }
     }
     // Round up, so that the ticket is valid for at least `ttl`.
-    let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + ttl + 1;
+    let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + ttl_seconds + 1;
     let ticket = match grant {
         Some(grant) => {
             let purpose = ticket_purpose(&pipeline, query.connect == Some(true) && query.subject.is_none());
@@ -108,7 +110,7 @@ pub(super) async fn create_ticket(
 /// Returns the token that signs a user's ticket. A server without tokens signs these too, so that a service can
 /// tell its users apart during development.
 fn issuer(access: Access, subject: &str) -> Result<Arc<Grant>, ApiError> {
-    let grant = access.0.unwrap_or_else(|| Arc::new(Grant::open()));
+    let grant = access.grant.unwrap_or_else(|| Arc::new(Grant::open()));
     if !grant.is_issuer() {
         let detail = format!("the token of `{}` may not create tickets for users", grant.name);
         let help = "if you trust its holder to act as any user, add `issuer = true` to it in `server.tokens`";

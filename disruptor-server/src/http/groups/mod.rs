@@ -85,13 +85,22 @@ pub(super) async fn change<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
     let service = hosted.pipeline.spec().service.as_ref().filter(|it| **it != hosted.pipeline.spec().name);
-    let log = service.filter(|_| app.cluster.is_some()).map(|service| find(app, service)).transpose()?;
+    // The groups of a service's outputs are replicated as notes of the service's log.
+    let log = match service {
+        Some(service) if app.cluster.is_some() => Some(find(app, service)?),
+        _ => None,
+    };
     let run = move || {
-        let (_permit, result) = (permit, change(&hosted)?);
-        if let Some(log) = log.filter(|log| log.pipeline.spec().is_replicated()) {
+        let _permit = permit;
+        let result = change(&hosted)?;
+        if let Some(log) = log
+            && log.pipeline.spec().is_replicated()
+        {
             let log = log.pipeline.stream();
             export_groups(log, &hosted.pipeline).map_err(|error| ApiError::later(error.to_string()))?;
-            log.wait_for_notes(NOTES_TIMEOUT).then_some(()).ok_or(GroupError::Unconfirmed)?;
+            if !log.wait_for_notes(NOTES_TIMEOUT) {
+                return Err(GroupError::Unconfirmed.into());
+            }
         }
         Ok(result)
     };
@@ -116,7 +125,9 @@ pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
             // Weak references let a pipeline close while the groups of other pipelines are maintained.
             let all: Vec<_> = pipelines.list().iter().map(Arc::downgrade).collect();
             let led = all.iter().filter_map(Weak::upgrade).filter(|it| it.pipeline.runs_stages());
-            led.for_each(|hosted| hosted.pipeline.stream().maintain_groups());
+            for hosted in led {
+                hosted.pipeline.stream().maintain_groups();
+            }
         };
         // If the task fails, the runtime is shutting down.
         let _ = blocking(maintain).await;
@@ -147,7 +158,9 @@ pub(super) async fn put_group(
 ) -> Result<Response, ApiError> {
     let hosted = find_writable(&app, &names.pipeline)?;
     let settings: GroupSettings = parse(&body, r#"JSON such as {"ack_wait": "30 s", "attempts": 5}"#)?;
-    settings.after.as_ref().map(|stage| check_stage(&hosted, stage)).transpose()?;
+    if let Some(stage) = &settings.after {
+        check_stage(&hosted, stage)?;
+    }
     let mut options = GroupOptions::default();
     options.ack_wait = settings.ack_wait.map_or(options.ack_wait, |span| span.0);
     options.attempts = settings.attempts.unwrap_or(options.attempts);
@@ -159,9 +172,11 @@ pub(super) async fn put_group(
         let stream = hosted.pipeline.stream();
         let (status_code, start) = match stream.group(&names.group) {
             Ok(group) if group.info().options == options => (StatusCode::OK, Start::First),
-            Ok(_) => may_change.map(|()| (StatusCode::OK, Start::First)).map_err(|failure| {
-                failure.help("the group exists with other settings: send its settings, or use an admin token")
-            })?,
+            Ok(_) => {
+                let help = "the group exists with other settings: send its settings, or use an admin token";
+                may_change.map_err(|failure| failure.help(help))?;
+                (StatusCode::OK, Start::First)
+            }
             Err(_) => (StatusCode::CREATED, resolve(stream, settings.start.unwrap_or_default())?),
         };
         Ok(json(status_code, &status(stream.create_group(&names.group, &options, start)?.info())))

@@ -10,13 +10,14 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
 use disruptor_api::TimeSpan;
-use disruptor_engine::memory::{Reservation, Use};
+use disruptor_engine::memory::{Account, Reservation, Use};
 use disruptor_engine::{Event, Group, PullChoice, Pulled};
 use serde::Deserialize;
 use tokio::time::Instant;
 use utoipa::IntoParams;
 
 use super::{Names, change, find_group, find_writable};
+use crate::app::App;
 use crate::http::Shared;
 use crate::http::access::Caller;
 use crate::http::body::{refuse, with_reservation};
@@ -64,19 +65,22 @@ pub(in crate::http) struct PullQuery {
 }
 
 impl PullQuery {
-    fn parse(&self) -> Result<(usize, Duration), ApiError> {
+    fn max_events(&self) -> Result<usize, ApiError> {
         let max = self.max.map_or(DEFAULT_EVENTS, |max| max.0.min(MAX_EVENTS));
         if max == 0 {
             return Err(ApiError::invalid_parameter("`max` is 0").help("ask for at least one event"));
         }
+        Ok(max as usize)
+    }
+
+    fn wait(&self) -> Result<Duration, ApiError> {
         let text = self.wait.as_deref().unwrap_or("0");
         let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
         let wait = seconds.or_else(|| text.parse().ok().map(|TimeSpan(wait)| wait));
-        let wait = wait.filter(|wait| *wait <= MAX_WAIT).ok_or_else(|| {
+        wait.filter(|wait| *wait <= MAX_WAIT).ok_or_else(|| {
             ApiError::invalid_parameter("`wait` isn't a time between 0 and 300 seconds")
                 .help("write it like `wait=2` or `wait=0.5`")
-        })?;
-        Ok((max as usize, wait))
+        })
     }
 }
 
@@ -93,6 +97,15 @@ struct Page {
 enum Obstacle {
     Memory,
     Filter(String),
+}
+
+impl Obstacle {
+    fn into_failure(self, app: &App) -> ApiError {
+        match self {
+            Self::Memory => refuse(app, "the memory budget has no room for the events"),
+            Self::Filter(detail) => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, detail),
+        }
+    }
 }
 
 impl Page {
@@ -142,12 +155,30 @@ impl Page {
 }
 
 /// Events that are leased but not sent. If the request is cancelled or fails, they go back to the group.
-struct Leased(Group, Option<Pulled>);
+struct Leased {
+    group: Group,
+    pulled: Option<Pulled>,
+}
 
 impl Drop for Leased {
     fn drop(&mut self) {
-        self.1.iter().for_each(|pulled| self.0.undo(pulled));
+        if let Some(pulled) = &self.pulled {
+            self.group.undo(pulled);
+        }
     }
+}
+
+/// Returns the filters and maps that come before a group. They give up if the server stops or the pipeline is
+/// deleted.
+fn view_of(app: &App, hosted: &Hosted, group: &Group, account: &Account) -> View {
+    let mut view = hosted.pipeline.view_after(group.info().options.after.as_deref());
+    if !view.is_empty() {
+        let stops = app.stops();
+        let deletion = hosted.deletion.clone();
+        view.charge_to(account);
+        view.stop_when(Arc::new(move || *stops.borrow() || deletion.has_begun()));
+    }
+    view
 }
 
 fn pull(
@@ -177,7 +208,29 @@ fn pull(
             Passage::Interrupted => PullChoice::Stop,
         }
     })?;
-    Ok(Leased(group, Some(pulled)))
+    Ok(Leased { group, pulled: Some(pulled) })
+}
+
+/// Leases up to `max` events and writes them to the page, on a thread that may block.
+async fn lease(
+    app: &Shared,
+    hosted: Arc<Hosted>,
+    group: Group,
+    max: usize,
+    view: View,
+    mut page: Page,
+) -> Result<(Leased, Page), ApiError> {
+    let cluster = app.cluster.clone();
+    let run = move |hosted: &Hosted| {
+        let leased = pull(hosted, group, max, view, &mut page)?;
+        // A former leader doesn't know which events its successor's workers have acknowledged.
+        if let Some(cluster) = cluster {
+            let led = cluster.confirm_lead(led_with(hosted.pipeline.spec()));
+            led.map_err(|error| ApiError::later(error.to_string()))?;
+        }
+        Ok((leased, page))
+    };
+    change(app, hosted, run).await
 }
 
 /// Pull events from a consumer group
@@ -201,48 +254,32 @@ pub(in crate::http) async fn pull_events(
 ) -> Result<Response, ApiError> {
     expect_empty(&body, "no body, and pass `max` and `wait` in the query, as in `pull?max=20&wait=2`")?;
     drop(body);
-    let (max, wait) = query.parse()?;
-    let (deadline, mut stops) = (Instant::now() + wait, app.stops());
+    let max = query.max_events()?;
+    let wait = query.wait()?;
+    let deadline = Instant::now() + wait;
+    let mut stops = app.stops();
     loop {
         // The pipeline is looked up in each round, so that a waiting worker doesn't keep it open.
         let hosted = find_writable(&app, &names.pipeline)?;
         let group = find_group(hosted.pipeline.stream(), &names.group)?;
         hosted.flush().await;
-        let account = hosted.pipeline.stream().memory().clone().with_client(caller.0);
+        let account = hosted.pipeline.stream().memory().clone().with_client(caller.address);
         let mut page = Page::new(account.empty(Use::Requests), &hosted);
         if group.is_ready() {
-            let mut view = hosted.pipeline.view_after(group.info().options.after.as_deref());
-            if !view.is_empty() {
-                let (stops, deletion) = (app.stops(), hosted.deletion.clone());
-                view.charge_to(&account);
-                view.stop_when(Arc::new(move || *stops.borrow() || deletion.has_begun()));
-            }
-            let (own, cluster) = (group.clone(), app.cluster.clone());
-            let run = move |hosted: &Hosted| {
-                let leased = pull(hosted, own, max, view, &mut page)?;
-                // A former leader doesn't know which events its successor's workers have acknowledged.
-                if let Some(cluster) = cluster {
-                    let led = cluster.confirm_lead(led_with(hosted.pipeline.spec()));
-                    led.map_err(|error| ApiError::later(error.to_string()))?;
-                }
-                Ok((leased, page))
-            };
+            let view = view_of(&app, &hosted, &group, &account);
+
             let mut leased;
-            (leased, page) = change(&app, hosted, run).await?;
-            if let Some(pulled) = leased.1.take().filter(|it| !it.is_empty()) {
+            (leased, page) = lease(&app, hosted, group.clone(), max, view, page).await?;
+            if let Some(pulled) = leased.pulled.take()
+                && !pulled.is_empty()
+            {
                 return Ok(page.finish(pulled.lease()));
             }
         } else {
             drop(hosted);
         }
-        match page.obstacle.take() {
-            Some(Obstacle::Memory) => {
-                return Err(refuse(&app, "the memory budget has no room for the events"));
-            }
-            Some(Obstacle::Filter(detail)) => {
-                return Err(ApiError::new(StatusCode::INSUFFICIENT_STORAGE, detail));
-            }
-            None => {}
+        if let Some(obstacle) = page.obstacle.take() {
+            return Err(obstacle.into_failure(&app));
         }
         if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
             return Ok(page.finish(0));

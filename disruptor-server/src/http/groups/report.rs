@@ -23,7 +23,8 @@ async fn report(
     sequences: Vec<Sequence>,
     call: Box<Call>,
 ) -> Result<Response, ApiError> {
-    let (hosted, count) = (find_writable(app, &names.pipeline)?, sequences.len());
+    let hosted = find_writable(app, &names.pipeline)?;
+    let count = sequences.len();
     let group = find_group(hosted.pipeline.stream(), &names.group)?;
     let ignored = change(app, hosted, move |_| Ok(call(&group, &sequences)?)).await?;
     Ok(json(StatusCode::OK, &build!(Accepted { accepted: (count - ignored.len()) as u64, ignored })))

@@ -14,6 +14,8 @@ use crate::tickets::{Rejection, names_user};
 /// The scheme of an `Authorization` header that carries a ticket.
 const SCHEME: &str = "Ticket";
 
+const SEND_TOKEN: &str = "send the header `Authorization: Bearer TOKEN`";
+
 /// Returns what a ticket is signed for. A ticket for reading must not open a service's connection, which can
 /// write.
 pub(in crate::http) fn ticket_purpose(pipeline: &str, connects: bool) -> String {
@@ -38,6 +40,7 @@ pub(in crate::http) fn move_ticket_to_header<B>(request: &mut Request<B>) {
     }
 }
 
+/// Returns the value of the first `Authorization` header, or an empty string.
 pub(super) fn credential(headers: &HeaderMap) -> &str {
     headers.get(AUTHORIZATION).and_then(|sent| sent.to_str().ok()).unwrap_or_default()
 }
@@ -61,45 +64,69 @@ pub(super) fn identify(
     credential: &str,
     tickets: Tickets<'_>,
 ) -> Result<Arc<Grant>, ApiError> {
-    const SEND_TOKEN: &str = "send the header `Authorization: Bearer TOKEN`";
-    let verify = |ticket, grants: &[Arc<Grant>], purpose, renew| {
-        policy.ticket_keys.verify(ticket, grants, purpose, SystemTime::now()).map_err(|rejection| match rejection {
-            Rejection::Expired => ("the ticket has expired", renew),
-            Rejection::Invalid => (
-                "the ticket is invalid: it is for another pipeline or route, its token was removed, or a server \
-                 with another `ticket_secret` issued it",
-                renew,
-            ),
-        })
-    };
-    let (scheme, secret) = credential.split_once(' ').map_or(("", ""), |(scheme, it)| (scheme, it.trim()));
-    let (is_bearer, is_ticket) = (scheme.eq_ignore_ascii_case("bearer"), scheme == SCHEME);
-    let token = is_bearer.then(|| policy.grant(&digest(secret.as_bytes()))).flatten();
-    let found = match (token, tickets) {
-        (Some(grant), _) => Ok(Arc::clone(grant)),
-        // Generated clients can send only bearer tokens.
-        (None, Tickets { of_users, .. }) if (is_bearer || is_ticket) && names_user(secret) => {
-            let open = Vec::from_iter(policy.grants.is_empty().then(|| Arc::new(Grant::open())));
-            let issuers = if open.is_empty() { &policy.grants } else { &open };
-            let service =
-                of_users.ok_or(("a user's ticket allows only calling and querying its service", SEND_TOKEN));
-            service.and_then(|service| verify(secret, issuers, service, "get a new ticket from your backend"))
+    let (scheme, secret) = credential.split_once(' ').unwrap_or_default();
+    let secret = secret.trim();
+    let is_bearer = scheme.eq_ignore_ascii_case("bearer");
+    let is_ticket = scheme == SCHEME;
+    if is_bearer && let Some(grant) = policy.grant(&digest(secret.as_bytes())) {
+        return Ok(Arc::clone(grant));
+    }
+    // Generated clients can send only bearer tokens, so a user's ticket may come with either scheme.
+    if (is_bearer || is_ticket) && names_user(secret) {
+        return identify_user(policy, secret, tickets.of_users);
+    }
+    if is_bearer {
+        let help = "add the token's hash to `server.tokens` in the configuration";
+        return Err(unauthorized("the server doesn't know this token", help));
+    }
+    match tickets.plain {
+        Some(purpose) if is_ticket => {
+            let help = "create a new ticket, and reconnect with `last_event_id`";
+            verify(policy, secret, &policy.grants, purpose, help)
         }
-        _ if is_bearer => Err((
-            "the server doesn't know this token",
-            "add the token's hash to `server.tokens` in the configuration",
-        )),
-        (_, Tickets { plain: Some(purpose), .. }) if is_ticket => {
-            verify(secret, &policy.grants, purpose, "create a new ticket, and reconnect with `last_event_id`")
+        None if is_ticket => {
+            Err(unauthorized("a ticket allows only reading events, or connecting to a service", SEND_TOKEN))
         }
-        _ if is_ticket => {
-            Err(("a ticket allows only reading events, or connecting to a service", SEND_TOKEN))
-        }
-        (_, Tickets { plain: Some(_), .. }) => Err((
+        Some(_) => Err(unauthorized(
             "the request has no token",
             "send the header `Authorization: Bearer TOKEN`; in a browser, use a ticket from POST …/tickets",
         )),
-        _ => Err(("the request has no token", SEND_TOKEN)),
+        None => Err(unauthorized("the request has no token", SEND_TOKEN)),
+    }
+}
+
+/// Returns what the holder of a user's ticket may do. `service` is `None` if the route takes no such ticket.
+fn identify_user(policy: &Policy, ticket: &str, service: Option<&str>) -> Result<Arc<Grant>, ApiError> {
+    let Some(service) = service else {
+        return Err(unauthorized("a user's ticket allows only calling and querying its service", SEND_TOKEN));
     };
-    found.map_err(|(detail, help)| ApiError::new(StatusCode::UNAUTHORIZED, detail).help(help))
+    let help = "get a new ticket from your backend";
+    if policy.grants.is_empty() {
+        return verify(policy, ticket, &[Arc::new(Grant::open())], service, help);
+    }
+    verify(policy, ticket, &policy.grants, service, help)
+}
+
+/// Checks that one of `issuers` has signed a ticket for this purpose. `help` says how to get a new ticket.
+fn verify(
+    policy: &Policy,
+    ticket: &str,
+    issuers: &[Arc<Grant>],
+    purpose: &str,
+    help: &str,
+) -> Result<Arc<Grant>, ApiError> {
+    policy.ticket_keys.verify(ticket, issuers, purpose, SystemTime::now()).map_err(|rejection| {
+        let detail = match rejection {
+            Rejection::Expired => "the ticket has expired",
+            Rejection::Invalid => {
+                "the ticket is invalid: it is for another pipeline or route, its token was removed, or a \
+                 server with another `ticket_secret` issued it"
+            }
+        };
+        unauthorized(detail, help)
+    })
+}
+
+fn unauthorized(detail: &str, help: &str) -> ApiError {
+    ApiError::new(StatusCode::UNAUTHORIZED, detail).help(help)
 }

@@ -40,7 +40,9 @@ fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
 /// Rejects cross-site requests, which a foreign page could make through the browser of a user who can reach
 /// the server.
 pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
-    if let Some(origin) = text(headers, ORIGIN).filter(|origin| !is_allowed(settings, origin, headers)) {
+    if let Some(origin) = text(headers, ORIGIN)
+        && !is_allowed(settings, &origin, headers)
+    {
         let detail = format!("web pages from {} may not call this server", origin.escape_debug());
         let help = "add the origin to `server.origins` in the configuration";
         return Err(ApiError::new(StatusCode::FORBIDDEN, detail).help(help));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
-use axum::http::{HeaderMap, HeaderValue, Method, Request};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -79,60 +79,87 @@ fn quote(name: &str) -> String {
 
 /// Returns a warning for each part of a request that will have no effect.
 pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiError> {
-    let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
+    let method = request.method();
+    let path = request.uri().path();
+    let headers = request.headers();
     check_transfer_coding(headers)?;
     let Some(operation) = Operation::find(method, path) else { return Ok(Vec::new()) };
     let publishes = method == Method::POST && takes_conditions(path);
-    let mut warnings = Vec::new();
-    let mut warn = |text: String| {
-        if warnings.len() < MAX_WARNINGS {
-            warnings.push(HeaderValue::try_from(text).expect("names are escaped"));
+    let mut warnings = Warnings::default();
+    if let Some(query) = request.uri().query() {
+        check_parameters(operation, method, query, publishes, &mut warnings)?;
+    }
+    for name in headers.keys() {
+        if is_unused(operation, name, headers, publishes) {
+            warnings.add(format!("the header {} has no effect on this request", quote(name.as_str())));
         }
-    };
-    let pairs = request.uri().query().into_iter().flat_map(|query| query.split('&'));
-    let pairs = pairs.filter(|it| !it.is_empty()).map(|it| it.split_once('=').unwrap_or((it, "")));
+    }
+    if operation.body.is_none() && has_body(headers) {
+        warnings.add("this route takes no body".to_owned());
+    }
+    Ok(warnings.0)
+}
+
+/// The first [`MAX_WARNINGS`] warnings of a request.
+#[derive(Default)]
+struct Warnings(Vec<HeaderValue>);
+
+impl Warnings {
+    fn add(&mut self, text: String) {
+        if self.0.len() < MAX_WARNINGS {
+            self.0.push(HeaderValue::try_from(text).expect("names are escaped"));
+        }
+    }
+}
+
+/// Warns of the unused parameters in a query, and rejects those that are unsafe to ignore.
+fn check_parameters(
+    operation: &Operation,
+    method: &Method,
+    query: &str,
+    publishes: bool,
+    warnings: &mut Warnings,
+) -> Result<(), ApiError> {
+    let pairs = query.split('&').filter(|it| !it.is_empty()).map(|it| it.split_once('=').unwrap_or((it, "")));
     for (name, value) in pairs.clone() {
         let name = percent_decode_str(name).decode_utf8_lossy();
         if !operation.takes_parameter(&name) {
             if !method.is_safe() && SAFEGUARDS.contains(&&*name.to_lowercase().replace(['_', '-'], "")) {
                 let detail = format!("this route has no parameter {}, so nothing was changed", quote(&name));
-                return Err(ApiError::invalid_parameter(detail)
-                    .help("correct the parameter's name, or remove the parameter"));
+                let help = "correct the parameter's name, or remove the parameter";
+                return Err(ApiError::invalid_parameter(detail).help(help));
             }
-            warn(format!("this route has no parameter {}", quote(&name)));
+            warnings.add(format!("this route has no parameter {}", quote(&name)));
         } else if percent_decode_str(value).decode_utf8().is_err() {
             // The query's parser replaces invalid bytes, which would make different keys equal.
             let detail = format!("the parameter {} isn't UTF-8", quote(&name));
-            return Err(
-                ApiError::invalid_parameter(detail).help("percent-encode the UTF-8 bytes of the value")
-            );
+            let help = "percent-encode the UTF-8 bytes of the value";
+            return Err(ApiError::invalid_parameter(detail).help(help));
         } else if publishes && name == "timeout" && !pairs.clone().any(|(name, _)| name == "until") {
-            warn("the parameter `timeout` has no effect without `until`".to_owned());
+            warnings.add("the parameter `timeout` has no effect without `until`".to_owned());
         }
     }
-    for name in headers.keys() {
-        let is_unused = if name.as_str().starts_with(CLOUD_EVENT_PREFIX) {
-            !publishes
-                || !headers.contains_key("ce-specversion")
-                || is_structured(headers)
-                || name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE)
-        } else if name == DRY_RUN {
-            !publishes || !headers.contains_key(IDEMPOTENCY_KEY)
-        } else {
-            (name == IDEMPOTENCY_KEY || name == IDEMPOTENCY_PART || name == LAST_EVENT_ID)
-                && !operation.takes_header(name.as_str())
-        };
-        if is_unused {
-            warn(format!("the header {} has no effect on this request", quote(name.as_str())));
-        }
+    Ok(())
+}
+
+/// Whether a header that the server knows has no effect on this request.
+#[inline]
+fn is_unused(operation: &Operation, name: &HeaderName, headers: &HeaderMap, publishes: bool) -> bool {
+    if name.as_str().starts_with(CLOUD_EVENT_PREFIX) {
+        !publishes
+            || !headers.contains_key("ce-specversion")
+            || is_structured(headers)
+            || name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE)
+    } else if name == DRY_RUN {
+        !publishes || !headers.contains_key(IDEMPOTENCY_KEY)
+    } else {
+        (name == IDEMPOTENCY_KEY || name == IDEMPOTENCY_PART || name == LAST_EVENT_ID)
+            && !operation.takes_header(name.as_str())
     }
-    if operation.body.is_none()
-        && (headers.get(CONTENT_LENGTH).is_some_and(|it| it != "0")
-            || headers.contains_key(TRANSFER_ENCODING))
-    {
-        warn("this route takes no body".to_owned());
-    }
-    Ok(warnings)
+}
+
+fn has_body(headers: &HeaderMap) -> bool {
+    headers.get(CONTENT_LENGTH).is_some_and(|it| it != "0") || headers.contains_key(TRANSFER_ENCODING)
 }
 
 /// Hyper removes only the coding `chunked`, and would pass on a body that is still compressed.

@@ -6,7 +6,7 @@ use std::io::Cursor;
 use std::pin::{Pin, pin};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -15,6 +15,7 @@ use axum::http::header::{CONNECTION, EXPECT};
 use axum::http::{HeaderValue, Method, Request, StatusCode};
 use axum::response::Response;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -24,6 +25,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use super::cors;
 use super::linger::Unread;
+use crate::app::App;
 use crate::clients::Client;
 use crate::http::access::{Access, Caller};
 use crate::http::answer::answer;
@@ -58,9 +60,7 @@ where
     let input = Input::new(Cursor::new(begun).chain(rest), &app.memory.client(client.address));
     let stream = tokio::io::join(input.clone(), writer);
     let service = TowerToHyperService::new(router);
-    let (reads, unread) = (AtomicBool::new(false), &Unread::default());
-    let (input, connection) = (&input, &connection);
-    let stalled = &Mutex::new(None::<Pin<Box<dyn Future<Output = ()> + Send>>>);
+    let state = &State::new(app, &input, &connection);
     let route = |mut request: Request<Body>, caller: Caller, access: Access| {
         request.extensions_mut().insert(access);
         request.extensions_mut().insert(caller);
@@ -68,15 +68,7 @@ where
     };
     let respond = |request| answer(app, client, request, Instant::now(), route);
     let answer = service_fn(|request: Request<Incoming>| {
-        // Relaxed: only this connection's task uses it.
-        reads.store(*request.method() == Method::GET, Ordering::Relaxed);
-        connection.begin_request();
-        input.expect_head(false);
-        let is_small = request.body().size_hint().exact().is_some_and(|bytes| bytes <= MAX_SKIPPED_BYTES);
-        // Reading would ask a waiting client to send its body.
-        let may_skip = is_small && !request.headers().contains_key(EXPECT);
-        let mut request = request.map(|body| unread.watch(body, may_skip));
-        request.extensions_mut().insert(connection.clone());
+        let request = state.begin_request(request);
         async move {
             // Box the rare futures, so that the futures of all other requests stay small.
             let mut response: Response = if guard::has_allowed_origin(app, request.headers()) {
@@ -84,28 +76,12 @@ where
             } else {
                 respond(request).await
             };
-            if let Some(body) =
-                unread.take_dropped().filter(|_| response.status() != StatusCode::REQUEST_TIMEOUT)
+            if let Some(body) = state.unread.take_dropped()
+                && response.status() != StatusCode::REQUEST_TIMEOUT
             {
-                Box::pin(unread.skip(body)).await;
+                Box::pin(state.unread.skip(body)).await;
             }
-            // After a complete response, the next bytes from the client are a request head. During a streamed
-            // response or a WebSocket, they may instead be the rest of the request body or messages.
-            let is_complete = response.body().size_hint().exact().is_some();
-            let has_ended = is_complete && response.status() != StatusCode::SWITCHING_PROTOCOLS;
-            input.expect_head(has_ended);
-            if has_ended {
-                connection.keep_open();
-                if unread.get() {
-                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-                }
-            } else if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                // All further input belongs to the WebSocket.
-                unread.set(false);
-            }
-            if let Some(unsent) = response.extensions().get::<body::Unsent>() {
-                *lock(stalled) = Some(Box::pin(unsent.clone().stalled(app.settings().limits.pause.0)));
-            }
+            state.begin_response(&mut response);
             Ok::<_, Infallible>(response)
         }
     });
@@ -113,26 +89,11 @@ where
     http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
     http.max_header_size(MAX_HEAD_BYTES);
     let mut served = pin!(http.serve_connection(TokioIo::new(stream), answer).with_upgrades());
-    let has_ended = poll_fn(|context| {
-        // A broken connection isn't logged, because it affects only the client, and the client sees the error
-        // itself.
-        if let Poll::Ready(result) = served.as_mut().poll(context) {
-            // Hyper responds by itself to a head that is invalid or too large, and leaves the rest unread.
-            unread.set(unread.get() || result.is_err_and(|error| error.is_parse()));
-            Poll::Ready(true)
-        } else if connection.is_abandoned(input, context)
-            || lock(stalled).as_mut().is_some_and(|stalled| stalled.as_mut().poll(context).is_ready())
-        {
-            Poll::Ready(true)
-        } else if app.is_stopping() {
-            Poll::Ready(false)
-        } else {
-            Poll::Pending
-        }
-    });
-    if !has_ended.await {
+    let has_ended = poll_fn(|context| state.poll_end(served.as_mut(), context)).await;
+    if !has_ended {
         served.as_mut().graceful_shutdown();
-        if reads.load(Ordering::Relaxed) {
+        // Relaxed: only this connection's task uses the flag.
+        if state.reads.load(Ordering::Relaxed) {
             // A reader that doesn't drain its response would delay the shutdown. The reader can resume from
             // its last sequence later.
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, served).await;
@@ -140,5 +101,92 @@ where
             let _ = served.await;
         }
     }
-    unread.get()
+    state.unread.get()
+}
+
+/// What a connection's requests share with the loop that polls hyper.
+struct State<'a, R> {
+    app: &'a App,
+    input: &'a Input<R>,
+    connection: &'a Connection,
+    /// Completes if the client is too slow to take a response that holds a reservation.
+    stalled: Mutex<Option<BoxFuture<'static, ()>>>,
+    unread: Unread,
+    /// Whether the latest request is a GET.
+    reads: AtomicBool,
+}
+
+impl<'a, R: AsyncRead + Unpin> State<'a, R> {
+    fn new(app: &'a App, input: &'a Input<R>, connection: &'a Connection) -> Self {
+        Self {
+            app,
+            input,
+            connection,
+            stalled: Mutex::new(None),
+            unread: Unread::default(),
+            reads: AtomicBool::new(false),
+        }
+    }
+
+    /// Notes that a request's head has arrived, and returns the request for its handler.
+    fn begin_request(&self, request: Request<Incoming>) -> Request<Body> {
+        // Relaxed: only this connection's task uses the flag.
+        self.reads.store(*request.method() == Method::GET, Ordering::Relaxed);
+        self.connection.begin_request();
+        self.input.expect_head(false);
+        let is_small = request.body().size_hint().exact().is_some_and(|bytes| bytes <= MAX_SKIPPED_BYTES);
+        // Reading would ask a waiting client to send its body.
+        let may_skip = is_small && !request.headers().contains_key(EXPECT);
+        let mut request = request.map(|body| self.unread.watch(body, may_skip));
+        request.extensions_mut().insert(self.connection.clone());
+        request
+    }
+
+    /// Prepares the connection for what follows this response.
+    fn begin_response(&self, response: &mut Response) {
+        // After a complete response, the next bytes from the client are a request head. During a streamed
+        // response or a WebSocket, they may instead be the rest of the request body or messages.
+        let is_complete = response.body().size_hint().exact().is_some();
+        let has_ended = is_complete && response.status() != StatusCode::SWITCHING_PROTOCOLS;
+        self.input.expect_head(has_ended);
+        if has_ended {
+            self.connection.keep_open();
+            if self.unread.get() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+        } else if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            // All further input belongs to the WebSocket.
+            self.unread.set(false);
+        }
+        if let Some(unsent) = response.extensions().get::<body::Unsent>() {
+            let stalled = unsent.clone().stalled(self.app.settings().limits.pause.0);
+            *lock(&self.stalled) = Some(Box::pin(stalled));
+        }
+    }
+
+    /// Lets hyper serve the connection. Returns true once the connection has ended, or false if the server
+    /// stops before that.
+    fn poll_end(
+        &self,
+        served: Pin<&mut impl Future<Output = hyper::Result<()>>>,
+        context: &mut Context<'_>,
+    ) -> Poll<bool> {
+        // A broken connection isn't logged, because it affects only the client, and the client sees the error
+        // itself.
+        if let Poll::Ready(result) = served.poll(context) {
+            // Hyper responds by itself to a head that is invalid or too large, and leaves the rest unread.
+            self.unread.set(self.unread.get() || result.is_err_and(|error| error.is_parse()));
+            Poll::Ready(true)
+        } else if self.connection.is_abandoned(self.input, context) || self.is_stalled(context) {
+            Poll::Ready(true)
+        } else if self.app.is_stopping() {
+            Poll::Ready(false)
+        } else {
+            Poll::Pending
+        }
+    }
+
+    fn is_stalled(&self, context: &mut Context<'_>) -> bool {
+        lock(&self.stalled).as_mut().is_some_and(|stalled| stalled.as_mut().poll(context).is_ready())
+    }
 }

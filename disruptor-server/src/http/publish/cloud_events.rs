@@ -90,15 +90,18 @@ impl Identity<'_> {
         }
         let hash = u128::from_be_bytes(*hash.finalize().first_chunk().expect("it has 32 bytes"));
         // The request's own parameters are set later, so they aren't copied for each event.
-        let key = key.filter(|_| query.key.is_none()).map(str::to_owned);
+        let key = if query.key.is_none() { key.map(str::to_owned) } else { None };
         let kind = if query.kind.is_none() { kind.to_owned() } else { String::new() };
         Ok(CloudFields { key, kind, id: format!("ce/{hash:032x}") })
     }
 }
 
 impl CloudFields {
-    pub(super) fn apply<'a>(&'a self, message: Message<'a>) -> Message<'a> {
-        self.key.as_ref().map_or(message, |key| message.key(key)).kind(&self.kind).id(&self.id)
+    pub(super) fn apply<'a>(&'a self, mut message: Message<'a>) -> Message<'a> {
+        if let Some(key) = &self.key {
+            message = message.key(key);
+        }
+        message.kind(&self.kind).id(&self.id)
     }
 }
 
@@ -141,8 +144,9 @@ impl Mode {
         };
         for (header, value) in headers {
             // The binding takes `datacontenttype` from Content-Type.
-            let name = header.as_str().strip_prefix(CLOUD_EVENT_PREFIX);
-            if let Some(name) = name.filter(|name| *name != Attributes::CONTENT_TYPE || media.is_none()) {
+            if let Some(name) = header.as_str().strip_prefix(CLOUD_EVENT_PREFIX)
+                && (name != Attributes::CONTENT_TYPE || media.is_none())
+            {
                 add(header.as_str(), name, decode_header(value.as_bytes()).as_deref())?;
             }
         }
@@ -170,11 +174,15 @@ impl Mode {
         let of_event = |data: &[u8]| match self {
             Self::Structured => {
                 // Serde would accept an array as the list of the members.
-                let members: Members<'_> =
-                    serde_json::from_slice(data).ok().filter(|_| data.starts_with(b"{"))?;
-                let [id, source, kind] = [members.id?, members.source?, members.kind?].map(text_of);
-                let (subject, partitionkey) =
-                    (members.subject.map(text_of), members.partitionkey.map(text_of));
+                if !data.starts_with(b"{") {
+                    return None;
+                }
+                let members: Members<'_> = serde_json::from_slice(data).ok()?;
+                let id = text_of(members.id?);
+                let source = text_of(members.source?);
+                let kind = text_of(members.kind?);
+                let subject = members.subject.map(text_of);
+                let partitionkey = members.partitionkey.map(text_of);
                 let data = match (members.data, members.data_base64) {
                     // The format forbids having both. Hash everything, so that no difference is overlooked.
                     (Some(_), Some(_)) => data,
@@ -184,8 +192,11 @@ impl Mode {
             }
             Self::Binary(attributes) => {
                 let get = |name| attributes.get(name).map(Cow::Borrowed);
-                let (id, source, kind) = (get("id")?, get("source")?, get("type")?);
-                let (subject, partitionkey) = (get("subject"), get("partitionkey"));
+                let id = get("id")?;
+                let source = get("source")?;
+                let kind = get("type")?;
+                let subject = get("subject");
+                let partitionkey = get("partitionkey");
                 Some(Identity { id, source, kind, subject, partitionkey }.to_fields(data, query))
             }
         };

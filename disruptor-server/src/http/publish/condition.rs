@@ -46,11 +46,13 @@ impl Expectation {
     /// Tags count with or without quotes. Weak tags count too, because proxies that compress a response
     /// weaken its tag. A tag that names no event matches nothing.
     fn of_header(headers: &HeaderMap) -> Option<Self> {
-        headers.get(IF_MATCH)?;
+        if !headers.contains_key(IF_MATCH) {
+            return None;
+        }
         let values = headers.get_all(IF_MATCH).iter().map(|value| value.to_str().unwrap_or_default());
         let tags: Vec<_> = values.flat_map(|value| value.split(',')).map(str::trim).collect();
         let event = |tag: &&str| parse_event(tag.trim_start_matches("W/").trim_matches('"'));
-        (tags != ["*"]).then(|| Self::Pipeline(tags.iter().filter_map(event).collect()))
+        if tags == ["*"] { None } else { Some(Self::Pipeline(tags.iter().filter_map(event).collect())) }
     }
 
     fn events(&self) -> &[LastEvent] {
@@ -71,12 +73,14 @@ impl Expectation {
     pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, ApiError> {
         let own: Vec<Sequence> =
             self.events().iter().filter(|it| !it.is_foreign_to(hosted)).map(|it| it.sequence).collect();
-        if let Some(foreign) = self.events().first().filter(|_| own.is_empty()) {
+        if own.is_empty()
+            && let Some(foreign) = self.events().first()
+        {
             let detail = format!("the pipeline doesn't have the event {foreign}");
             let help = "it was replaced or has lost events: read it from the start, and then decide again";
             return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
         }
-        let event = |last: Sequence| (last != -1).then_some(last);
+        let event = |last: Sequence| if last == -1 { None } else { Some(last) };
         Ok(match self {
             Self::Key(last) => Condition::key(key, event(last.sequence)),
             Self::NoRetainedEvent => Condition::no_retained_event(key),

@@ -43,7 +43,7 @@ fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Option<Resu
         }
     };
     let has_hit_limit = is_limited && decoded.as_ref().is_err_and(|error| error.kind == ErrorKind::TooLarge);
-    (!has_hit_limit).then_some(decoded)
+    if has_hit_limit { None } else { Some(decoded) }
 }
 
 /// Returns the events of a body that `memory` already covers, and adds their size to `memory`.
@@ -52,7 +52,8 @@ pub(super) async fn decode(
     layout: &Layout,
     memory: &mut BodyMemory<'_>,
 ) -> Result<Events, ApiError> {
-    let (before, mut max_bytes) = (memory.bytes(), UNRESERVED_BYTES);
+    let before = memory.bytes();
+    let mut max_bytes = UNRESERVED_BYTES;
     let events = loop {
         if let Some(decoded) = decode_within(&body, layout, max_bytes) {
             break decoded?;

@@ -43,6 +43,17 @@ struct RequestKey {
     end: Next,
 }
 
+/// Where some events are in their request. The default stands for a whole request.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Place<'a> {
+    /// The number of earlier events in the request.
+    pub(super) before: u64,
+    /// The receipt of those earlier events.
+    pub(super) previous: Option<&'a Receipt>,
+    /// Whether more events follow. `None` at the end of the request.
+    pub(super) next: Option<Next>,
+}
+
 impl RequestKey {
     fn parse(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let part = headers.get(IDEMPOTENCY_PART);
@@ -81,7 +92,10 @@ impl RequestKey {
                 .help("divide the events among several requests, each with a key of its own"));
         }
         let key = IdempotencyKey::new(&self.key).after(before as u32).followed_by(self.end);
-        Ok(self.part.map_or(key, |part| key.part(part)))
+        Ok(match self.part {
+            Some(part) => key.part(part),
+            None => key,
+        })
     }
 }
 
@@ -102,7 +116,8 @@ impl Envelope {
                 "`correlation` can't begin with a NUL character and `attributes`",
             ));
         }
-        let (key, expectation) = (RequestKey::parse(headers)?, Expectation::parse(&query, headers)?);
+        let key = RequestKey::parse(headers)?;
+        let expectation = Expectation::parse(&query, headers)?;
         Ok(Self { query, key, expectation, cloud_mode: None, cloud_fields: Vec::new(), content_type: None })
     }
 
@@ -133,10 +148,9 @@ impl Envelope {
             }
         };
         // A tab is the only control character that a header can have, and means the same as a space.
-        Ok(self
-            .content_type
-            .insert(Attributes::default())
-            .add(Attributes::CONTENT_TYPE, &kept.replace('\t', " "))?)
+        let kept = kept.replace('\t', " ");
+        self.content_type.insert(Attributes::default()).add(Attributes::CONTENT_TYPE, &kept)?;
+        Ok(())
     }
 
     fn attributes(&self) -> Option<&Attributes> {
@@ -172,9 +186,11 @@ impl Envelope {
     /// Returns the number of bytes that the request's fields add to this many stored events.
     pub(super) fn field_bytes(&self, events: usize) -> usize {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
-        let id = self.key.as_ref().map_or(0, |key| key.key.len());
-        let id = id + self.attributes().map_or(0, Attributes::stored_bytes);
-        events * [key, kind, correlation, causation].into_iter().flatten().fold(id, |sum, it| sum + it.len())
+        let id_bytes = self.key.as_ref().map_or(0, |key| key.key.len());
+        let attribute_bytes = self.attributes().map_or(0, Attributes::stored_bytes);
+        let text_bytes: usize =
+            [key, kind, correlation, causation].into_iter().flatten().map(String::len).sum();
+        events * (id_bytes + attribute_bytes + text_bytes)
     }
 
     /// Claims the idempotency key, if there is one.
@@ -186,14 +202,26 @@ impl Envelope {
     fn messages<'a>(&'a self, part: Part<'a>, before: u64) -> impl Iterator<Item = Message<'a>> + Clone {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         let attributes = self.attributes();
-        messages(part).zip(before as usize..).map(move |(message, index)| {
-            let cloud_fields = self.cloud_fields.get(index).and_then(Option::as_ref);
-            let message = cloud_fields.map_or(message, |fields| fields.apply(message));
-            let message = attributes.map_or(message, |attributes| message.attributes(attributes));
-            let message = key.as_ref().map_or(message, |text| message.key(text));
-            let message = kind.as_ref().map_or(message, |text| message.kind(text));
-            let message = correlation.as_ref().map_or(message, |text| message.correlation(text));
-            causation.as_ref().map_or(message, |text| message.causation(text))
+        messages(part).zip(before as usize..).map(move |(mut message, index)| {
+            if let Some(Some(fields)) = self.cloud_fields.get(index) {
+                message = fields.apply(message);
+            }
+            if let Some(attributes) = attributes {
+                message = message.attributes(attributes);
+            }
+            if let Some(key) = key {
+                message = message.key(key);
+            }
+            if let Some(kind) = kind {
+                message = message.kind(kind);
+            }
+            if let Some(correlation) = correlation {
+                message = message.correlation(correlation);
+            }
+            if let Some(causation) = causation {
+                message = message.causation(causation);
+            }
+            message
         })
     }
 
@@ -205,16 +233,17 @@ impl Envelope {
         Ok(hosted.pipeline.stream().publisher().check_key(key.cover(before, events.len())?, messages)?)
     }
 
-    /// Publishes events in chunks of `max_events`, and adds each chunk to `sent`. `before` is the number of
-    /// earlier events in the request. `next` says whether more events follow, and is `None` at the end of the
-    /// request. `previous` is the receipt of the earlier events. The caller holds the [claim](Self::claim).
+    /// Publishes events in chunks of `max_events`, and adds each chunk to `sent`. The caller holds the
+    /// [claim](Self::claim).
     pub(super) async fn publish(
         &self,
         hosted: &Hosted,
-        (events, max_events): (&Events, usize),
-        (mut before, next): (u64, Option<Next>),
-        (previous, sent): (Option<&Receipt>, &mut Vec<Sent>),
+        events: &Events,
+        max_events: usize,
+        place: Place<'_>,
+        sent: &mut Vec<Sent>,
     ) -> Result<(), ApiError> {
+        let Place { mut before, previous, next } = place;
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         let has_fields = [key, kind, correlation, causation].into_iter().any(Option::is_some)
             || self.attributes().is_some();
@@ -222,21 +251,26 @@ impl Envelope {
         if let Some(expectation) = &self.expectation {
             // Box this future, so that the futures of all other requests stay small.
             let receipt = Box::pin(self.publish_if(hosted, expectation, key, events)).await?;
-            sent.extend((!events.is_empty()).then_some((receipt, events.len() as u64)));
+            if !events.is_empty() {
+                sent.push(Sent { receipt, events: events.len() as u64 });
+            }
             return Ok(());
         }
         let end = before + events.len() as u64;
         for part in events.parts(max_events) {
             let next = if before + (part.len() as u64) < end { Some(Next::Event) } else { next };
-            let key = key.map(|key| next.map_or(key, |next| key.followed_by(next)).after(before as u32));
-            let previous = sent.last().map(|(receipt, _)| receipt).or(previous);
+            let key = key.map(|key| match next {
+                Some(next) => key.followed_by(next).after(before as u32),
+                None => key.after(before as u32),
+            });
+            let previous = sent.last().map(|sent| &sent.receipt).or(previous);
             let receipt = if has_fields {
                 hosted.publish(previous, key, self.messages(part, before)).await?
             } else {
                 hosted.publish(previous, key, messages(part)).await?
             };
             before += part.len() as u64;
-            sent.push((receipt, part.len() as u64));
+            sent.push(Sent { receipt, events: part.len() as u64 });
         }
         Ok(())
     }

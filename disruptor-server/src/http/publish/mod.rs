@@ -1,4 +1,8 @@
-//! Publishing.
+//! Publishes the events of a request.
+//!
+//! NDJSON is published while it arrives, by `stream`, unless the request has a condition or another need for
+//! the whole body. Otherwise the body is read whole, split into events by `decode`, and published by `store`.
+//! Both ways set the request's fields on the events with `envelope`, and acknowledge only committed events.
 
 mod batch;
 mod cloud_events;
@@ -101,9 +105,9 @@ pub(super) async fn publish_to(
     let is_dry_run = envelope.has_key() && headers.contains_key(DRY_RUN);
     if media == Media::Lines && table.is_none() && !envelope.needs_whole_body() && !is_dry_run {
         let lines = async {
-            let body =
-                (verify_compression(app, pipeline, caller, headers, body).await?, Encoded::of(headers)?);
-            stream::publish_lines(app, hosted, caller, envelope, body, wants_lines(headers)).await
+            let body = verify_compression(app, pipeline, caller, headers, body).await?;
+            let encoded = Encoded::of(headers)?;
+            stream::publish_lines(app, hosted, caller, envelope, body, encoded, wants_lines(headers)).await
         };
         // Box this future, so that the futures of all small requests stay small.
         return Box::pin(lines).await;
@@ -127,7 +131,8 @@ pub(super) async fn publish_to(
     let field_bytes = envelope.field_bytes(events.len().min(hosted.pipeline.stream().ring_size()));
     memory.reserve(memory.bytes() + field_bytes).await?;
     if is_dry_run {
-        return envelope.check(&hosted, &events, 0).map(|()| StatusCode::NO_CONTENT.into_response());
+        envelope.check(&hosted, &events, 0)?;
+        return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let claim = envelope.claim(&hosted).await;
     let published = store(&hosted, &envelope, &events, claim, on_logged).await?;

@@ -14,8 +14,12 @@ use crate::pipelines::Hosted;
 /// How long a request waits for its events to be replicated.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Events that were published to the queue, as the receipt of the last event and the event count.
-pub(super) type Sent = (Receipt, u64);
+/// Events that were published to the queue.
+pub(super) struct Sent {
+    /// The receipt of the last event.
+    pub(super) receipt: Receipt,
+    pub(super) events: u64,
+}
 
 /// The events of a request that are committed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,8 +33,10 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn add(&mut self, sequence: i64, (receipt, events): &Sent) {
-        *self = Self { sequence, events: self.events + events, has_new: self.has_new || receipt.is_new() };
+    pub(super) fn add(&mut self, sequence: i64, sent: &Sent) {
+        self.sequence = sequence;
+        self.events += sent.events;
+        self.has_new = self.has_new || sent.receipt.is_new();
     }
 
     pub(super) fn to_published(self) -> Published {
@@ -65,7 +71,8 @@ pub(super) async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64,
 
 /// Returns the response to a request whose events are committed.
 pub(super) fn acknowledge(published: &Published) -> Response {
-    let (mut response, (name, tag)) = (json(StatusCode::OK, published), entity_tag(published.sequence));
+    let mut response = json(StatusCode::OK, published);
+    let (name, tag) = entity_tag(published.sequence);
     response.headers_mut().insert(name, tag);
     response
 }

@@ -64,9 +64,15 @@ impl PublishQuery {
         }
         let mut options = Options::new(Format::Csv);
         options.csv = CsvOptions::new(Syntax::Query);
-        self.separator.iter().try_for_each(|separator| options.csv.set_separator(separator))?;
-        self.decimal.iter().try_for_each(|mark| mark.parse().map(|mark| options.csv.set_decimal(mark)))?;
-        self.types.iter().try_for_each(|list| options.csv.set_types(list))?;
+        if let Some(separator) = &self.separator {
+            options.csv.set_separator(separator)?;
+        }
+        if let Some(mark) = &self.decimal {
+            options.csv.set_decimal(mark.parse()?);
+        }
+        if let Some(list) = &self.types {
+            options.csv.set_types(list)?;
+        }
         Ok(Some(options))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
@@ -11,6 +12,7 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use axum::response::Response;
 use disruptor_api::{Published, Refusal};
+use disruptor_decode::Events;
 use serde::Deserialize;
 use serde::de::{Deserializer, Error, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -27,9 +29,12 @@ use crate::http::forward::Leader;
 use crate::http::headers::DRY_RUN;
 use crate::http::ownership::find_writable;
 use crate::http::problem::{ApiError, OtherResponses, json};
+use crate::pipelines::Hosted;
 
 /// The maximum number of pipelines in one request.
 const MAX_PIPELINES: usize = 100_000;
+
+const LAYOUT: Layout = Layout::Json { takes_text: false };
 
 /// Rejects all query parameters, so that a condition such as `expect` is never ignored.
 #[derive(Default, Deserialize)]
@@ -69,59 +74,100 @@ pub(in crate::http) async fn publish_to_several(
 ) -> Result<Response, ApiError> {
     let envelope = Envelope::new(PublishQuery::default(), &headers)?;
     let (body, mut memory) = read_all(&app, "", caller, &headers, body).await?;
-    let mut json_text = serde_json::Deserializer::from_slice(&body);
-    let all = json_text.deserialize_map(ByPipeline).and_then(|all| json_text.end().map(|()| all));
-    let all = all.map_err(|error| {
-        ApiError::bad_request(format!("this isn't an object with pipelines: {error}"))
-            .help("send {\"PIPELINE\": [EVENT, …], …}")
-    })?;
-    all.keys().try_for_each(|pipeline| access.require_pipeline(&app, pipeline))?;
-    let (mut here, mut elsewhere) = (Vec::new(), Vec::new());
+    let all = parse(&body)?;
+    for pipeline in all.keys() {
+        access.require_pipeline(&app, pipeline)?;
+    }
+    let mut here = Vec::new();
+    let mut elsewhere = Vec::new();
     for (pipeline, events) in all {
-        let leader = Leader::find(&app, &pipeline, &headers).await?;
-        let hosted = leader.is_none().then(|| find_writable(&app, &pipeline)).transpose()?;
-        if !events.get().starts_with('[') {
-            let detail = format!("the events of `{pipeline}` aren't an array");
-            return Err(ApiError::bad_request(detail).help("put them in brackets"));
+        if let Some(leader) = Leader::find(&app, &pipeline, &headers).await? {
+            let text = array(&body, &pipeline, events)?;
+            // The leader decodes them again. Doing it here finds a wrong event before anything is published.
+            decode(text.clone(), &LAYOUT, &mut memory).await?;
+            elsewhere.push(Remote { pipeline, leader, text });
+        } else {
+            let hosted = find_writable(&app, &pipeline)?;
+            let events = decode(array(&body, &pipeline, events)?, &LAYOUT, &mut memory).await?;
+            here.push(Local { pipeline, hosted, events });
         }
-        let text = body.slice_ref(events.get().as_bytes());
-        let events = decode(text.clone(), &Layout::Json { takes_text: false }, &mut memory).await?;
-        elsewhere.extend(leader.map(|leader| (pipeline.clone(), leader, text)));
-        here.extend(hosted.map(|hosted| (pipeline, hosted, events)));
     }
     // Publish nothing unless every pipeline accepts the idempotency key.
     if envelope.has_key() && here.len() + elsewhere.len() > 1 {
-        for (pipeline, leader, text) in &elsewhere {
-            let mut request = request(pipeline, &headers, text.clone());
-            request.headers_mut().insert(DRY_RUN, HeaderValue::from_static("true"));
-            let response = leader.clone().forward(&app, caller, request).await?;
-            if !response.status().is_success() {
-                read_response(pipeline, response).await?;
-            }
+        for remote in &elsewhere {
+            remote.check_key(&app, caller, &headers).await?;
         }
     }
     // To avoid deadlocks between requests, claims are taken in name order, and no claim is held during a call
     // to another server.
     let mut claims = Vec::new();
-    for (_, hosted, events) in &here {
+    for Local { hosted, events, .. } in &here {
         claims.push(envelope.claim(hosted).await);
         envelope.check(hosted, events, 0)?;
     }
-    let (mut answer, mut stored) = (BTreeMap::new(), 0);
-    for ((pipeline, hosted, events), claim) in here.iter().zip(claims) {
+    let mut answer = BTreeMap::new();
+    let mut stored = 0;
+    for (Local { pipeline, hosted, events }, claim) in here.iter().zip(claims) {
         let published = store(hosted, &envelope, events, claim, &|| ()).await;
         let published = published.map_err(|failure| failure.stored_before(stored))?;
         stored += published.events;
         answer.insert(pipeline.clone(), published);
     }
-    for (pipeline, leader, text) in elsewhere {
-        let response = leader.forward(&app, caller, request(&pipeline, &headers, text));
-        let published = async { read_response(&pipeline, response.await?).await }.await;
+    for Remote { pipeline, leader, text } in elsewhere {
+        let response = leader.forward(&app, caller, request(&pipeline, &headers, text)).await;
+        let response = response.map_err(|failure| failure.stored_before(stored))?;
+        let published = read_response(&pipeline, response).await;
         let published = published.map_err(|failure| failure.stored_before(stored))?;
         stored += published.events;
         answer.insert(pipeline, published);
     }
     Ok(json(StatusCode::OK, &answer))
+}
+
+/// The events for a pipeline to which this server publishes.
+struct Local {
+    pipeline: String,
+    hosted: Arc<Hosted>,
+    events: Events,
+}
+
+/// The events for a pipeline that another server leads.
+struct Remote {
+    pipeline: String,
+    leader: Leader,
+    text: Bytes,
+}
+
+impl Remote {
+    /// Asks the leader whether it would accept the idempotency key for these events.
+    async fn check_key(&self, app: &Shared, caller: Caller, headers: &HeaderMap) -> Result<(), ApiError> {
+        let mut request = request(&self.pipeline, headers, self.text.clone());
+        request.headers_mut().insert(DRY_RUN, HeaderValue::from_static("true"));
+        let response = self.leader.clone().forward(app, caller, request).await?;
+        if !response.status().is_success() {
+            read_response(&self.pipeline, response).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the JSON that a body has for each pipeline.
+fn parse(body: &[u8]) -> Result<BTreeMap<String, &RawValue>, ApiError> {
+    let mut json_text = serde_json::Deserializer::from_slice(body);
+    let all = json_text.deserialize_map(ByPipeline).and_then(|all| json_text.end().map(|()| all));
+    all.map_err(|error| {
+        ApiError::bad_request(format!("this isn't an object with pipelines: {error}"))
+            .help("send {\"PIPELINE\": [EVENT, …], …}")
+    })
+}
+
+/// Returns the part of `body` that holds the events of a pipeline, which must be an array.
+fn array(body: &Bytes, pipeline: &str, events: &RawValue) -> Result<Bytes, ApiError> {
+    if !events.get().starts_with('[') {
+        let detail = format!("the events of `{pipeline}` aren't an array");
+        return Err(ApiError::bad_request(detail).help("put them in brackets"));
+    }
+    Ok(body.slice_ref(events.get().as_bytes()))
 }
 
 /// Reads the events of each pipeline. A plain map would drop all but the last array of a repeated name.

@@ -7,15 +7,16 @@ use disruptor_api::{Code, Outcome as StageOutcome, Published, build};
 use disruptor_decode::Events;
 use disruptor_engine::Outcome;
 
-use super::envelope::Envelope;
-use super::progress::{Progress, committed};
+use super::envelope::{Envelope, Place};
+use super::progress::{Progress, Sent, committed};
 use crate::http::OnLogged;
 use crate::http::lookup::check_stage;
 use crate::http::problem::ApiError;
 use crate::pipeline::Turn;
 use crate::pipelines::{Claim, Hosted};
 
-/// The maximum time for which a request waits for a stage.
+/// The default and the maximum time for which a request waits for a stage.
+const DEFAULT_WAIT_SECONDS: f64 = 30.0;
 const MAX_WAIT_SECONDS: f64 = 300.0;
 
 /// Publishes events, and waits for the outcome if the request asks for that.
@@ -34,16 +35,16 @@ pub(super) async fn store(
             return Err(ApiError::bad_request(detail).help("send them one by one, or leave `until` out"));
         }
     }
-    let timeout = envelope.query.timeout.unwrap_or(30.0);
+    let timeout = envelope.query.timeout.unwrap_or(DEFAULT_WAIT_SECONDS);
     if !(0.0..=MAX_WAIT_SECONDS).contains(&timeout) {
         return Err(ApiError::invalid_parameter(format!(
             "`timeout` must be from 0 to {MAX_WAIT_SECONDS} seconds"
         )));
     }
     let turn = take_turn(hosted)?;
-    let (mut sent, stream) = (Vec::new(), hosted.pipeline.stream());
-    let result =
-        envelope.publish(hosted, (events, stream.ring_size() / 2), (0, None), (None, &mut sent)).await;
+    let mut sent = Vec::new();
+    let stream = hosted.pipeline.stream();
+    let result = envelope.publish(hosted, events, stream.ring_size() / 2, Place::default(), &mut sent).await;
     drop(claim);
     // The next request of a single producer needs the turn, which this one keeps until its events are committed.
     if !turn.is_exclusive() {
@@ -51,31 +52,37 @@ pub(super) async fn store(
     }
     let mut progress = Progress::default();
     for sent in &sent {
-        progress.add(committed(hosted, &sent.0).await.map_err(|failure| progress.fail(failure))?, sent);
+        let sequence = committed(hosted, &sent.receipt).await.map_err(|failure| progress.fail(failure))?;
+        progress.add(sequence, sent);
     }
     result.map_err(|failure| progress.fail(failure))?;
     drop(turn);
-    let Some((receipt, _)) = sent.last() else {
+    let Some(Sent { receipt, .. }) = sent.last() else {
         envelope.check(hosted, events, 0)?;
         return Ok(build!(Published { sequence: stream.committed() - 1 }));
     };
     let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
     if let Some(stage) = until {
-        let outcome =
-            tokio::time::timeout(Duration::from_secs_f64(timeout), hosted.pipeline.outcome(receipt, stage));
-        let (outcome, reason) = match outcome.await {
-            Err(_) => (StageOutcome::Pending, None),
-            Ok(outcome) => match outcome? {
-                Outcome::Handled => (StageOutcome::Handled, None),
-                Outcome::Rejected(reason) => (StageOutcome::Rejected, Some(reason)),
-                Outcome::Dead(reason) => (StageOutcome::Dead, Some(reason)),
-                Outcome::Withheld { by } => (StageOutcome::Withheld, Some(format!("by `{by}`"))),
-                _ => (StageOutcome::Pending, None),
-            },
-        };
-        (published.outcome, published.reason) = (Some(outcome), reason);
+        let outcome = hosted.pipeline.outcome(receipt, stage);
+        match tokio::time::timeout(Duration::from_secs_f64(timeout), outcome).await {
+            Ok(outcome) => add_outcome(&mut published, outcome?),
+            Err(_) => published.outcome = Some(StageOutcome::Pending),
+        }
     }
     Ok(published)
+}
+
+/// Adds to a response what the stage in `until` has done with the event.
+fn add_outcome(published: &mut Published, outcome: Outcome) {
+    let (outcome, reason) = match outcome {
+        Outcome::Handled => (StageOutcome::Handled, None),
+        Outcome::Rejected(reason) => (StageOutcome::Rejected, Some(reason)),
+        Outcome::Dead(reason) => (StageOutcome::Dead, Some(reason)),
+        Outcome::Withheld { by } => (StageOutcome::Withheld, Some(format!("by `{by}`"))),
+        _ => (StageOutcome::Pending, None),
+    };
+    published.outcome = Some(outcome);
+    published.reason = reason;
 }
 
 /// Acquires the right to publish. If the pipeline has a single producer, another request may already hold

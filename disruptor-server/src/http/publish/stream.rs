@@ -12,7 +12,7 @@ use disruptor_engine::{Next, Receipt};
 use futures_util::future::{Either, select};
 use tokio::sync::{mpsc, watch};
 
-use super::envelope::Envelope;
+use super::envelope::{Envelope, Place};
 use super::progress::{Progress, Sent, acknowledge, committed};
 use super::store::take_turn;
 use crate::http::Shared;
@@ -36,7 +36,11 @@ const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 const LINGER: Duration = Duration::from_millis(250);
 
 /// A request's progress, and its result once it has ended.
-type State = (Progress, Option<Result<(), ApiError>>);
+#[derive(Clone, Default)]
+struct State {
+    progress: Progress,
+    end: Option<Result<(), ApiError>>,
+}
 
 /// Publishes all lines. If `acknowledges` is set, the response streams a line whenever events become durable.
 /// Otherwise the response is sent at the end, and its status shows whether all events were published.
@@ -45,7 +49,8 @@ pub(super) async fn publish_lines(
     hosted: Arc<Hosted>,
     caller: Caller,
     envelope: Envelope,
-    (body, encoded): (Body, Option<Box<Encoded>>),
+    body: Body,
+    encoded: Option<Box<Encoded>>,
     acknowledges: bool,
 ) -> Result<Response, ApiError> {
     let turn = take_turn(&hosted)?;
@@ -54,9 +59,9 @@ pub(super) async fn publish_lines(
     let app = Arc::clone(app);
     let work = async move {
         let memory = BodyMemory::new(&app, &hosted.pipeline.spec().name, caller).decompressing(encoded);
-        let end = take_in(&hosted, &envelope, (body, linger), memory, app.stops(), &sender).await;
+        let end = take_in(&hosted, &envelope, body, linger, memory, app.stops(), &sender).await;
         drop(turn);
-        sender.send_modify(|state| state.1 = Some(end));
+        sender.send_modify(|state| state.end = Some(end));
     };
     if !acknowledges {
         work.await;
@@ -66,9 +71,9 @@ pub(super) async fn publish_lines(
     // Delay the response until the first events are acknowledged or the request fails, so that an early
     // failure gets an error status. If only duplicates were acknowledged before the failure, as can happen
     // when the idempotency key is rejected, that also counts as an early failure.
-    let _ = state.wait_for(|(progress, end)| progress.events > 0 || end.is_some()).await;
+    let _ = state.wait_for(|state| state.progress.events > 0 || state.end.is_some()).await;
     let first = state.borrow().clone();
-    if !first.0.has_new {
+    if !first.progress.has_new {
         result(&first)?;
     }
     state.mark_changed();
@@ -80,13 +85,14 @@ pub(super) async fn publish_lines(
             Ok(progress) => serde_json::to_string(&progress.to_published()).unwrap_or_default() + "\n",
             Err(failure) => failure.to_line(),
         };
-        Some((Ok::<_, std::convert::Infallible>(Bytes::from(line)), now.1.is_none().then_some(state)))
+        let rest = if now.end.is_none() { Some(state) } else { None };
+        Some((Ok::<_, std::convert::Infallible>(Bytes::from(line)), rest))
     });
     let headers = [(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson")), UNBUFFERED];
     Ok((headers, Body::from_stream(lines)).into_response())
 }
 
-fn result((progress, end): &State) -> Result<Progress, ApiError> {
+fn result(State { progress, end }: &State) -> Result<Progress, ApiError> {
     match end {
         Some(Err(failure)) => Err(progress.fail(failure.clone())),
         _ if progress.events == 0 => Err(Error::no_event().into()),
@@ -98,7 +104,8 @@ fn result((progress, end): &State) -> Result<Progress, ApiError> {
 async fn take_in(
     hosted: &Hosted,
     envelope: &Envelope,
-    body: (Body, Duration),
+    body: Body,
+    linger: Duration,
     memory: BodyMemory<'_>,
     stops: watch::Receiver<bool>,
     state: &watch::Sender<State>,
@@ -106,11 +113,11 @@ async fn take_in(
     let (receipts, mut waiting) = mpsc::channel::<Sent>(MAX_WAITING_PARTS);
     let publish =
         Intake { hosted, envelope, memory, receipts, published: 0, last: None, held: None, unclosed: None }
-            .run(body, stops);
+            .run(body, linger, stops);
     let acknowledge = async {
         while let Some(sent) = waiting.recv().await {
-            let sequence = committed(hosted, &sent.0).await?;
-            state.send_modify(|state| state.0.add(sequence, &sent));
+            let sequence = committed(hosted, &sent.receipt).await?;
+            state.send_modify(|state| state.progress.add(sequence, &sent));
         }
         Ok::<_, ApiError>(())
     };
@@ -140,7 +147,8 @@ struct Intake<'a> {
 impl Intake<'_> {
     async fn run(
         mut self,
-        (mut body, linger): (Body, Duration),
+        mut body: Body,
+        linger: Duration,
         stops: watch::Receiver<bool>,
     ) -> Result<(), ApiError> {
         if let Err(failure) = self.read(&mut body, linger, stops).await {
@@ -191,24 +199,30 @@ impl Intake<'_> {
                 None => decoder.finish(),
             }
             for events in &mut decoder {
-                let events = events?;
-                if events.is_empty() {
-                    continue;
-                }
-                self.flush(Some(Next::Event)).await?;
-                let field_bytes = self.envelope.field_bytes(events.len().min(self.max_events()));
-                self.memory.charge(self.memory.bytes().max(events.held_bytes()));
-                self.reserve(self.memory.bytes() + field_bytes).await?;
-                (self.held, self.unclosed) = (Some(events), None);
-                if !self.envelope.has_key() {
-                    self.flush(None).await?;
-                }
+                self.add(events?).await?;
             }
             if has_ended {
                 return Ok(());
             }
             self.memory.charge(COPIES * decoder.buffered_bytes() + self.kept_bytes());
         }
+    }
+
+    /// Publishes these events, or holds them back if the request has an idempotency key.
+    async fn add(&mut self, events: Events) -> Result<(), ApiError> {
+        if events.is_empty() {
+            return Ok(());
+        }
+        self.flush(Some(Next::Event)).await?;
+        let field_bytes = self.envelope.field_bytes(events.len().min(self.max_events()));
+        self.memory.charge(self.memory.bytes().max(events.held_bytes()));
+        self.reserve(self.memory.bytes() + field_bytes).await?;
+        self.held = Some(events);
+        self.unclosed = None;
+        if !self.envelope.has_key() {
+            self.flush(None).await?;
+        }
+        Ok(())
     }
 
     /// Returns the maximum number of events that are published at a time.
@@ -230,25 +244,19 @@ impl Intake<'_> {
     /// request.
     async fn flush(&mut self, next: Option<Next>) -> Result<(), ApiError> {
         let Some(events) = self.held.take() else { return Ok(()) };
-        let (max_events, mut sent) = (self.max_events(), Vec::new());
+        let max_events = self.max_events();
+        let mut sent = Vec::new();
         let claim = self.envelope.claim(self.hosted).await;
-        let result = self
-            .envelope
-            .publish(
-                self.hosted,
-                (&events, max_events),
-                (self.published, next),
-                (self.last.as_ref(), &mut sent),
-            )
-            .await;
+        let place = Place { before: self.published, previous: self.last.as_ref(), next };
+        let result = self.envelope.publish(self.hosted, &events, max_events, place, &mut sent).await;
         drop(claim);
         for sent in sent {
-            self.published += sent.1;
-            self.last = Some(sent.0.clone());
+            self.published += sent.events;
+            self.last = Some(sent.receipt.clone());
             // If the receiver is gone, the request has already failed.
             let _ = self.receipts.send(sent).await;
         }
-        self.unclosed = (next == Some(Next::Unknown)).then_some(events);
+        self.unclosed = if next == Some(Next::Unknown) { Some(events) } else { None };
         result
     }
 }

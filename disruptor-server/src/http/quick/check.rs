@@ -15,12 +15,18 @@ use hyper_util::rt::TokioIo;
 
 use super::parse::take_request;
 
-/// A request's method, target and version, its headers, and its body if the body is complete.
-type Parsed = (String, HeaderMap, Option<Bytes>);
+#[derive(Clone, Debug, PartialEq)]
+struct Parsed {
+    /// The method, the target and the version.
+    line: String,
+    headers: HeaderMap,
+    /// `None` if the body is incomplete.
+    body: Option<Bytes>,
+}
 
 fn parsed(request: Request<Option<Bytes>>) -> Parsed {
     let (head, body) = request.into_parts();
-    (format!("{} {} {:?}", head.method, head.uri, head.version), head.headers, body)
+    Parsed { line: format!("{} {} {:?}", head.method, head.uri, head.version), headers: head.headers, body }
 }
 
 /// Returns the requests that hyper finds in the bytes of a connection.
@@ -43,7 +49,9 @@ fn with_hyper(input: &[u8]) -> Vec<Parsed> {
 
 /// Returns the requests that the fast path handles, and the remaining bytes, which are passed to hyper.
 fn with_fast_path(input: &[u8], chunk_bytes: usize) -> (Vec<Parsed>, Vec<u8>) {
-    let (mut requests, mut read, mut chunks) = (Vec::new(), BytesMut::new(), input.chunks(chunk_bytes));
+    let mut requests = Vec::new();
+    let mut read = BytesMut::new();
+    let mut chunks = input.chunks(chunk_bytes);
     loop {
         match take_request(&mut read) {
             Ok(Some(request)) => requests.push(parsed(request.map(Some))),

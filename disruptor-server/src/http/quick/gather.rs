@@ -20,8 +20,9 @@ pub(super) struct Gather {
     /// The thread's count when this connection last looked at it.
     seen: u32,
     has_company: bool,
-    /// With the number of turns for which it has been held.
-    cork: Option<(Cork, u32)>,
+    cork: Option<Cork>,
+    /// The number of turns for which `cork` has been held.
+    turns: u32,
 }
 
 impl Gather {
@@ -31,16 +32,17 @@ impl Gather {
         context: &mut Context<'_>,
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        let mut polled = Poll::Pending;
-        self.cork = match self.cork.take().filter(|(_, turns)| *turns < MAX_TURNS && self.look()) {
-            Some((cork, turns)) => Some((cork, turns + 1)),
-            None => {
-                let cork;
-                (polled, cork) = corked(|| advance(self, context));
-                cork.filter(|_| self.has_company && polled.is_pending()).map(|cork| (cork, 1))
-            }
-        };
-        if self.cork.is_some() {
+        if self.cork.is_some() && self.turns < MAX_TURNS && self.look() {
+            self.turns += 1;
+            wake_after_others(context);
+            return Poll::Pending;
+        }
+        // Dropping the cork lets the sync start.
+        self.cork = None;
+        let (polled, cork) = corked(|| advance(self, context));
+        if cork.is_some() && self.has_company && polled.is_pending() {
+            self.cork = cork;
+            self.turns = 1;
             wake_after_others(context);
         }
         polled
@@ -62,7 +64,9 @@ impl Gather {
 
     /// Returns true if other connections have started requests since the last look.
     fn look(&mut self) -> bool {
-        std::mem::replace(&mut self.seen, REQUESTS.get()) != self.seen
+        let before = self.seen;
+        self.seen = REQUESTS.get();
+        self.seen != before
     }
 }
 

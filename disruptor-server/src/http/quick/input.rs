@@ -15,13 +15,19 @@ use super::parse::{MAX_REQUEST_BYTES, take_request};
 const READ_BYTES: usize = 4 << 10;
 const MIN_READ_BYTES: usize = 512;
 
+pub(super) struct Parsed {
+    pub(super) request: Request<Bytes>,
+    /// The size of the whole request.
+    pub(super) bytes: usize,
+}
+
 /// The receiving side of a connection.
 pub(super) struct Input {
     pub(super) read: BytesMut,
     /// Whether `read` has no complete request.
     pub(super) needs_more: bool,
-    /// A request with its size, which waits for the requests before it.
-    pub(super) next: Option<(Request<Bytes>, usize)>,
+    /// A request that waits for the requests before it.
+    pub(super) next: Option<Parsed>,
     enlarged: Option<Reservation>,
     /// Whether no more requests for the fast path will arrive.
     pub(super) has_ended: bool,
@@ -57,7 +63,7 @@ impl Input {
         let before = self.read.len();
         let taken = take_request(&mut self.read);
         self.has_ended = taken.is_err();
-        self.next = taken.ok().flatten().map(|request| (request, before - self.read.len()));
+        self.next = taken.ok().flatten().map(|request| Parsed { request, bytes: before - self.read.len() });
         self.needs_more = self.next.is_none() || self.read.is_empty();
     }
 

@@ -76,7 +76,8 @@ impl Output {
         text: &[u8],
         now: Instant,
     ) {
-        let (into, reason) = (&mut self.bytes, status.canonical_reason().unwrap_or_default());
+        let into = &mut self.bytes;
+        let reason = status.canonical_reason().unwrap_or_default();
         for part in ["HTTP/1.1 ", status.as_str(), " ", reason, "\r\n"] {
             into.extend_from_slice(part.as_bytes());
         }
@@ -85,7 +86,9 @@ impl Output {
                 into.extend_from_slice(part);
             }
         };
-        headers.into_iter().for_each(|(name, value)| push_header(name, value));
+        for (name, value) in headers {
+            push_header(name, value);
+        }
         // RFC 9110, section 8.6.
         if status != StatusCode::NO_CONTENT {
             push_header("content-length", itoa::Buffer::new().format(text.len()).as_bytes());

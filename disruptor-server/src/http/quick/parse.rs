@@ -70,8 +70,11 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
 fn body_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
     let mut lengths =
         headers.iter().filter(|header| header.name.eq_ignore_ascii_case(CONTENT_LENGTH.as_str()));
-    let digits = lengths.next().map(|header| header.value).filter(|it| it.iter().all(u8::is_ascii_digit))?;
-    str::from_utf8(digits).ok()?.parse().ok().filter(|_| lengths.next().is_none())
+    let digits = lengths.next()?.value;
+    if lengths.next().is_some() || !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    str::from_utf8(digits).ok()?.parse().ok()
 }
 
 /// Returns the headers, unless one requires something that the fast path doesn't support.

@@ -54,7 +54,8 @@ impl Entry<'_> {
     /// Returns true once the response is there.
     fn poll(&mut self, context: &mut Context<'_>) -> bool {
         if let Some(Poll::Ready(response)) = self.future.as_mut().map(|it| it.as_mut().poll(context)) {
-            (self.future, self.response) = (None, Some(response));
+            self.future = None;
+            self.response = Some(response);
         }
         self.response.is_some()
     }
@@ -72,6 +73,7 @@ impl<'a> Queue<'a> {
     /// Advances the newest request, and returns whether the next one may start.
     pub(super) fn poll_turn(&mut self, context: &mut Context<'_>) -> bool {
         let Some(newest) = self.requests.back_mut() else { return true };
+        // The poll can log the request without finishing it, so look at the flag again afterwards.
         let has_place = self.logged.get() || newest.poll(context) || self.logged.get();
         has_place && self.requests.len() < MAX_REQUESTS && self.bytes < MAX_BYTES
     }

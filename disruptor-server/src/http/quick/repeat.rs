@@ -1,6 +1,6 @@
 //! Most clients repeat the head of a call, apart from its key and its length. Once such a head has passed all
 //! checks, its repetitions skip the parser and those checks, until the settings change. A call that isn't
-//! accepted at once takes the usual way, which finds the reason.
+//! accepted at once takes the usual way, which finds the reason. `guard.rs` says which checks still run.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::http::body::{COPIES, FREE_BYTES};
 use crate::http::guard::{self, Pass};
 use crate::http::idempotency::check_key;
 use crate::http::service;
-use crate::http::target::{Route, find_route};
+use crate::http::target::{Route, Target, find_route};
 use crate::traces;
 
 /// The effect of these headers depends only on their values and the settings, and they add nothing to a
@@ -44,11 +44,22 @@ pub(super) struct Repeats {
     checked: Option<(Head, Pass)>,
 }
 
+/// A repeated call that has its place in the log.
+pub(super) struct Repeated<'a> {
+    pub(super) answer: BoxFuture<'a, Answer>,
+    /// The size of the whole request.
+    pub(super) bytes: usize,
+}
+
 impl Repeats {
     /// Returns the head at the start of `read`, if its repetitions could skip the checks.
     pub(super) fn head_of(app: &App, read: &[u8]) -> Option<(Head, Arc<Policy>)> {
-        let is_observed = || app.logs() || traces::has_request_spans();
-        Head::parse(read).filter(|_| !is_observed()).map(|head| (head, app.settings()))
+        let head = Head::parse(read)?;
+        // A repetition would be missing from the log and the traces.
+        if app.logs() || traces::has_request_spans() {
+            return None;
+        }
+        Some((head, app.settings()))
     }
 
     /// Notes the head of the request that takes the usual way next.
@@ -66,14 +77,14 @@ impl Repeats {
         }
     }
 
-    /// Logs the request at the start of `read`, if it is a repetition and the service accepts it now. Returns
-    /// the request's size too.
+    /// Logs the request at the start of `read`, if it is a repetition and the service accepts it now.
     pub(super) fn try_call<'a>(
         &mut self,
-        (app, client): (&'a App, &Client),
+        app: &'a App,
+        client: &Client,
         read: &[u8],
         arrived: Instant,
-    ) -> Option<(BoxFuture<'a, Answer>, usize)> {
+    ) -> Option<Repeated<'a>> {
         let (head, pass) = self.checked.as_ref()?;
         let Call { key, body, bytes } = head.find_call(read)?;
         let id = key.map(check_key).transpose().ok()?;
@@ -83,7 +94,7 @@ impl Repeats {
         }
         let may_call = || guard::admit(&pass.policy, client, arrived, 1) == 1;
         let replied =
-            service::try_call(app, &head.service, (body, id), pass.caller.as_ref(), arrived, &may_call)?;
+            service::try_call(app, &head.service, body, id, pass.caller.as_ref(), arrived, &may_call)?;
         self.proposed = None;
         let answer = async move {
             let answer = match replied.await {
@@ -94,7 +105,7 @@ impl Repeats {
             app.counters.count_answers(answer.status().as_u16(), 1);
             answer
         };
-        Some((Box::pin(answer), bytes))
+        Some(Repeated { answer: Box::pin(answer), bytes })
     }
 }
 
@@ -131,8 +142,11 @@ impl Head {
     fn parse(read: &[u8]) -> Option<Self> {
         let target = read.strip_prefix(b"POST ")?.split(|byte| *byte == b' ').next()?;
         // Other requests are recognised before their headers are parsed.
-        let target = target.ends_with(b"/call").then(|| str::from_utf8(target).ok())??;
-        let (service, Route::Call) = find_route(target)? else { return None };
+        if !target.ends_with(b"/call") {
+            return None;
+        }
+        let target = str::from_utf8(target).ok()?;
+        let Target { service, route: Route::Call } = find_route(target)? else { return None };
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);
         let parsed = request.parse(&read[..read.len().min(MAX_HEAD_BYTES)]).ok()?;
@@ -146,11 +160,14 @@ impl Head {
         let mut fields = Vec::new();
         for header in request.headers.iter() {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
-            let field = match () {
-                () if is("idempotency-key") => Field::Key,
-                () if is("content-length") => Field::Length,
-                () if PLAIN_HEADERS.into_iter().any(is) => continue,
-                () => return None,
+            let field = if is("idempotency-key") {
+                Field::Key
+            } else if is("content-length") {
+                Field::Length
+            } else if PLAIN_HEADERS.into_iter().any(is) {
+                continue;
+            } else {
+                return None;
             };
             if header.value.is_empty() || fields.iter().any(|(known, _)| *known == field) {
                 return None;
@@ -162,7 +179,10 @@ impl Head {
 
     /// Returns the call at the start of `read`, if it is complete and has this head.
     fn find_call<'a>(&self, read: &'a [u8]) -> Option<Call<'a>> {
-        let (mut rest, mut offset, mut key, mut length) = (read, 0, None, None);
+        let mut rest = read;
+        let mut offset = 0;
+        let mut key = None;
+        let mut length = None;
         for (field, place) in &self.fields {
             rest = rest.strip_prefix(&self.text[offset..place.start])?;
             // Such characters can't end a header, so the head keeps its structure.
@@ -170,9 +190,11 @@ impl Head {
             let value = str::from_utf8(value).ok()?;
             match field {
                 Field::Key => key = Some(value),
-                Field::Length => length = value.parse().ok().filter(|_| !value.starts_with('+')),
+                Field::Length if value.starts_with('+') => return None,
+                Field::Length => length = value.parse().ok(),
             }
-            (rest, offset) = (after, place.end);
+            rest = after;
+            offset = place.end;
         }
         rest = rest.strip_prefix(&self.text[offset..])?;
         let body = rest.get(..length?)?;
@@ -188,7 +210,8 @@ mod tests {
     use super::*;
 
     fn call(key: &str, headers: &str, body: &str) -> String {
-        let (target, length) = ("/api/v1/disruptor/till/call", body.len());
+        let target = "/api/v1/disruptor/till/call";
+        let length = body.len();
         format!(
             "POST {target} HTTP/1.1\r\nIdempotency-Key: {key}\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
         )

@@ -16,7 +16,7 @@ use axum::extract::{State, WebSocketUpgrade};
 use axum::http::HeaderMap;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_KEY, USER_AGENT, VARY};
 use axum::response::{IntoResponse, Response};
-use disruptor_engine::Start;
+use disruptor_engine::{Sequence, Start};
 use futures_util::{StreamExt, stream};
 use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
@@ -28,15 +28,16 @@ use super::conditions::Volatile;
 use super::connection::Connection;
 use super::extract::{Count, Path, Query};
 use super::headers::{
-    INSTANCE, LAST_EVENT_ID, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json,
-    wants_lines,
+    INSTANCE, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json, wants_lines,
 };
 use super::last_event::LastEvent;
 use super::lookup::{check_stage, find};
 use super::problem::{ApiError, OtherResponses};
 use crate::lines::{Frame, Writer};
+use crate::pipelines::Hosted;
 use outlet::Outlet;
 use reading::{End, Reading, Step, id_block};
+use start::Beginning;
 
 /// The number of bytes that are sent at a time.
 const WRITE_BYTES: usize = 128 << 10;
@@ -153,76 +154,84 @@ pub(super) async fn read(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
-    let stream = hosted.pipeline.stream();
-    // A page has an end, so it can't follow new events.
-    let offers_page = query.follow != Some(true);
     if headers.contains_key(SEC_WEBSOCKET_KEY) {
         super::upgrade::check(&upgrade, &headers)?;
     }
-    let frame = match &upgrade {
-        Ok(_) => Frame::Nothing,
-        Err(_) if prefers_event_stream(&headers, offers_page) => Frame::ServerSent,
-        Err(_) if offers_page && prefers_json(&headers) => Frame::Array,
-        Err(_) => Frame::Lines,
-    };
+    let frame = if upgrade.is_ok() { Frame::Nothing } else { choose_frame(&headers, &query) };
     if let Some(stage) = &query.after {
         check_stage(&hosted, stage)?;
     }
     hosted.flush().await;
-    let mut start = start::find(&hosted, &query).await?;
-    let header = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty());
-    let last = header.map(|id| id.to_str().unwrap_or_default()).or(query.last_event_id.as_deref());
-    let last = last.map(str::parse::<LastEvent>).transpose()?;
-    if let Some(last) = last {
-        last.verify(&app, (&pipeline, &hosted), caller, &headers).await?;
-        start = Start::At(last.sequence.saturating_add(1));
+    let beginning = Beginning::find(&app, &pipeline, &hosted, &query, caller, &headers).await?;
+    let mut consumer = hosted.pipeline.reader(query.after.as_deref(), Start::At(beginning.sequence))?;
+    if let Some(key) = &query.key {
+        consumer = consumer.with_key(key);
     }
-    let first = stream.first_sequence()?;
-    let names_first = last.is_some() || query.from.as_ref().is_some_and(|from| !from.starts_with('-'));
-    let wanted = match start {
-        Start::At(wanted) if names_first => wanted,
-        Start::At(wanted) => wanted.max(first),
-        Start::First | Start::Live => first,
-    };
-    if wanted < first {
-        return Err(start::gone(&app, &hosted, wanted, first));
-    }
-    let consumer = hosted.pipeline.reader(query.after.as_deref(), Start::At(wanted))?;
-    let consumer = query.key.iter().fold(consumer, |consumer, key| consumer.with_key(key));
     // Browsers reconnect when an SSE stream ends, so SSE requests follow new events by default.
     let follows = query.follow.unwrap_or(matches!(frame, Frame::ServerSent | Frame::Nothing));
+    let stream = hosted.pipeline.stream();
     let end = stream.committed();
-    let before = wanted - 1;
     let writer = Writer::new(frame, query.bare.unwrap_or(false)).converting(hosted.pipeline.output_as_json());
     let default_limit = if frame == Frame::Array { page::DEFAULT_EVENTS } else { u64::MAX };
     let limit = query.limit.map_or(default_limit, |limit| limit.0);
-    let outlet = Outlet::new(connection.clone(), stream.memory().clone().with_client(caller.0));
-    let until = (!follows).then_some(end);
-    let mut reading = Reading::new(&app, &hosted, consumer, writer, (until, limit), outlet);
-    if !names_first {
-        reading.allow_later_start(wanted);
+    let outlet = Outlet::new(connection.clone(), stream.memory().clone().with_client(caller.address));
+    let until = if follows { None } else { Some(end) };
+    let mut reading = Reading::new(&app, &hosted, consumer, writer, until, limit, outlet);
+    if !beginning.is_named {
+        reading.allow_later_start(beginning.sequence);
     }
     if let (Ok(_), Some(Extension(upgrade))) = (upgrade, on_upgrade) {
         return Ok(socket::accept(&headers, upgrade, reading));
     }
-    let mut resume =
-        LastEvent { sequence: before, time: last.and_then(|last| last.time), instance: hosted.instance };
     if follows {
         connection.end_when_closed();
-        resume.time = resume.time.or_else(|| hosted.time_of(before));
     }
-    let (media, body) = if frame == Frame::ServerSent {
+    let resume = beginning.event_before(&hosted, follows);
+    let body = if frame == Frame::ServerSent {
         // Send the id of the event before the first requested event, so that a browser resumes there. Skip
         // this if that event doesn't exist yet, because the server would reject the id as belonging to
         // another pipeline.
-        let greeting = (last.is_none() && before < stream.committed()).then(|| id_block(resume));
-        ("text/event-stream", body(reading, frame, greeting, Some(":\n\n")))
+        let greets = beginning.last.is_none() && resume.sequence < stream.committed();
+        let greeting = if greets { Some(id_block(resume)) } else { None };
+        body(reading, frame, greeting, Some(":\n\n"))
     } else if frame == Frame::Array {
-        ("application/json", page::body(reading, (wanted, end)).await?)
+        page::body(reading, beginning.sequence..end).await?
     } else {
         // The NDJSON heartbeat is a space, which parsers skip as whitespace before the next event. A newline
         // would create an empty line, which isn't valid JSON.
-        ("application/x-ndjson", body(reading, frame, None, takes_heartbeats(&headers).then_some(" ")))
+        let heartbeat = if takes_heartbeats(&headers) { Some(" ") } else { None };
+        body(reading, frame, None, heartbeat)
+    };
+    Ok(with_headers(body, frame, &hosted, &query, &beginning, resume, until))
+}
+
+/// Chooses the format of a response that isn't a WebSocket.
+fn choose_frame(headers: &HeaderMap, query: &ReadQuery) -> Frame {
+    // A page has an end, so it can't follow new events.
+    let offers_page = query.follow != Some(true);
+    if prefers_event_stream(headers, offers_page) {
+        Frame::ServerSent
+    } else if offers_page && prefers_json(headers) {
+        Frame::Array
+    } else {
+        Frame::Lines
+    }
+}
+
+/// Returns the response with this body. `until` is where reading ends, unless it follows new events.
+fn with_headers(
+    body: Body,
+    frame: Frame,
+    hosted: &Hosted,
+    query: &ReadQuery,
+    beginning: &Beginning,
+    resume: LastEvent,
+    until: Option<Sequence>,
+) -> Response {
+    let media = match frame {
+        Frame::ServerSent => "text/event-stream",
+        Frame::Array => "application/json",
+        Frame::Lines | Frame::Nothing => "application/x-ndjson",
     };
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(media)),
@@ -233,13 +242,14 @@ pub(super) async fn read(
     ];
     // The tag changes only with a new event. A stage's progress changes the response too, and so does
     // retention, unless the request names its first event.
-    let volatile = (query.after.is_some() || first > 0 && !names_first).then_some(Extension(Volatile));
+    let is_volatile = query.after.is_some() || beginning.oldest > 0 && !beginning.is_named;
+    let volatile = if is_volatile { Some(Extension(Volatile)) } else { None };
     let instance = hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
-    let tag = (!follows).then(|| match query.strict_etag {
-        Some(true) => [LastEvent::of(&hosted, end - 1).to_tag()],
+    let tag = until.map(|end| match query.strict_etag {
+        Some(true) => [LastEvent::of(hosted, end - 1).to_tag()],
         _ => [entity_tag(end - 1)],
     });
-    Ok((headers, instance, volatile, tag, body).into_response())
+    (headers, instance, volatile, tag, body).into_response()
 }
 
 /// Whether the client can handle NDJSON heartbeats. Older releases of the Rust client can't parse a line that

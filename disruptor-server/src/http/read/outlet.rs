@@ -57,7 +57,8 @@ impl Outlet {
     /// bytes to pass to [`set_room`](Self::set_room). The more connections there are, the less data each
     /// connection may queue in the kernel.
     pub(super) fn wait_for_socket(&self) -> impl Future<Output = usize> + Unpin + use<> {
-        let (account, socket) = (self.reservation.account(), self.connection.socket().clone());
+        let account = self.reservation.account();
+        let socket = self.connection.socket().clone();
         let headroom = account.share(Use::Connections) / account.used(Use::Connections).max(1);
         let max_bytes = headroom.saturating_mul(MIN_SEND_BYTES).clamp(MIN_SEND_BYTES, MAX_SEND_BYTES);
         poll_fn(move |context| socket.poll_room(context, max_bytes))
@@ -71,7 +72,8 @@ impl Outlet {
     pub(super) async fn wait_for_memory(&mut self) {
         if self.wanted > 0 {
             let _ = tokio::time::timeout(MEMORY_TIMEOUT, self.reservation.resize_async(self.wanted)).await;
-            (self.wanted, self.reserved_at) = (0, Instant::now());
+            self.wanted = 0;
+            self.reserved_at = Instant::now();
         }
     }
 
@@ -101,7 +103,7 @@ impl Outlet {
     /// Called when a reader starts to wait. Returns how long the reader may keep its buffers, or `None` if it
     /// must free them now.
     pub(super) fn keep_timeout(&self) -> Option<Duration> {
-        (self.reservation.bytes() > 0 && !self.is_contended()).then_some(KEEP_TIMEOUT)
+        if self.reservation.bytes() > 0 && !self.is_contended() { Some(KEEP_TIMEOUT) } else { None }
     }
 
     /// Records that the reader has freed its buffers.

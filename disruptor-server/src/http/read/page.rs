@@ -1,6 +1,7 @@
 //! Events as one JSON object, for clients that can't parse NDJSON.
 
 use std::io;
+use std::ops::Range;
 
 use axum::body::{Body, Bytes};
 use disruptor_engine::Sequence;
@@ -19,8 +20,8 @@ const MAX_PAGE_BYTES: usize = 8 << 20;
 /// A page that is being sent. It is streamed, so it needs no more memory than NDJSON does.
 struct Page {
     reading: Reading,
-    /// The first sequence that was requested, and the pipeline's end at the time of the request.
-    range: (Sequence, Sequence),
+    /// From the first sequence that was requested to the pipeline's end at the time of the request.
+    range: Range<Sequence>,
     bytes: usize,
     is_complete: bool,
 }
@@ -46,13 +47,13 @@ impl Page {
             }
         };
         self.is_complete = true;
-        let next = self.reading.next_sequence().max(self.range.0);
-        Ok(format!("],\"next\":{next},\"more\":{}}}\n", is_cut_short && next < self.range.1).into())
+        let next = self.reading.next_sequence().max(self.range.start);
+        Ok(format!("],\"next\":{next},\"more\":{}}}\n", is_cut_short && next < self.range.end).into())
     }
 }
 
 /// Returns the body of a page, or the error that occurs before its first event.
-pub(super) async fn body(reading: Reading, range: (Sequence, Sequence)) -> Result<Body, ApiError> {
+pub(super) async fn body(reading: Reading, range: Range<Sequence>) -> Result<Body, ApiError> {
     let mut page = Box::new(Page { reading, range, bytes: 0, is_complete: false });
     let head = [Bytes::from_static(b"{\"events\":["), page.next().await?];
     let rest = stream::try_unfold(page, async |mut page| {

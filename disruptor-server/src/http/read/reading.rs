@@ -63,6 +63,14 @@ struct Partial {
     rest: Bytes,
 }
 
+/// An event that was serialized into a buffer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Written {
+    sequence: Sequence,
+    /// Where the event begins in the buffer.
+    offset: usize,
+}
+
 /// A client that reads events. The server keeps no state for the client after the connection closes.
 #[derive(Debug)]
 pub(super) struct Reading {
@@ -95,12 +103,14 @@ impl Reading {
         hosted: &Hosted,
         mut consumer: Reader,
         writer: Writer,
-        (until, limit): (Option<Sequence>, u64),
+        until: Option<Sequence>,
+        limit: u64,
         outlet: Outlet,
     ) -> Self {
         let mut ticks = interval_at(Instant::now() + HEARTBEAT / 2, HEARTBEAT / 2);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (stops, deletion) = (app.stops(), hosted.deletion.clone());
+        let stops = app.stops();
+        let deletion = hosted.deletion.clone();
         consumer.stop_when(Arc::new(move || *stops.borrow() || deletion.has_begun()));
         Self {
             consumer,
@@ -169,8 +179,11 @@ impl Reading {
         if self.outlet.room() == 0 || self.end.is_some() {
             return None;
         }
-        let permit = self.must_filter().then(|| Arc::clone(&self.filtering).try_acquire_owned());
-        self.step(max_bytes, permit.transpose().ok()?)
+        if !self.must_filter() {
+            return self.step(max_bytes, None);
+        }
+        let Ok(permit) = Arc::clone(&self.filtering).try_acquire_owned() else { return None };
+        self.step(max_bytes, Some(permit))
     }
 
     fn must_filter(&self) -> bool {
@@ -216,7 +229,8 @@ impl Reading {
             _ = self.stops.wait_for(|stops| *stops) => return Some(Step::End(End::Stopping)),
             _ = self.ticks.tick() => {
                 self.has_sent_since_tick = !self.has_sent_since_tick;
-                return (self.has_sent_since_tick && self.partial.is_none()).then_some(Step::Heartbeat);
+                let is_due = self.has_sent_since_tick && self.partial.is_none();
+                return if is_due { Some(Step::Heartbeat) } else { None };
             }
             () = expired, if limit.is_some() => {
                 is_expired = true;
@@ -264,20 +278,31 @@ impl Reading {
 
     /// Returns up to about `max_bytes` of the available events.
     fn take_chunk(&mut self, max_bytes: usize) -> Bytes {
-        let Some(mut partial) = self.partial.take() else {
-            let mut buffer = BytesMut::with_capacity(self.capacity);
-            // Each WebSocket message carries exactly one event, so stop after the first event.
-            let enough = if self.writer.frame() == Frame::Nothing { 1 } else { max_bytes };
-            let last = self.fill(&mut buffer, enough);
-            self.capacity = if buffer.is_empty() { 0 } else { buffer.len().min(max_bytes) + SLACK_BYTES / 4 };
-            let Some((sequence, begin)) = last.filter(|_| buffer.len() > max_bytes + SLACK_BYTES) else {
-                return buffer.freeze();
-            };
-            let bytes = Bytes::copy_from_slice(&buffer[..max_bytes]);
-            buffer.advance(max_bytes);
-            self.partial = Some(Partial { sequence, sent_bytes: max_bytes - begin, rest: buffer.freeze() });
-            return bytes;
+        match self.partial.take() {
+            Some(partial) => self.continue_event(partial, max_bytes),
+            None => self.begin_events(max_bytes),
+        }
+    }
+
+    /// Returns a chunk that begins with an event. If its last event is too large, the rest becomes `partial`.
+    fn begin_events(&mut self, max_bytes: usize) -> Bytes {
+        let mut buffer = BytesMut::with_capacity(self.capacity);
+        // Each WebSocket message carries exactly one event, so stop after the first event.
+        let enough = if self.writer.frame() == Frame::Nothing { 1 } else { max_bytes };
+        let last = self.fill(&mut buffer, enough);
+        self.capacity = if buffer.is_empty() { 0 } else { buffer.len().min(max_bytes) + SLACK_BYTES / 4 };
+        let Written { sequence, offset } = match last {
+            Some(last) if buffer.len() > max_bytes + SLACK_BYTES => last,
+            _ => return buffer.freeze(),
         };
+        let bytes = Bytes::copy_from_slice(&buffer[..max_bytes]);
+        buffer.advance(max_bytes);
+        self.partial = Some(Partial { sequence, sent_bytes: max_bytes - offset, rest: buffer.freeze() });
+        bytes
+    }
+
+    /// Returns the next chunk of a partly sent event, which is serialized again if its buffer was freed.
+    fn continue_event(&mut self, mut partial: Partial, max_bytes: usize) -> Bytes {
         if partial.rest.is_empty() {
             let mut buffer = BytesMut::new();
             let filled = self.fill(&mut buffer, 1);
@@ -285,9 +310,12 @@ impl Reading {
                 self.partial = Some(partial);
                 return Bytes::new();
             }
-            if filled != Some((partial.sequence, 0)) || buffer.len() <= partial.sent_bytes {
+            if filled != Some(Written { sequence: partial.sequence, offset: 0 })
+                || buffer.len() <= partial.sent_bytes
+            {
                 // The partly sent event can't be serialized again, because retention has removed it.
-                (self.end, self.partial) = (Some(End::Closed), Some(partial));
+                self.end = Some(End::Closed);
+                self.partial = Some(partial);
                 return Bytes::new();
             }
             partial.rest = buffer.freeze().slice(partial.sent_bytes..);
@@ -297,15 +325,15 @@ impl Reading {
         let bytes = Bytes::copy_from_slice(&partial.rest[..max_bytes.min(partial.rest.len())]);
         partial.rest.advance(bytes.len());
         partial.sent_bytes += bytes.len();
-        self.partial = Some(partial).filter(|partial| !partial.rest.is_empty());
+        self.partial = if partial.rest.is_empty() { None } else { Some(partial) };
         bytes
     }
 
-    /// Serializes the available events until the buffer has `enough` bytes. Returns the last event's sequence
-    /// and its start offset in the buffer.
-    fn fill(&mut self, buffer: &mut BytesMut, enough: usize) -> Option<(Sequence, usize)> {
+    /// Serializes the available events until the buffer has `enough` bytes. Returns the last of them.
+    fn fill(&mut self, buffer: &mut BytesMut, enough: usize) -> Option<Written> {
         let is_server_sent = self.writer.frame() == Frame::ServerSent;
-        let (mut last, mut time) = (None, None::<SystemTime>);
+        let mut last = None;
+        let mut time = None::<SystemTime>;
         while buffer.len() < enough {
             if self.left == 0 || self.until.is_some_and(|until| self.consumer.next_sequence() >= until) {
                 self.end = Some(End::Complete);
@@ -314,13 +342,13 @@ impl Reading {
             let event = match self.consumer.poll() {
                 Ok(Polled::Event(event)) => event,
                 Ok(Polled::Busy) => {
-                    self.end = self.deletion.has_begun().then(|| self.explain(None));
+                    self.end = if self.deletion.has_begun() { Some(self.explain(None)) } else { None };
                     break;
                 }
                 Ok(Polled::Empty) => {
                     // No event is available. Without `follow`, reading is complete, even if the stage in
                     // `after` hasn't reached the end of the stream yet.
-                    self.end = self.until.map(|_| End::Complete);
+                    self.end = if self.until.is_some() { Some(End::Complete) } else { None };
                     break;
                 }
                 Err(ConsumeError::Gone { wanted, first }) if self.movable_start == Some(wanted) => {
@@ -337,12 +365,14 @@ impl Reading {
                 }
             };
             self.movable_start = None;
-            last = Some((event.sequence, buffer.len()));
-            time = is_server_sent.then(|| event.time());
+            last = Some(Written { sequence: event.sequence, offset: buffer.len() });
+            if is_server_sent {
+                time = Some(event.time());
+            }
             self.writer.write(&event, buffer);
             self.left -= 1;
         }
-        if let (Some((sequence, _)), Some(_)) = (last, time) {
+        if is_server_sent && let Some(Written { sequence, .. }) = last {
             buffer.extend_from_slice(
                 id_block(LastEvent { sequence, time, instance: self.instance }).as_bytes(),
             );

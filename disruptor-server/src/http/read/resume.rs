@@ -17,7 +17,8 @@ impl LastEvent {
     pub(super) async fn verify(
         self,
         app: &Shared,
-        (name, hosted): (&str, &Hosted),
+        name: &str,
+        hosted: &Hosted,
         caller: Caller,
         headers: &HeaderMap,
     ) -> Result<(), ApiError> {
@@ -27,24 +28,15 @@ impl LastEvent {
         let cluster = app.cluster.as_ref();
         let service = hosted.pipeline.spec().service.as_deref();
         let service = service.filter(|it| *it != name && cluster.is_some_and(|cluster| cluster.has(it)));
-        let instance = self.instance.filter(|_| service.is_none());
+        let instance = if service.is_none() { self.instance } else { None };
         let is_other = if instance.is_some_and(|instance| hosted.lacks(instance, self.sequence)) {
             true
         } else if self.sequence < stream.committed() {
             self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time))
         } else if let Some(leader) = Leader::find(app, service.unwrap_or(name), headers).await? {
             // The event isn't committed here, but this replica may just be behind the server that the reader
-            // used before. Ask the leader whether the event exists.
-            let request =
-                Request::get(format!("/api/v1/disruptor/{name}/events?limit=0")).body(Body::empty());
-            let mut request = request.expect("the name is that of a pipeline");
-            request.headers_mut().clone_from(headers);
-            request.headers_mut().insert(LAST_EVENT_ID, self.to_header());
-            let status = leader.forward(app, caller, request).await?.status();
-            if status.is_server_error() {
-                return Err(ApiError::later(format!("the leader can't confirm event {}", self.sequence)));
-            }
-            status == StatusCode::GONE
+            // used before.
+            self.is_unknown_to(leader, app, name, caller, headers).await?
         } else if self.sequence < stream.next_sequence() || service.is_some_and(|it| is_behind(app, it)) {
             return Err(ApiError::later(format!("event {} isn't committed here yet", self.sequence)));
         } else {
@@ -57,6 +49,26 @@ impl LastEvent {
         Err(ApiError::new(StatusCode::GONE, detail)
             .code(Code::PipelineReplaced)
             .help("read the new pipeline from its first event"))
+    }
+
+    /// Asks the leader whether it would reject a reader that resumes after this event.
+    async fn is_unknown_to(
+        self,
+        leader: Leader,
+        app: &Shared,
+        name: &str,
+        caller: Caller,
+        headers: &HeaderMap,
+    ) -> Result<bool, ApiError> {
+        let request = Request::get(format!("/api/v1/disruptor/{name}/events?limit=0")).body(Body::empty());
+        let mut request = request.expect("the name is that of a pipeline");
+        request.headers_mut().clone_from(headers);
+        request.headers_mut().insert(LAST_EVENT_ID, self.to_header());
+        let status = leader.forward(app, caller, request).await?.status();
+        if status.is_server_error() {
+            return Err(ApiError::later(format!("the leader can't confirm event {}", self.sequence)));
+        }
+        Ok(status == StatusCode::GONE)
     }
 }
 

@@ -29,7 +29,7 @@ const FRAGMENT_BYTES: usize = 8 << 10;
 const MAX_RECEIVED_BYTES: usize = 16 << 10;
 
 /// The close code that corresponds to HTTP 410. Codes from 4000 on belong to applications.
-const GONE: u16 = 4410;
+const GONE_CODE: u16 = 4410;
 
 /// How long a client has to receive the close frame and confirm it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ async fn serve(socket: WebSocket, mut reading: Reading) {
         End::Complete => (CloseCode::Normal, "all events were sent"),
         End::Stopping => (CloseCode::Away, "the server is stopping"),
         End::Closed => (CloseCode::Restart, "the pipeline is being reopened"),
-        End::Gone(_) => (GONE.into(), "the events were removed"),
+        End::Gone(_) => (GONE_CODE.into(), "the events were removed"),
         End::Failed(_) => (CloseCode::Error, "the events can't be read"),
     };
     let close = async {

@@ -1,19 +1,80 @@
-//! Finds the first event of a read from the parameters `from`, `since` and `key`.
+//! Finds the first event of a read from the parameters `from`, `since` and `key`, or from the
+//! event after which the reader resumes.
 
 use std::sync::Arc;
 
+use axum::http::HeaderMap;
 use disruptor_api::{Retention, parse_time};
 use disruptor_engine::{ConsumeError, Sequence, Start};
 
 use super::ReadQuery;
 use crate::app::App;
+use crate::http::Shared;
+use crate::http::access::Caller;
 use crate::http::blocking::blocking;
+use crate::http::headers::LAST_EVENT_ID;
+use crate::http::last_event::LastEvent;
 use crate::http::problem::ApiError;
 use crate::pipeline::Pipeline;
 use crate::pipelines::Hosted;
 use crate::services::{find_last_calls, is_log};
 
-pub(super) async fn find(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
+/// Where a read begins.
+pub(super) struct Beginning {
+    /// The sequence of the first event to read.
+    pub(super) sequence: Sequence,
+    /// Whether the request needs exactly that event. Otherwise it takes whatever retention has left.
+    pub(super) is_named: bool,
+    /// The event after which the reader resumes.
+    pub(super) last: Option<LastEvent>,
+    /// The sequence of the oldest retained event.
+    pub(super) oldest: Sequence,
+}
+
+impl Beginning {
+    /// Fails if the first event is gone, or if the reader's last event belongs to another pipeline.
+    pub(super) async fn find(
+        app: &Shared,
+        name: &str,
+        hosted: &Arc<Hosted>,
+        query: &ReadQuery,
+        caller: Caller,
+        headers: &HeaderMap,
+    ) -> Result<Self, ApiError> {
+        let mut start = from_parameters(hosted, query).await?;
+        let header = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty());
+        let last = header.map(|id| id.to_str().unwrap_or_default()).or(query.last_event_id.as_deref());
+        let last = last.map(str::parse::<LastEvent>).transpose()?;
+        if let Some(last) = last {
+            last.verify(app, name, hosted, caller, headers).await?;
+            start = Start::At(last.sequence.saturating_add(1));
+        }
+        let oldest = hosted.pipeline.stream().first_sequence()?;
+        let is_named = last.is_some() || query.from.as_ref().is_some_and(|from| !from.starts_with('-'));
+        let sequence = match start {
+            Start::At(wanted) if is_named => wanted,
+            Start::At(wanted) => wanted.max(oldest),
+            Start::First | Start::Live => oldest,
+        };
+        if sequence < oldest {
+            return Err(gone(app, hosted, sequence, oldest));
+        }
+        Ok(Self { sequence, is_named, last, oldest })
+    }
+
+    /// Returns the id with which a reader resumes if it receives no event. With `follows`, the event's
+    /// time is looked up if the request hasn't named it.
+    pub(super) fn event_before(&self, hosted: &Hosted, follows: bool) -> LastEvent {
+        let sequence = self.sequence - 1;
+        let mut time = self.last.and_then(|last| last.time);
+        if follows && time.is_none() {
+            time = hosted.time_of(sequence);
+        }
+        LastEvent { sequence, time, instance: hosted.instance }
+    }
+}
+
+async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
     let since = query.since.as_deref().map(parse_time).transpose();
     let since =
         since.map_err(|reason| ApiError::invalid_parameter(format!("`since` is invalid: {reason}")))?;
@@ -33,7 +94,8 @@ pub(super) async fn find(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Star
     if since.is_none() && last_events.is_none() && query.key.is_none() {
         return Ok(start);
     }
-    let (hosted, key) = (Arc::clone(hosted), query.key.clone());
+    let hosted = Arc::clone(hosted);
+    let key = query.key.clone();
     let search = move || {
         let stream = hosted.pipeline.stream();
         if key.is_some() {
@@ -65,7 +127,7 @@ fn find_last(pipeline: &Pipeline, key: Option<&str>, count: u64) -> Result<Seque
 
 /// Explains why a pipeline begins after the event that a reader wants. Retention is the only possible cause,
 /// unless the pipeline holds a service's outputs, which can begin at a snapshot.
-pub(super) fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiError {
+fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiError {
     let definition = hosted.pipeline.spec();
     let is_outputs = definition.service.is_some() && !is_log(definition);
     let is_clustered = app.cluster.is_some();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use disruptor_api::Code;
 use disruptor_engine::PublishError;
-use disruptor_service::{CallError, FailureKind};
+use disruptor_service::{CallError, Failure, FailureKind};
 
 use crate::http::problem::ApiError;
 use crate::http::target::Route;
@@ -14,66 +14,37 @@ use crate::services::{RequestError, ServiceHost};
 /// Converts an error to a response. Clients retry a 503 even without an idempotency key, so a call that may
 /// have been applied never gets that status.
 pub(super) fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> ApiError {
-    let internal = |detail: String| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, detail);
-    let error = match error {
-        RequestError::Service(error) => error,
-        RequestError::Invalid(detail) => return ApiError::bad_request(detail).code(Code::InvalidInput),
-        RequestError::Stopping => return ApiError::later("the server is stopping"),
-        RequestError::NoQuery => return no_query(service, route),
-        RequestError::Reply(sequence, error) => {
-            return internal(format!(
-                "the service replied at sequence {sequence}, but not with JSON or postcard: {error}"
-            ));
-        }
-    };
-    let unknown = |reason: &str| {
-        ApiError::new(StatusCode::GATEWAY_TIMEOUT, format!("the call may have been applied: {reason}"))
-            .code(Code::OutcomeUnknown)
-            .help("repeat the call with the same Idempotency-Key to get its reply")
-    };
-    let unprocessable =
-        |code, detail: String| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail).code(code);
     match error {
-        CallError::Timeout if route == Route::Call => unknown("no reply arrived before the timeout"),
-        CallError::Interrupted { reason } if route == Route::Call => unknown(&reason),
+        RequestError::Service(error) => call_failure(service, route, error),
+        RequestError::Invalid(detail) => ApiError::bad_request(detail).code(Code::InvalidInput),
+        RequestError::Stopping => ApiError::later("the server is stopping"),
+        RequestError::NoQuery => no_query(service, route),
+        RequestError::Reply(sequence, error) => internal(format!(
+            "the service replied at sequence {sequence}, but not with JSON or postcard: {error}"
+        )),
+    }
+}
+
+/// Converts an error that the service itself has returned.
+fn call_failure(service: &ServiceHost, route: Route<'_>, error: CallError) -> ApiError {
+    match error {
+        CallError::Timeout if route == Route::Call => unknown_outcome("no reply arrived before the timeout"),
+        CallError::Interrupted { reason } if route == Route::Call => unknown_outcome(&reason),
         CallError::Timeout => {
             ApiError::new(StatusCode::GATEWAY_TIMEOUT, "no reply arrived before the timeout")
         }
         CallError::Interrupted { reason } => {
             ApiError::later(format!("the request was interrupted: {reason}"))
         }
-        CallError::Recovering => match service.outage() {
-            Some(reason) => ApiError::later(reason).code(Code::ServiceRecovering),
-            None => ApiError::later(format!(
-                "the service hasn't caught up: it has only applied the log entries before sequence {}",
-                service.status().processed
-            )),
-        },
+        CallError::Recovering => recovering(service),
         CallError::Closed => {
             ApiError::later(service.outage().unwrap_or_else(|| "the service is restarting".into()))
         }
         CallError::Busy => ApiError::later("the service has too many calls in flight").code(Code::RingFull),
         error @ CallError::ChannelFull { .. } => ApiError::later(error.to_string()),
         CallError::NotLeader => PublishError::Standby.into(),
-        CallError::Failed(failure) => {
-            let described = service.describe_failure(&failure);
-            let failed =
-                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, described.reason).help(described.help);
-            // The service recovers from a storage failure automatically, so tell the client to retry.
-            if failure.kind == FailureKind::Storage {
-                failed.retry(Duration::from_secs(1))
-            } else {
-                failed.code(Code::ServiceFailed)
-            }
-        }
-        CallError::IdReused { sequence } => {
-            let detail = format!(
-                "the Idempotency-Key belongs to call {sequence}, which has a different input or caller"
-            );
-            let help = "that call was accepted, so don't send it again with a new key: repeat its body to \
-                        get its reply, and use a new key only for an additional call";
-            unprocessable(Code::IdempotencyKeyReused, detail).help(help)
-        }
+        CallError::Failed(failure) => failed(service, &failure),
+        CallError::IdReused { sequence } => reused_key(sequence),
         CallError::Skipped { sequence } => unprocessable(
             Code::CallSkipped,
             format!("this call was skipped at sequence {sequence}, by an operator or because of its output"),
@@ -97,7 +68,8 @@ pub(super) fn failure(service: &ServiceHost, route: Route<'_>, error: RequestErr
 }
 
 fn no_query(service: &ServiceHost, route: Route<'_>) -> ApiError {
-    let (name, known) = (&service.name, service.backend.query_names());
+    let name = &service.name;
+    let known = service.backend.query_names();
     let (code, lack) = match route {
         Route::Query(Some(query)) => (Code::NotFound, format!("no query `{}`", query.escape_debug())),
         _ if known.is_empty() => (Code::NotService, "no queries".to_owned()),
@@ -112,4 +84,47 @@ fn no_query(service: &ServiceHost, route: Route<'_>) -> ApiError {
         .code(code)
         .help(help)
         .known(known)
+}
+
+fn internal(detail: String) -> ApiError {
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, detail)
+}
+
+fn unprocessable(code: Code, detail: String) -> ApiError {
+    ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail).code(code)
+}
+
+fn unknown_outcome(reason: &str) -> ApiError {
+    ApiError::new(StatusCode::GATEWAY_TIMEOUT, format!("the call may have been applied: {reason}"))
+        .code(Code::OutcomeUnknown)
+        .help("repeat the call with the same Idempotency-Key to get its reply")
+}
+
+fn recovering(service: &ServiceHost) -> ApiError {
+    match service.outage() {
+        Some(reason) => ApiError::later(reason).code(Code::ServiceRecovering),
+        None => ApiError::later(format!(
+            "the service hasn't caught up: it has only applied the log entries before sequence {}",
+            service.status().processed
+        )),
+    }
+}
+
+fn failed(service: &ServiceHost, failure: &Failure) -> ApiError {
+    let described = service.describe_failure(failure);
+    let failed = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, described.reason).help(described.help);
+    // The service recovers from a storage failure automatically, so tell the client to retry.
+    if failure.kind == FailureKind::Storage {
+        failed.retry(Duration::from_secs(1))
+    } else {
+        failed.code(Code::ServiceFailed)
+    }
+}
+
+fn reused_key(sequence: i64) -> ApiError {
+    let detail =
+        format!("the Idempotency-Key belongs to call {sequence}, which has a different input or caller");
+    let help = "that call was accepted, so don't send it again with a new key: repeat its body to get its \
+                reply, and use a new key only for an additional call";
+    unprocessable(Code::IdempotencyKeyReused, detail).help(help)
 }

@@ -50,8 +50,10 @@ pub(super) fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, ApiError
         return Ok(body);
     }
     disruptor_decode::to_utf8(body).map_err(|error| {
+        let help = "send UTF-8, declare any compression in Content-Encoding, or send binary data as \
+                    application/octet-stream";
         ApiError::bad_request(format!("the body isn't readable text: {}", error.text))
             .code(Code::InvalidInput)
-            .help("send UTF-8, declare any compression in Content-Encoding, or send binary data as application/octet-stream")
+            .help(help)
     })
 }

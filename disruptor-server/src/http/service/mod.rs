@@ -26,7 +26,7 @@ use super::extract::{Path, Query};
 use super::idempotency::idempotency_key;
 use super::lookup::{find, service_of};
 use super::problem::{ApiError, OtherResponses};
-use super::target::Route;
+use super::target::{Route, Target};
 use super::{OnLogged, Shared};
 use crate::app::App;
 use crate::services::QueryLimits;
@@ -118,12 +118,14 @@ pub(super) async fn call(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(options): Query<CallOptions>,
-    (Extension(caller), access): (Extension<Caller>, Access),
+    Extension(caller): Extension<Caller>,
+    access: Access,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
     let options = QueryOptions { timeout: options.timeout, ..QueryOptions::default() };
-    respond(&app, (&pipeline, Route::Call), options, (caller, access), &headers, body, &|| ()).await
+    let target = Target { service: &pipeline, route: Route::Call };
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &|| ()).await
 }
 
 /// Query a service
@@ -146,11 +148,13 @@ pub(super) async fn query(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(options): Query<QueryOptions>,
-    (Extension(caller), access): (Extension<Caller>, Access),
+    Extension(caller): Extension<Caller>,
+    access: Access,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    respond(&app, (&pipeline, Route::Query(None)), options, (caller, access), &headers, body, &|| ()).await
+    let target = Target { service: &pipeline, route: Route::Query(None) };
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &|| ()).await
 }
 
 /// Run a named query of a service
@@ -176,28 +180,37 @@ pub(super) async fn named_query(
     State(app): State<Shared>,
     Path((pipeline, name)): Path<(String, String)>,
     Query(options): Query<QueryOptions>,
-    (Extension(caller), access): (Extension<Caller>, Access),
+    Extension(caller): Extension<Caller>,
+    access: Access,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    respond(&app, (&pipeline, Route::Query(Some(&name))), options, (caller, access), &headers, body, &|| ())
-        .await
+    let target = Target { service: &pipeline, route: Route::Query(Some(&name)) };
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &|| ()).await
+}
+
+/// A call or a query, without its body.
+pub(super) struct Request<'a> {
+    pub(super) target: Target<'a>,
+    pub(super) options: QueryOptions,
+    pub(super) caller: Caller,
+    pub(super) access: Access,
+    pub(super) headers: &'a HeaderMap,
 }
 
 /// Responds to a call or a query. `on_logged` runs once a call has its place in the log.
 pub(super) async fn respond(
     app: &App,
-    (name, route): (&str, Route<'_>),
-    options: QueryOptions,
-    (caller, access): (Caller, Access),
-    headers: &HeaderMap,
+    request: Request<'_>,
     body: Body,
     on_logged: OnLogged<'_>,
 ) -> Result<Response, ApiError> {
-    let (service, max_bytes) = {
-        let hosted = find(app, name)?;
-        (service_of(&hosted)?, hosted.pipeline.stream().max_event_bytes())
-    };
+    let Request { target: Target { service: name, route }, options, caller, access, headers } = request;
+    let hosted = find(app, name)?;
+    let service = service_of(&hosted)?;
+    let max_bytes = hosted.pipeline.stream().max_event_bytes();
+    // A request that waits must not keep the pipeline open.
+    drop(hosted);
     let timeout = check_timeout(options.timeout.unwrap_or(DEFAULT_TIMEOUT_SECONDS))?;
     let id = if route == Route::Call { idempotency_key(headers)? } else { None };
     let (body, _memory) = read_all(app, name, caller, headers, body).await.map_err(|failure| {
@@ -205,12 +218,13 @@ pub(super) async fn respond(
     })?;
     check_size(&body, max_bytes)?;
     let body = decode(body, headers)?;
-    let (arrived, identity) = (Instant::now(), access.caller());
+    let arrived = Instant::now();
+    let identity = access.caller();
     let replied = match route {
         Route::Call if body.is_empty() => return Err(no_input()),
         Route::Call => {
             let call = || service.backend.call(&body, id, identity.as_ref(), arrived);
-            match send_patiently(app, &service, (arrived, timeout), call).await {
+            match send_patiently(app, &service, arrived, timeout, call).await {
                 Ok(responding) => {
                     on_logged();
                     wait_for_reply(responding, arrived + timeout).await
@@ -223,7 +237,7 @@ pub(super) async fn respond(
             if options.linearizable {
                 limits.after = limits.after.max(read_index(app, &service, limits).await?);
             }
-            run_query(app, &service, (name, identity.as_ref()), &body, limits).await
+            run_query(app, &service, name, identity.as_ref(), &body, limits).await
         }
     };
     let mut response = Response::new(replied.map_err(|error| failure(&service, route, error))?.text.into());
@@ -236,14 +250,18 @@ pub(super) async fn respond(
 pub(super) fn try_call(
     app: &App,
     name: &str,
-    (body, id): (&[u8], Option<&str>),
+    body: &[u8],
+    id: Option<&str>,
     identity: Option<&disruptor_service::Caller>,
     arrived: Instant,
     may_call: &dyn Fn() -> bool,
 ) -> Option<impl Future<Output = Result<Vec<u8>, ApiError>> + use<>> {
     let hosted = app.pipelines.get(name)?;
-    let fits = body.len() <= hosted.pipeline.stream().max_event_bytes();
-    let service = Arc::clone(hosted.pipeline.service().filter(|_| fits && may_call())?);
+    let service = hosted.pipeline.service()?;
+    if body.len() > hosted.pipeline.stream().max_event_bytes() || !may_call() {
+        return None;
+    }
+    let service = Arc::clone(service);
     let responding = service.backend.call(body, id, identity, arrived).ok()?;
     Some(async move {
         let replied =

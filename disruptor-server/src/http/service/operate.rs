@@ -177,7 +177,8 @@ pub(in crate::http) async fn resume_channel(
 
 async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, ApiError> {
     let service = service_of(&*find(app, pipeline)?)?;
-    let (host, cluster) = (Arc::clone(&service), app.cluster.clone());
+    let host = Arc::clone(&service);
+    let cluster = app.cluster.clone();
     let done = action.to_string();
     let run = move || match (action, cluster) {
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),

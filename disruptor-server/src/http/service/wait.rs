@@ -41,12 +41,13 @@ pub(super) async fn read_index(
 pub(super) async fn run_query(
     app: &App,
     service: &ServiceHost,
-    (name, identity): (Option<&str>, Option<&disruptor_service::Caller>),
+    name: Option<&str>,
+    identity: Option<&disruptor_service::Caller>,
     body: &[u8],
     limits: QueryLimits,
 ) -> Result<Replied, RequestError> {
     let query = || service.backend.query(name, body, identity, limits);
-    let mut responding = send_patiently(app, service, (limits.arrived, limits.timeout), query).await?;
+    let mut responding = send_patiently(app, service, limits.arrived, limits.timeout, query).await?;
     if limits.after >= 0 {
         let mut stops = app.stops();
         tokio::select! {
@@ -65,7 +66,8 @@ pub(super) async fn run_query(
 pub(super) async fn send_patiently<T>(
     app: &App,
     service: &ServiceHost,
-    (arrived, timeout): (Instant, Duration),
+    arrived: Instant,
+    timeout: Duration,
     send: impl Fn() -> Result<T, RequestError>,
 ) -> Result<T, RequestError> {
     // Most requests succeed at once, so only a second attempt listens for changes.
@@ -90,11 +92,13 @@ pub(super) async fn send_patiently<T>(
 /// Returns false if the deadline passes first, or the server stops.
 pub(super) async fn wait_for_change(app: &App, changed: Changed, deadline: Instant) -> bool {
     let mut stops = app.stops();
-    Instant::now() < deadline
-        && tokio::select! {
-            biased;
-            _ = stops.wait_for(|stops| *stops) => false,
-            () = changed => true,
-            () = tokio::time::sleep_until(deadline.into()) => false,
-        }
+    if Instant::now() >= deadline {
+        return false;
+    }
+    tokio::select! {
+        biased;
+        _ = stops.wait_for(|stops| *stops) => false,
+        () = changed => true,
+        () = tokio::time::sleep_until(deadline.into()) => false,
+    }
 }

@@ -48,6 +48,13 @@ impl Future for Querying<'_> {
     }
 }
 
+/// The wait of staged calls that the service was too busy to admit.
+struct Busy {
+    arrived: Instant,
+    /// Completes when it is time to try again.
+    changed: Changed,
+}
+
 pub(super) struct Exchange<'a> {
     peer: &'a Peer,
     socket: &'a mut Socket,
@@ -57,8 +64,7 @@ pub(super) struct Exchange<'a> {
     credit: usize,
     /// The number of calls that are staged or admitted, and whose outcome isn't in a message yet.
     unanswered: usize,
-    /// While the service is busy: when the staged calls arrived, and when to try again.
-    busy: Option<(Instant, Changed)>,
+    busy: Option<Busy>,
     /// False once the service has ended the connection.
     expects_outcomes: bool,
     queries: FuturesUnordered<Querying<'a>>,
@@ -127,7 +133,10 @@ impl<'a> Exchange<'a> {
     /// Tells a client of version 2 why its session is over, if that has ended the connection. Otherwise it would
     /// have to connect again to ask, perhaps with a ticket that has expired.
     pub(super) async fn tell_end_of_session(&mut self) {
-        let (Ok(calls), Some(_)) = (&mut self.calls, self.inbox.extension) else { return };
+        let Ok(calls) = &mut self.calls else { return };
+        if self.inbox.extension.is_none() {
+            return;
+        }
         let deadline = Instant::now() + CLOSING_TIMEOUT;
         loop {
             let changed = self.peer.service.backend.changed();
@@ -156,7 +165,13 @@ impl<'a> Exchange<'a> {
         }
         // Replies come first, because their callers are waiting. Each direction can unblock the other.
         self.send(context)?;
-        while self.receive(context)? | self.send(context)? {}
+        loop {
+            let has_received = self.receive(context)?;
+            let has_sent = self.send(context)?;
+            if !has_received && !has_sent {
+                break;
+            }
+        }
         self.socket.account(self.calls.as_ref().map_or(0, |calls| calls.held_bytes()));
         while let Some(tick) = self.ticks.poll(context) {
             self.check_progress(tick)?;
@@ -169,7 +184,9 @@ impl<'a> Exchange<'a> {
     fn finish(&mut self, end: End) {
         self.end.get_or_insert(end);
         self.busy = None;
-        self.unanswered -= self.calls.as_mut().map_or(0, |calls| calls.discard());
+        if let Ok(calls) = &mut self.calls {
+            self.unanswered -= calls.discard();
+        }
     }
 
     /// Admits the requests that have arrived, up to one batch. Returns whether there were any.
@@ -180,8 +197,11 @@ impl<'a> Exchange<'a> {
             return Ok(false);
         }
         let read = self.read(context);
-        if self.admit(context) && std::mem::take(&mut self.is_leaving) {
-            self.calls.iter().for_each(|calls| calls.leave());
+        if self.admit(context)
+            && std::mem::take(&mut self.is_leaving)
+            && let Ok(calls) = &self.calls
+        {
+            calls.leave();
         }
         match read {
             Err(End::Gone) => return Err(End::Gone),
@@ -192,7 +212,8 @@ impl<'a> Exchange<'a> {
     }
 
     fn read(&mut self, context: &mut Context<'_>) -> Result<(), End> {
-        let (peer, window) = (self.peer, self.calls.as_ref().map_or(self.credit, |calls| calls.window()));
+        let peer = self.peer;
+        let window = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
         // A client can acknowledge replies that it hasn't read, so the credit alone doesn't bound the calls.
         while (self.unanswered < window || self.silence.of_client.is_some() && !self.inbox.has_requests())
             && self.queries.len() <= MAX_QUERIES
@@ -223,7 +244,9 @@ impl<'a> Exchange<'a> {
                     continue;
                 }
                 Some(Frame::Received { below }) => {
-                    self.calls.iter().for_each(|calls| calls.acknowledge_messages(below));
+                    if let Ok(calls) = &self.calls {
+                        calls.acknowledge_messages(below);
+                    }
                     continue;
                 }
                 Some(Frame::Leave) => self.is_leaving = true,
@@ -244,19 +267,27 @@ impl<'a> Exchange<'a> {
 
     /// Appends the staged calls to the log. Returns false if some remain, or the connection ends.
     fn admit(&mut self, context: &mut Context<'_>) -> bool {
-        let Some(calls) = self.calls.as_mut().ok().filter(|calls| calls.staged_bytes() > 0) else {
+        let Ok(calls) = &mut self.calls else { return true };
+        if calls.staged_bytes() == 0 {
             return true;
-        };
+        }
         loop {
-            if self.busy.as_mut().is_some_and(|(_, changed)| changed.poll_unpin(context).is_pending()) {
+            if let Some(busy) = &mut self.busy
+                && busy.changed.poll_unpin(context).is_pending()
+            {
                 return false;
             }
             // Most batches are admitted at once, so only a second attempt listens for changes.
-            let retry = self.busy.take().map(|(arrived, _)| (arrived, self.peer.service.backend.changed()));
-            let arrived = retry.as_ref().map_or(self.inbox.arrived, |(arrived, _)| *arrived);
+            let retry = self
+                .busy
+                .take()
+                .map(|busy| Busy { arrived: busy.arrived, changed: self.peer.service.backend.changed() });
+            let arrived = retry.as_ref().map_or(self.inbox.arrived, |retry| retry.arrived);
             match calls.admit(self.inbox.acknowledged, arrived) {
                 Ok(()) => return true,
-                Err(CallError::Busy) => self.busy = retry.or_else(|| Some((arrived, Box::pin(async {})))),
+                Err(CallError::Busy) => {
+                    self.busy = retry.or_else(|| Some(Busy { arrived, changed: Box::pin(async {}) }))
+                }
                 Err(error) => {
                     self.finish(self.peer.interruption(error));
                     return false;
@@ -267,7 +298,8 @@ impl<'a> Exchange<'a> {
 
     /// Sends the outcomes that have arrived, as far as the socket takes them. Returns whether there were any.
     fn send(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
-        if let Some(calls) = self.calls.as_mut().ok().filter(|_| self.expects_outcomes)
+        if self.expects_outcomes
+            && let Ok(calls) = &mut self.calls
             && let Err(error) = calls.poll_outcomes(self.inbox.acknowledged, context)
         {
             self.expects_outcomes = false;
@@ -279,7 +311,8 @@ impl<'a> Exchange<'a> {
                 has_written = true;
             }
             let was_full = !self.socket.has_room();
-            if self.socket.poll_send(context)?.is_pending() && !self.socket.has_room() || !was_full {
+            let is_blocked = self.socket.poll_send(context)?.is_pending() && !self.socket.has_room();
+            if is_blocked || !was_full {
                 return Ok(has_written);
             }
         }
@@ -287,7 +320,8 @@ impl<'a> Exchange<'a> {
 
     /// Appends some outcomes to the message. Returns false if there are none.
     fn write_outcomes(&mut self, context: &mut Context<'_>) -> bool {
-        let (max_bytes, counters) = (self.socket.outgoing_bytes(), &self.peer.app.counters);
+        let max_bytes = self.socket.outgoing_bytes();
+        let counters = &self.peer.app.counters;
         let message = self.socket.outgoing();
         let write_failure = |is_call: bool, number, failure: ApiError, into: &mut _| {
             let problem = failure.to_line();
@@ -297,11 +331,14 @@ impl<'a> Exchange<'a> {
         };
         if let Some((number, failure)) = self.refused.take() {
             write_failure(true, number, failure, message);
-        } else if let Some(calls) = self.calls.as_mut().ok().filter(|calls| calls.has_outcomes()) {
+        } else if let Ok(calls) = &mut self.calls
+            && calls.has_outcomes()
+        {
             let (replies, failed) = calls.write_replies(message, max_bytes);
             counters.count_answers(OK, replies as u64);
             let outcomes = replies + usize::from(failed.is_some());
-            (self.unanswered, self.outcomes) = (self.unanswered - outcomes, self.outcomes + outcomes as u64);
+            self.unanswered -= outcomes;
+            self.outcomes += outcomes as u64;
             if let Some((number, error)) = failed {
                 write_failure(true, number, self.peer.failure(error), message);
             }
@@ -354,15 +391,17 @@ impl<'a> Exchange<'a> {
             return Err(End::Gone);
         }
         let awaits_service = self.unanswered > 0 && backlog.is_none();
-        if self.for_service.stuck(awaits_service.then_some(self.outcomes), tick) >= SERVICE_TIMEOUT {
+        let outcomes = if awaits_service { Some(self.outcomes) } else { None };
+        if self.for_service.stuck(outcomes, tick) >= SERVICE_TIMEOUT {
             let error = if self.busy.is_some() { CallError::Busy } else { CallError::Timeout };
             return Err(self.peer.failure(error).into());
         }
         let is_idle = !self.is_waiting() && backlog.is_none() && !self.inbox.is_throttled();
         // Outgoing messages prove nothing, because the kernel takes them for a client that is long gone.
         let progress = match self.silence.of_client {
-            Some(_) => self.is_drained.then_some(self.socket.received_bytes()),
-            None => is_idle.then_some(self.requests),
+            Some(_) if self.is_drained => Some(self.socket.received_bytes()),
+            None if is_idle => Some(self.requests),
+            _ => None,
         };
         if self.for_requests.stuck(progress, tick) >= limit {
             return Err(End::Idle);
@@ -388,7 +427,8 @@ fn stage(
     // Postcard writes nothing for a type without fields.
     let min_bytes = if encoding == Encoding::Binary { 0 } else { 1 };
     if !(min_bytes..=peer.max_body_bytes).contains(&input.len()) && !calls.is_retry(number) {
-        return check_size(input, peer.max_body_bytes).and(Err(no_input()));
+        check_size(input, peer.max_body_bytes)?;
+        return Err(no_input());
     }
     calls.stage(number, encoding, input).map_err(|error| peer.failure(error))
 }
@@ -404,15 +444,16 @@ fn start_query<'a>(
     check_size(body, peer.max_body_bytes)?;
     let memory = peer.account.try_reserve(Use::Requests, QUERY_BYTES + name.len() + COPIES * body.len());
     let memory = memory.ok_or_else(|| refuse(&peer.app, "the server has no memory for this query now"))?;
-    let (name, body, mut limits) =
-        (name.to_owned(), body.to_vec(), QueryLimits { after, timeout, arrived: Instant::now() });
+    let name = name.to_owned();
+    let body = body.to_vec();
+    let mut limits = QueryLimits { after, timeout, arrived: Instant::now() };
     Ok(async move {
-        let (_held, name) = (memory, Some(&name[..]).filter(|name| !name.is_empty()));
+        let _held = memory;
+        let name = if name.is_empty() { None } else { Some(&name[..]) };
         if after == LINEARIZABLE {
             limits.after = read_index(&peer.app, &peer.service, limits).await?;
         }
-        let replied =
-            run_query(&peer.app, &peer.service, (name, peer.identity.as_ref()), &body, limits).await;
+        let replied = run_query(&peer.app, &peer.service, name, peer.identity.as_ref(), &body, limits).await;
         replied.map_err(|error| failure(&peer.service, Route::Query(name), error))
     })
 }

@@ -42,7 +42,7 @@ pub(super) struct Inbox {
 impl Inbox {
     pub(super) fn new(peer: &Peer) -> Self {
         Self {
-            client: peer.app.clients.get(peer.caller.0),
+            client: peer.app.clients.get(peer.caller.address),
             message: Bytes::new(),
             offset: 0,
             messages: 0,
@@ -92,7 +92,9 @@ impl Inbox {
                 Frame::Call { .. } | Frame::BinaryCall { .. } | Frame::Query { .. }
             ));
         }
-        (self.message, self.offset, self.waiting) = (message, 0, requests);
+        self.message = message;
+        self.offset = 0;
+        self.waiting = requests;
         Ok(())
     }
 
@@ -106,8 +108,11 @@ impl Inbox {
             self.arrived = Instant::now();
             self.allowed = guard::admit(&peer.app.settings(), &self.client, self.arrived, self.waiting);
             self.waiting -= self.allowed;
-            self.next_second = (self.waiting > 0)
-                .then(|| Box::pin(sleep_until(self.client.next_second(self.arrived).into())));
+            self.next_second = if self.waiting > 0 {
+                Some(Box::pin(sleep_until(self.client.next_second(self.arrived).into())))
+            } else {
+                None
+            };
         }
         Poll::Ready(())
     }
@@ -132,7 +137,8 @@ impl Inbox {
     ) -> Poll<Result<(), End>> {
         while self.offset == self.message.len() {
             // The library can reuse its buffer only after the message has been dropped.
-            (self.message, self.offset) = (Bytes::new(), 0);
+            self.message = Bytes::new();
+            self.offset = 0;
             self.accept(ready!(socket.poll_message(peer, context))?)?;
         }
         self.poll_allowance(peer, context).map(Ok)
@@ -141,7 +147,8 @@ impl Inbox {
     /// Takes the next frame, and returns it unless it acknowledges replies.
     #[inline]
     pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, ApiError> {
-        let (mut frames, start) = (Frames::at(&self.message, self.offset), self.offset);
+        let mut frames = Frames::at(&self.message, self.offset);
+        let start = self.offset;
         let frame = frames.next().and_then(Result::ok).expect("`accept` has checked the frames");
         self.offset = frames.offset();
         let end = self.acknowledged.saturating_add(credit as u64);
@@ -155,7 +162,8 @@ impl Inbox {
             Frame::Query { .. } => {}
             Frame::Received { .. } | Frame::Leave | Frame::Cancel { .. } => return Ok(Some(frame)),
             Frame::Ack { below } if below >= self.acknowledged => {
-                (self.acknowledged, self.next_call) = (below, self.next_call.max(below));
+                self.acknowledged = below;
+                self.next_call = self.next_call.max(below);
                 return Ok(None);
             }
             _ => return Err(self.misplaced(start, frame, credit)),
@@ -166,7 +174,8 @@ impl Inbox {
 
     #[cold]
     fn misplaced(&self, offset: usize, frame: Frame<'_>, credit: usize) -> ApiError {
-        let (next, acknowledged) = (self.next_call, self.acknowledged);
+        let next = self.next_call;
+        let acknowledged = self.acknowledged;
         let (cause, help) = match frame {
             Frame::Call { .. } | Frame::BinaryCall { .. }
                 if self.call_kind.is_some_and(|kind| kind != frame.kind()) =>

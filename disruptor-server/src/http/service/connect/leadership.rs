@@ -15,20 +15,29 @@ use crate::util::lock;
 /// tick, because it also starts the checks.
 pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
     let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return Ok(()) };
-    let (mut check, now) = (lock(&peer.service.leader_check), Instant::now());
+    let mut check = lock(&peer.service.leader_check);
+    let now = Instant::now();
     check.silence = Some(silence);
     let age = check.began.map_or(Duration::MAX, |began| now - began);
     if !check.is_running && age >= silence / 10 {
         // A failure from before all connections were gone says nothing about now.
-        let since = check.unconfirmed_since.filter(|_| age < 2 * silence).unwrap_or(now);
-        (check.is_running, check.began, check.unconfirmed_since) = (true, Some(now), Some(since));
-        let (cluster, service) = (Arc::clone(cluster), Arc::clone(&peer.service));
+        let since = match check.unconfirmed_since {
+            Some(since) if age < 2 * silence => since,
+            _ => now,
+        };
+        check.is_running = true;
+        check.began = Some(now);
+        check.unconfirmed_since = Some(since);
+        let cluster = Arc::clone(cluster);
+        let service = Arc::clone(&peer.service);
         tokio::spawn(async move {
             let read = tokio::time::timeout(silence, cluster.read_index(&service.name)).await;
             let leads = cluster.status(&service.name).is_none_or(|status| status.role == Role::Leader);
             let mut check = lock(&service.leader_check);
             check.is_running = false;
-            check.unconfirmed_since.take_if(|_| leads && matches!(read, Ok(Ok(_))));
+            if leads && matches!(read, Ok(Ok(_))) {
+                check.unconfirmed_since = None;
+            }
         });
     }
     if check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4) {

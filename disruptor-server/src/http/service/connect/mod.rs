@@ -88,8 +88,8 @@ impl Peer {
     /// Converts the error with which the service ends an open connection.
     fn interruption(&self, error: CallError) -> End {
         if error == CallError::Recovering && self.service.outage().is_none() {
-            let detail = "a failover, a recovery, the end of the session or a newer connection of this client has ended \
-                 the connection";
+            let detail = "a failover, a recovery, the end of the session or a newer connection of this \
+                          client has ended the connection";
             return ApiError::later(detail).help("connect again, and send the unanswered calls again").into();
         }
         self.failure(error).into()
@@ -144,10 +144,11 @@ pub(in crate::http) async fn connect(
     let service = service_of(&hosted)?;
     upgrade::check(&handshake, &headers)?;
     let Extension(on_upgrade) = on_upgrade.expect("a valid handshake can be upgraded");
-    let account = app.memory.account(&pipeline).with_client(caller.0);
-    let memory = app.memory.client(caller.0).try_reserve(Use::Connections, socket::BASE_BYTES);
+    let account = app.memory.account(&pipeline).with_client(caller.address);
+    let memory = app.memory.client(caller.address).try_reserve(Use::Connections, socket::BASE_BYTES);
     let memory = memory.ok_or_else(|| refuse(&app, "the server has no memory for another connection now"))?;
-    let (may_call, identity) = (access.require(Role::Write), access.caller());
+    let may_call = access.require(Role::Write);
+    let identity = access.caller();
     let max_request_bytes = usize::try_from(app.settings().limits.request.0).unwrap_or(usize::MAX);
     let max_request_bytes =
         max_request_bytes.min(BodyMemory::new(&app, &pipeline, caller).max_bytes() / COPIES);
@@ -168,12 +169,14 @@ pub(in crate::http) async fn connect(
 }
 
 async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>) -> Result<End, End> {
-    let (mut inbox, mut stops) = (Inbox::new(peer), peer.app.stops());
+    let mut inbox = Inbox::new(peer);
+    let mut stops = peer.app.stops();
     let mut stopped = std::pin::pin!(async move { drop(stops.wait_for(|stops| *stops).await) });
     let greet = async {
         let hello = poll_fn(|context| socket.poll_message(peer, context));
         let hello = tokio::time::timeout(peer.app.settings().limits.pause.0, hello).await;
-        let hello = peer.identify(inbox.begin(hello.map_err(|_| End::Idle)??)?);
+        let message = hello.map_err(|_| End::Idle)??;
+        let hello = peer.identify(inbox.begin(message)?);
         Ok::<_, End>(match may_call {
             Ok(()) => Ok(Box::pin(open(peer, hello)).await?),
             Err(forbidden) => Err(forbidden),
@@ -184,7 +187,8 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
         () = &mut stopped => return Err(End::stopping()),
         calls = greet => calls?,
     };
-    let (credit, sequence) = calls.as_ref().map_or((READER_CREDIT, -1), |it| (it.credit(), it.sequence()));
+    let credit = calls.as_ref().map_or(READER_CREDIT, |calls| calls.credit());
+    let sequence = calls.as_ref().map_or(-1, |calls| calls.sequence());
     let welcome = Frame::Welcome {
         version: if inbox.extension.is_some() { wire::EXTENDED_VERSION } else { wire::VERSION },
         credit: credit as u32,
@@ -216,7 +220,8 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
 /// Opens the client's connection to the service, and waits briefly for a recovery. Clients give up their
 /// calls if this fails with an unknown outcome, so only a forgotten client may get that error.
 async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, ApiError> {
-    let (backend, deadline) = (&peer.service.backend, Instant::now() + RECOVERY_TIMEOUT);
+    let backend = &peer.service.backend;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let changed = backend.changed();
         let opened = tokio::select! {

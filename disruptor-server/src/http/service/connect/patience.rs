@@ -24,7 +24,7 @@ impl Ticks {
 
     /// Returns the time that one tick stands for, if a tick is due.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Option<Duration> {
-        self.0.poll_tick(context).is_ready().then(|| self.0.period())
+        if self.0.poll_tick(context).is_ready() { Some(self.0.period()) } else { None }
     }
 }
 

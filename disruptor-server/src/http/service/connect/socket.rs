@@ -214,7 +214,7 @@ impl Socket {
 
     /// Returns a number that changes whenever the client has taken more bytes, or `None` if all are sent.
     pub(super) fn backlog(&self) -> Option<u64> {
-        (!self.is_flushed || !self.outgoing.is_empty()).then_some(self.fragments)
+        if self.is_flushed && self.outgoing.is_empty() { None } else { Some(self.fragments) }
     }
 
     /// Sends the outgoing frames. A large message is sent in fragments, because the library's buffer never
@@ -226,7 +226,8 @@ impl Socket {
             }
             // This also sends the library's own pongs, so its buffer is empty afterwards.
             ready!(self.stream.poll_flush_unpin(context)).map_err(|_| End::Gone)?;
-            (self.is_flushed, self.fragments) = (true, self.fragments + 1);
+            self.is_flushed = true;
+            self.fragments += 1;
             if self.outgoing.is_empty() {
                 return Poll::Ready(Ok(()));
             }
@@ -236,7 +237,8 @@ impl Socket {
             let fragment =
                 Fragment::message(self.fragment.split().freeze(), opcode, end == self.outgoing.len());
             self.stream.start_send_unpin(Message::Frame(fragment)).map_err(|_| End::Gone)?;
-            (self.is_flushed, self.sent_bytes) = (false, end);
+            self.is_flushed = false;
+            self.sent_bytes = end;
             if end == self.outgoing.len() {
                 self.sent_bytes = 0;
                 self.outgoing.clear();
