@@ -13,7 +13,8 @@
 //! | a service's WebSocket, in `service/connect/inbox.rs` | for the handshake | for all calls and queries |
 //!
 //! Repeated calls differ in their `Idempotency-Key` and their `Content-Length`, so `check` must not depend on
-//! those two values. A forwarded request is admitted only by the server that its client has called.
+//! those two values. A forwarded request is admitted only by the server that its client has called. The
+//! frames of a relayed WebSocket are admitted by the leader, because the relay doesn't parse them.
 
 mod credentials;
 mod origin;
