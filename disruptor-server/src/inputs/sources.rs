@@ -1,9 +1,11 @@
 //! What the operator allows inputs to use.
 
 use std::net::SocketAddr;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use disruptor_api::Problem;
+
+use crate::stages::is_below_any;
 
 /// What inputs may use.
 #[derive(Clone, Debug, Default)]
@@ -17,7 +19,8 @@ pub(crate) struct Sources {
 
 impl Sources {
     pub(crate) fn new(directories: &[PathBuf], addresses: &[String]) -> Result<Self, Vec<Problem>> {
-        let (mut found, mut problems) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut problems = Vec::new();
         for (index, text) in addresses.iter().enumerate() {
             match text.parse() {
                 Ok(address) => found.push(address),
@@ -45,17 +48,10 @@ impl Sources {
         &self.directories
     }
 
+    /// Whether inputs may read a file or a pattern. [`may_read_real`](Self::may_read_real) checks the target
+    /// of a file that is a link.
     pub(super) fn may_read(&self, path: &Path) -> bool {
-        let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
-        // Symlinks could escape an allowed directory, so check the real path of the nearest existing
-        // ancestor.
-        let existing = path.ancestors().skip(1).find_map(|part| part.canonicalize().ok());
-        let is_below = |allowed: &PathBuf| {
-            let real = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
-            let is_real = existing.as_ref().is_some_and(|it| it.starts_with(&real) || real.starts_with(it));
-            path.starts_with(allowed) && is_real
-        };
-        self.is_local || is_plain && self.directories.iter().any(is_below)
+        self.is_local || is_below_any(path, path.ancestors().skip(1), &self.directories)
     }
 
     /// Whether inputs may read a file, given its path with symlinks resolved.

@@ -34,7 +34,7 @@ impl<'a> Check<'a> {
 
     /// Returns what the operator allows, or `None` in a dry run, where everything is allowed.
     pub(super) fn permissions(&self) -> Option<&'a Permissions> {
-        (!self.environment.is_dry_run).then_some(&self.environment.permissions)
+        if self.environment.is_dry_run { None } else { Some(&self.environment.permissions) }
     }
 
     /// Rejects secrets that are only the placeholder. This happens when a definition is read from a server
@@ -66,7 +66,9 @@ impl<'a> Check<'a> {
 
     /// Rejects a `url` whose host the operator doesn't allow.
     pub(super) fn origin(&mut self, origin: &Origin) {
-        if let Some(Err(text)) = self.permissions().map(|permissions| permissions.targets.check(origin)) {
+        if let Some(permissions) = self.permissions()
+            && let Err(text) = permissions.targets.check(origin)
+        {
             let help = format!(
                 "the operator can allow it: add `{origin}` to `allow.targets` in the server's configuration"
             );
@@ -76,9 +78,14 @@ impl<'a> Check<'a> {
 
     /// Compiles a jq filter, or reports its errors.
     pub(super) fn filter(&mut self, pointer: &str, text: &str, is_map: bool) -> Option<PureStage> {
-        let located = |problems: Vec<Problem>| {
-            problems.into_iter().map(|problem| problem.at(pointer).code(Code::InvalidFilter))
-        };
-        PureStage::compile(self.name, text, is_map).map_err(|it| self.problems.extend(located(it))).ok()
+        match PureStage::compile(self.name, text, is_map) {
+            Ok(compiled) => Some(compiled),
+            Err(problems) => {
+                for problem in problems {
+                    self.problems.push(problem.at(pointer).code(Code::InvalidFilter));
+                }
+                None
+            }
+        }
     }
 }

@@ -6,12 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use disruptor_engine::{Attributes, Event, Message, PublishError, Sequence};
-use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
+use disruptor_engine::{Event, PublishError, Sequence};
 
+use super::delivery::{Delivery, Replacement, routed_id};
 use super::handler::Failure;
 use super::neighbours::Neighbours;
 use crate::inlet::{Inlet, InletError};
@@ -19,9 +17,6 @@ use crate::inlet::{Inlet, InletError};
 /// The number of events that a target may accept before the stage's position must be stored: a fraction of
 /// its deduplication window.
 const MAX_UNSTORED_EVENTS: Sequence = 25_000;
-
-/// The prefix of the ids of routed events.
-const ID_PREFIX: &str = "route/";
 
 /// Publishes events to other pipelines in batches.
 pub(super) struct Deliveries {
@@ -31,8 +26,8 @@ pub(super) struct Deliveries {
     targets: BTreeMap<String, Target>,
     /// The number of pending bytes.
     size: usize,
-    /// Whether the position was stored in this run. Until then, the events may be resent ones, whose ids a target
-    /// has only in its memory.
+    /// Whether the position was stored in this run. Until then, the events may be resent ones, whose ids a
+    /// target has only in its memory.
     has_stored: bool,
 }
 
@@ -42,61 +37,13 @@ struct Target {
     waiting: Vec<Delivery>,
     /// The ids of the events that have arrived since all targets last had theirs.
     ahead: Vec<String>,
-    /// The sequence of the first event since the stage's position was stored.
+    /// The target's sequence of the first event since the stage's position was stored.
     first_unstored: Option<Sequence>,
+    /// The target's sequence of the last delivered event.
     last: Sequence,
     /// The source sequences of the last pending event and of the last delivered event.
     newest: Option<Sequence>,
     delivered: Option<Sequence>,
-}
-
-/// An event that is waiting to be published. Servers send this struct to each other, so its fields are a wire
-/// format.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Delivery {
-    id: String,
-    data: Vec<u8>,
-    is_json: bool,
-    time: SystemTime,
-    key: Option<String>,
-    kind: Option<String>,
-    version: Option<u32>,
-    /// The correlation id together with the attributes.
-    correlation: Option<String>,
-    causation: String,
-}
-
-impl Delivery {
-    pub(crate) fn message(&self) -> Message<'_> {
-        let mut message = Message::new(&self.data).id(&self.id).time(self.time).causation(&self.causation);
-        let texts = [
-            (&self.key, Message::key as fn(_, _) -> _),
-            (&self.kind, Message::kind),
-            (&self.correlation, Message::correlation),
-        ];
-        for (text, set) in texts {
-            if let Some(text) = text {
-                message = set(message, text.as_str());
-            }
-        }
-        if let Some(version) = self.version {
-            message = message.version(version);
-        }
-        if self.is_json { message.json() } else { message }
-    }
-}
-
-/// Returns the event's id for deduplication. The id is the same for every target and every retry.
-///
-/// A pipeline that is deleted and recreated restarts at sequence 0, so the id includes the event's time.
-/// Routed events of one batch all have the same time, so the id also includes the event's own id.
-pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
-    let time = event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    let Some(id) = event.id().filter(|id| id.starts_with(ID_PREFIX)) else {
-        return format!("{source}/{}/{time:x}", event.sequence);
-    };
-    let digest = u64::from_be_bytes(*Sha256::digest(id).first_chunk().expect("it has 32 bytes"));
-    format!("{source}/{}/{time:x}/{digest:x}", event.sequence)
 }
 
 impl Deliveries {
@@ -111,25 +58,24 @@ impl Deliveries {
 
     /// Discards the pending events.
     pub(super) fn clear(&mut self) {
-        self.targets.values_mut().for_each(|target| target.waiting.clear());
+        for target in self.targets.values_mut() {
+            target.waiting.clear();
+        }
         self.size = 0;
     }
 
-    /// Adds an event for a pipeline, optionally with replacement data.
-    pub(super) fn add(&mut self, target: &str, event: &Event<'_>, data: Option<(&[u8], bool)>) {
-        let (data, is_json) = data.unwrap_or((event.payload(), event.is_json()));
-        let owned = |text: Option<&str>| text.map(str::to_owned);
-        let delivery = Delivery {
-            id: self.id_of(event),
-            data: data.to_vec(),
-            is_json,
-            time: event.time(),
-            key: owned(event.key()),
-            kind: owned(event.kind()),
-            version: event.version(),
-            correlation: event.stored_correlation(),
-            causation: format!("{}/{}", self.source, event.sequence),
-        };
+    /// Adds an event for a pipeline.
+    pub(super) fn add(&mut self, target: &str, event: &Event<'_>) {
+        self.add_with_data(target, event, event.payload(), event.is_json());
+    }
+
+    /// Adds an event that gets its data from [`replace`](Self::replace).
+    pub(super) fn add_without_data(&mut self, target: &str, event: &Event<'_>) {
+        self.add_with_data(target, event, &[], false);
+    }
+
+    fn add_with_data(&mut self, target: &str, event: &Event<'_>, data: &[u8], is_json: bool) {
+        let delivery = Delivery::new(&self.source, event, data, is_json);
         self.size += data.len();
         if !self.targets.contains_key(target) {
             self.targets.insert(target.to_owned(), Target::default());
@@ -148,7 +94,7 @@ impl Deliveries {
 
     /// Returns the id that an event gets.
     pub(super) fn id_of(&self, event: &Event<'_>) -> String {
-        format!("{ID_PREFIX}{}", delivery_id(&self.source, event))
+        routed_id(&self.source, event)
     }
 
     /// Returns the targets and ids of the events that have arrived although [`send`](Self::send) has failed.
@@ -167,20 +113,13 @@ impl Deliveries {
     }
 
     /// Replaces the data of a pipeline's pending events, in order. Events that get no data aren't published.
-    pub(super) fn replace(&mut self, target: &str, data: Vec<Option<(Vec<u8>, bool)>>) {
+    pub(super) fn replace(&mut self, target: &str, replacements: Vec<Option<Replacement>>) {
         let Some(target) = self.targets.get_mut(target) else { return };
-        let mut data = data.into_iter();
-        target.waiting.retain_mut(|delivery| match data.next().flatten() {
-            Some((data, is_json)) => {
-                (delivery.data, delivery.is_json) = (data, is_json);
-                // Readers correct the type of JSON themselves, but would trust it for any other data.
-                if !is_json {
-                    delivery.correlation =
-                        delivery.correlation.as_deref().and_then(Attributes::remove_content_type);
-                }
-                true
-            }
-            None => false,
+        let mut replacements = replacements.into_iter();
+        target.waiting.retain_mut(|delivery| {
+            let Some(replacement) = replacements.next().flatten() else { return false };
+            delivery.replace_data(replacement);
+            true
         });
     }
 
@@ -188,39 +127,13 @@ impl Deliveries {
     pub(super) fn send(&mut self) -> Result<(), Failure> {
         self.find_targets()?;
         for (name, target) in &mut self.targets {
-            let Some(inlet) = target.inlet.as_mut().filter(|_| !target.waiting.is_empty()) else { continue };
-            let mut published = inlet.publish(target.waiting.iter().map(Delivery::message));
-            if published.is_err() {
-                // The target may have been opened again, after a change of its definition or of its leader.
-                target.inlet = None;
-            }
-            if published == Err(InletError::Refused(PublishError::Standby))
-                && let Some(relay) = self.neighbours.relay.get()
-            {
-                published = relay.publish(name, &target.waiting);
-            }
-            match published {
-                Ok(last) => {
-                    let first = last + 1 - target.waiting.len() as Sequence;
-                    target.first_unstored.get_or_insert(first);
-                    (target.last, target.delivered) = (last, target.newest);
-                    target.ahead.extend(target.waiting.drain(..).map(|delivery| delivery.id));
-                }
-                Err(error) => {
-                    if error == InletError::Refused(PublishError::Closed) {
-                        // The target may be recreated under the same name, and then has other sequences.
-                        target.first_unstored = None;
-                    }
-                    let reason = format!("cannot publish to the pipeline `{name}`: {error}");
-                    return Err(if error.is_lasting() {
-                        Failure::Event(reason)
-                    } else {
-                        Failure::Wait(reason)
-                    });
-                }
+            if !target.waiting.is_empty() {
+                target.send(name, &self.neighbours)?;
             }
         }
-        self.targets.values_mut().for_each(|target| target.ahead.clear());
+        for target in self.targets.values_mut() {
+            target.ahead.clear();
+        }
         self.size = 0;
         Ok(())
     }
@@ -238,6 +151,48 @@ impl Deliveries {
     /// Records that the stage's position was stored.
     pub(super) fn stored(&mut self) {
         self.has_stored |= self.targets.values().any(|target| target.first_unstored.is_some());
-        self.targets.values_mut().for_each(|target| target.first_unstored = None);
+        for target in self.targets.values_mut() {
+            target.first_unstored = None;
+        }
+    }
+}
+
+impl Target {
+    /// Publishes the waiting events on this server, or else through the pipeline's leader.
+    fn publish(&mut self, name: &str, neighbours: &Neighbours) -> Result<Sequence, InletError> {
+        let inlet = self.inlet.as_mut().expect("`find_targets` has resolved each target with waiting events");
+        let published = inlet.publish(self.waiting.iter().map(Delivery::message));
+        if published.is_err() {
+            // The target may have been opened again, after a change of its definition or of its leader.
+            self.inlet = None;
+        }
+        if published == Err(InletError::Refused(PublishError::Standby))
+            && let Some(relay) = neighbours.relay.get()
+        {
+            return relay.publish(name, &self.waiting);
+        }
+        published
+    }
+
+    /// Publishes the waiting events, and records how far the target has got.
+    fn send(&mut self, name: &str, neighbours: &Neighbours) -> Result<(), Failure> {
+        match self.publish(name, neighbours) {
+            Ok(last) => {
+                let first = last + 1 - self.waiting.len() as Sequence;
+                self.first_unstored.get_or_insert(first);
+                self.last = last;
+                self.delivered = self.newest;
+                self.ahead.extend(self.waiting.drain(..).map(|delivery| delivery.id));
+                Ok(())
+            }
+            Err(error) => {
+                if error == InletError::Refused(PublishError::Closed) {
+                    // The target may be recreated under the same name, and then has other sequences.
+                    self.first_unstored = None;
+                }
+                let reason = format!("cannot publish to the pipeline `{name}`: {error}");
+                Err(if error.is_lasting() { Failure::Event(reason) } else { Failure::Wait(reason) })
+            }
+        }
     }
 }

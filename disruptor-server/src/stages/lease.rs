@@ -28,15 +28,14 @@ pub(crate) struct Lease {
 impl Lease {
     pub(crate) fn new(neighbours: &Arc<Neighbours>, definition: &Definition) -> Self {
         let may_move = definition.is_replicated() || definition.service.is_some();
-        let pipeline = may_move.then(|| led_with(definition).to_owned());
+        let pipeline = if may_move { Some(led_with(definition).to_owned()) } else { None };
         Self { neighbours: Arc::clone(neighbours), pipeline, until: None }
     }
 
     /// Fails unless this server leads. This may wait for the other servers.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
-        let (Some(pipeline), Some(cluster)) = (&self.pipeline, self.neighbours.relay.get()) else {
-            return Ok(());
-        };
+        let Some(pipeline) = &self.pipeline else { return Ok(()) };
+        let Some(cluster) = self.neighbours.relay.get() else { return Ok(()) };
         if self.until.is_none_or(|until| Instant::now() >= until) {
             let until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
             self.until = Some(until.unwrap_or_else(|| Instant::now() + RECHECK_INTERVAL));

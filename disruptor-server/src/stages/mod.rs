@@ -7,7 +7,9 @@
 //! | `handler` | what a running stage implements |
 //! | `lease` | whether this server may still run a stage |
 //! | `permissions`, `targets` | what the operator allows |
-//! | `neighbours`, `deliveries` | what pipelines publish to each other |
+//! | `neighbours` | which pipelines publish to each other |
+//! | `delivery`, `deliveries` | one event for another pipeline, and the batches in which a stage sends them |
+//! | `ahead` | what a route has delivered of a batch that is held up |
 //! | `crashes` | isolates the events and stages that end the process |
 //! | `view`, `reader` | events as they look downstream of filters and maps |
 
@@ -16,6 +18,7 @@ mod check;
 pub(crate) mod crashes;
 mod custom;
 mod deliveries;
+mod delivery;
 mod exec;
 mod file;
 mod filter;
@@ -38,13 +41,13 @@ pub(crate) use ahead::forget_routed;
 use check::Check;
 pub(crate) use custom::Registry;
 pub use custom::{Stage, Verdict, replayed};
-pub(crate) use deliveries::Delivery;
+pub(crate) use delivery::Delivery;
 use disruptor_api::{Definition, Problem, Secret, StageDefinition};
 use disruptor_engine::Stream;
 use handler::Recipe;
 pub(crate) use neighbours::{Membership, Neighbours, Relay, check_together};
 pub use permissions::Allowed;
-pub(crate) use permissions::Permissions;
+pub(crate) use permissions::{Permissions, is_below_any};
 use view::PureStage;
 
 /// The size in bytes at which a batch is full.
@@ -144,15 +147,19 @@ pub(crate) fn check(
     definition: &Definition,
     environment: &Environment,
 ) -> (Vec<Problem>, BTreeMap<String, PureStage>) {
-    let (mut problems, mut pure) = (Vec::new(), BTreeMap::new());
+    let mut problems = Vec::new();
+    let mut pure = BTreeMap::new();
     problems.extend(environment.neighbours.check(definition).err());
     for (name, stage) in &definition.stages {
-        let (kind, mut check) = (kind(stage), Check::new(environment, name));
+        let kind = kind(stage);
+        let mut check = Check::new(environment, name);
         check.secrets(&kind.secrets());
         kind.check(&mut check);
         let place = format!("/stages/{name}/{}", kind.name());
         problems.extend(check.problems.into_iter().map(|problem| problem.within(&place)));
-        pure.extend(check.pure.map(|compiled| (name.clone(), compiled)));
+        if let Some(compiled) = check.pure {
+            pure.insert(name.clone(), compiled);
+        }
     }
     (problems, pure)
 }
@@ -225,7 +232,8 @@ pub(crate) fn to_stored(definition: &Definition) -> serde_json::Result<String> {
 /// Replaces each `***` in an edited definition with the secret at the same place in the original. A stage keeps
 /// its secrets only if its URL is unchanged. Otherwise, an editor could learn a secret by redirecting it.
 pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::Result<Definition> {
-    let (mut new, old) = (disruptor_api::with_secrets(edited)?, disruptor_api::with_secrets(original)?);
+    let mut new = disruptor_api::with_secrets(edited)?;
+    let old = disruptor_api::with_secrets(original)?;
     for (name, stage) in &edited.stages {
         let kind = kind(stage);
         let place = format!("{}/{}", pointer("stages", name), kind.name());
@@ -237,8 +245,8 @@ pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::
             let secret = format!("{place}{secret}");
             // A rotation moves a webhook's masked secret to `previous_secret`.
             let rotated = || old.pointer(&format!("{}/secret", secret.strip_suffix("/previous_secret")?));
-            if let Some((masked, stored)) =
-                new.pointer_mut(&secret).zip(old.pointer(&secret).or_else(rotated))
+            if let Some(masked) = new.pointer_mut(&secret)
+                && let Some(stored) = old.pointer(&secret).or_else(rotated)
             {
                 masked.clone_from(stored);
             }

@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
 use disruptor_api::{Definition, Problem};
 use disruptor_engine::Sequence;
 use disruptor_engine::config::closest;
 
-use super::{Delivery, targets};
+use super::delivery::Delivery;
+use super::targets;
 use crate::inlet::{Inlet, InletError};
+use crate::util::lock;
 
 /// All pipelines that were created with the same `StageKinds`.
 #[derive(Debug, Default)]
@@ -61,7 +63,7 @@ impl Drop for Membership {
 
 impl Neighbours {
     fn open(&self) -> MutexGuard<'_, BTreeMap<String, Neighbour>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.open)
     }
 
     pub(crate) fn hide_names(&self, hides: bool) {
@@ -84,8 +86,10 @@ impl Neighbours {
         check(definition, self.hides_names(), |name| open.get(name).map(|neighbour| &neighbour.targets))?;
         // Relaxed: the numbers only have to differ.
         let number = self.count.fetch_add(1, Ordering::Relaxed);
-        let inlet =
-            crate::services::write_protection(definition).map_or(Ok(inlet), |problem| Err(problem.text));
+        let inlet = match crate::services::write_protection(definition) {
+            Some(problem) => Err(problem.text),
+            None => Ok(inlet),
+        };
         let neighbour = Neighbour { number, inlet, targets: targets(definition).into_keys().collect() };
         open.insert(definition.name.clone(), neighbour);
         Ok(Membership { neighbours: Arc::clone(self), name: definition.name.clone(), number })
@@ -103,9 +107,9 @@ impl Neighbours {
         if let Some(neighbour) = open.get(name) {
             return neighbour.inlet.clone();
         }
-        let hint = match closest(name, open.keys().map(String::as_str)).filter(|_| !self.hides_names()) {
-            Some(closest) => format!("create it, or name `{closest}` instead"),
-            None => "create it".to_owned(),
+        let hint = match closest(name, open.keys().map(String::as_str)) {
+            Some(closest) if !self.hides_names() => format!("create it, or name `{closest}` instead"),
+            _ => "create it".to_owned(),
         };
         Err(format!("there is no pipeline `{name}`, so events for it are held back: {hint}"))
     }
@@ -117,8 +121,13 @@ pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)
         .iter()
         .map(|definition| (definition.name.as_str(), targets(definition).into_keys().collect()))
         .collect();
-    let problem = |(index, definition)| Some((index, check(definition, false, |name| all.get(name)).err()?));
-    definitions.iter().enumerate().filter_map(problem).collect()
+    let mut problems = Vec::new();
+    for (index, definition) in definitions.iter().enumerate() {
+        if let Err(problem) = check(definition, false, |name| all.get(name)) {
+            problems.push((index, problem));
+        }
+    }
+    problems
 }
 
 fn check<'a>(
@@ -148,7 +157,8 @@ fn find_path<'a>(
     to: &str,
     targets_of: &impl Fn(&str) -> Option<&'a BTreeSet<String>>,
 ) -> Option<Vec<String>> {
-    let (mut paths, mut seen) = (vec![vec![from.to_owned()]], BTreeSet::from([from.to_owned()]));
+    let mut paths = vec![vec![from.to_owned()]];
+    let mut seen = BTreeSet::from([from.to_owned()]);
     while let Some(path) = paths.pop() {
         let last = path.last().expect("each path begins somewhere");
         if last == to {

@@ -52,8 +52,13 @@ impl Permissions {
     /// again for each stage.
     pub(crate) fn new(allowed: &Allowed) -> (Self, Vec<Problem>) {
         let mut problems = Vec::new();
-        let targets =
-            Targets::new(&allowed.targets).map_err(|wrong| problems.extend(wrong)).unwrap_or_default();
+        let targets = match Targets::new(&allowed.targets) {
+            Ok(targets) => targets,
+            Err(wrong) => {
+                problems.extend(wrong);
+                Targets::default()
+            }
+        };
         for (key, directories) in [("directories", &allowed.directories), ("read", &allowed.read)] {
             for (index, directory) in directories.iter().enumerate().filter(|(_, it)| !it.is_absolute()) {
                 let text = format!("`{}` is not an absolute path", directory.display());
@@ -79,23 +84,32 @@ impl Permissions {
                 }
             }
         }
-        let (directories, programs) = (allowed.directories.clone(), allowed.programs.clone());
+        let directories = allowed.directories.clone();
+        let programs = allowed.programs.clone();
         (Self { targets, directories, authorities, programs }, problems)
     }
 
     /// Whether stages may write in this directory.
     pub(super) fn allows_directory(&self, path: &Path) -> bool {
-        let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
-        // Symlinks could escape an allowed directory, so check the real path of the nearest existing
-        // ancestor.
-        let existing = path.ancestors().find_map(|part| part.canonicalize().ok());
-        let is_below = |allowed: &PathBuf| {
-            let real = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
-            let is_real = existing.as_ref().is_some_and(|it| it.starts_with(&real) || real.starts_with(it));
-            path.starts_with(allowed) && is_real
-        };
-        is_plain && self.directories.iter().any(is_below)
+        is_below_any(path, path.ancestors(), &self.directories)
     }
+}
+
+/// Whether `path` lies in one of the allowed directories. Symlinks could escape such a directory, so this
+/// also checks the real path of the first of `ancestors` that exists.
+pub(crate) fn is_below_any<'a>(
+    path: &Path,
+    mut ancestors: impl Iterator<Item = &'a Path>,
+    directories: &[PathBuf],
+) -> bool {
+    let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
+    let existing = ancestors.find_map(|part| part.canonicalize().ok());
+    let is_below = |allowed: &PathBuf| {
+        let real = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
+        let is_real = existing.as_ref().is_some_and(|it| it.starts_with(&real) || real.starts_with(it));
+        path.starts_with(allowed) && is_real
+    };
+    is_plain && directories.iter().any(is_below)
 }
 
 /// Locates a command's executable in the same way as the OS.

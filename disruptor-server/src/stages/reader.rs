@@ -27,8 +27,24 @@ pub struct Reader {
     is_undecided: bool,
     /// Whether the last poll returned [`Polled::Busy`].
     is_busy: bool,
-    /// When the time slice began, and how many events have been processed in it.
-    slice: Option<(Instant, u32)>,
+    slice: Option<Slice>,
+}
+
+/// The time since a reader last yielded.
+#[derive(Debug)]
+struct Slice {
+    began: Instant,
+    /// The number of events that have been processed in it.
+    events: u32,
+}
+
+/// How a search for the next event that passes has ended.
+enum Found {
+    /// The consumer's current event has passed.
+    Event,
+    Nothing,
+    /// The time slice is over, or a filter was stopped or needs memory.
+    Interrupted,
 }
 
 // Released programs may rely on these. The `StopCheck` lacks them, but only reads whether to stop.
@@ -117,9 +133,9 @@ impl Reader {
         }
         loop {
             match self.advance()? {
-                Some(true) => return Ok(Some(self.view.see(self.consumer.current()?))),
-                Some(false) => return Ok(None),
-                None => _ = self.view.reserve(),
+                Found::Event => return Ok(Some(self.view.see(self.consumer.current()?))),
+                Found::Nothing => return Ok(None),
+                Found::Interrupted => _ = self.view.reserve(),
             }
         }
     }
@@ -130,11 +146,11 @@ impl Reader {
             return Ok(self.consumer.try_next()?.map_or(Polled::Empty, Polled::Event));
         }
         let found = self.advance();
-        self.is_busy = matches!(found, Ok(None));
+        self.is_busy = matches!(found, Ok(Found::Interrupted));
         Ok(match found? {
-            Some(true) => Polled::Event(self.view.see(self.consumer.current()?)),
-            Some(false) => Polled::Empty,
-            None => Polled::Busy,
+            Found::Event => Polled::Event(self.view.see(self.consumer.current()?)),
+            Found::Nothing => Polled::Empty,
+            Found::Interrupted => Polled::Busy,
         })
     }
 
@@ -159,22 +175,21 @@ impl Reader {
         if repeats { self.consumer.release_and_repeat() } else { self.consumer.release_memory() }
     }
 
-    /// Moves to the next event that passes, and returns whether there is one. Returns `None` if the search
-    /// was interrupted.
-    fn advance(&mut self) -> Result<Option<bool>, ConsumeError> {
+    /// Moves to the next event that passes.
+    fn advance(&mut self) -> Result<Found, ConsumeError> {
         loop {
             if !self.is_undecided {
                 if self.is_slice_over() {
-                    return Ok(None);
+                    return Ok(Found::Interrupted);
                 }
-                let Some(event) = self.consumer.try_next()? else { return Ok(Some(false)) };
+                let Some(event) = self.consumer.try_next()? else { return Ok(Found::Nothing) };
                 if self.hides_service_entries && disruptor_service::is_internal(&event) {
                     continue;
                 }
                 self.is_undecided = true;
             }
             let is_passed = match self.view.try_pass(&self.consumer.current()?) {
-                None | Some(Passage::Interrupted) => return Ok(None),
+                None | Some(Passage::Interrupted) => return Ok(Found::Interrupted),
                 // The stage itself passed this event, but the filter no longer fits into the memory budget.
                 // Return an error rather than silently skip the event.
                 Some(Passage::TooLarge(stage, reason)) => {
@@ -186,13 +201,14 @@ impl Reader {
             };
             self.is_undecided = false;
             if is_passed {
-                return Ok(Some(true));
+                return Ok(Found::Event);
             }
         }
     }
 
     fn is_slice_over(&mut self) -> bool {
-        let (began, events) = self.slice.get_or_insert_with(|| (Instant::now(), 0));
+        let Slice { began, events } =
+            self.slice.get_or_insert_with(|| Slice { began: Instant::now(), events: 0 });
         *events += 1;
         let is_over = events.is_multiple_of(CLOCK_INTERVAL_EVENTS) && began.elapsed() >= TIME_SLICE;
         if is_over {

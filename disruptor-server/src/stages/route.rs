@@ -31,10 +31,11 @@ impl<'a> Kind<'a> for &'a RouteStage {
     }
 
     fn check(&self, check: &mut Check<'_>) {
-        for (pointer, text, is_map) in [("/when", &self.when, false), ("/by", &self.by, true)] {
-            if let Some(text) = text {
-                check.filter(pointer, text, is_map);
-            }
+        if let Some(when) = &self.when {
+            check.filter("/when", when, false);
+        }
+        if let Some(by) = &self.by {
+            check.filter("/by", by, true);
         }
         if self.by.is_some() && self.cases.is_empty() {
             let help = "add the pipeline for each value, as in `cases: {eu: orders-eu}`";
@@ -53,8 +54,10 @@ impl<'a> Kind<'a> for &'a RouteStage {
         };
         let views = [view(&self.when, false), view(&self.by, true)].map(Option::unwrap_or_default);
         let router = Router { views, cases: self.cases.clone(), otherwise: self.to.clone() };
-        let (neighbours, source) = (Arc::clone(&context.environment.neighbours), context.source());
-        let (stream, name) = (context.stream.clone(), context.name.to_owned());
+        let neighbours = Arc::clone(&context.environment.neighbours);
+        let source = context.source();
+        let stream = context.stream.clone();
+        let name = context.name.to_owned();
         Recipe::new(move || {
             let ahead = Ahead::load(stream.clone(), &name)?;
             let deliveries = Deliveries::new(Arc::clone(&neighbours), source.clone());
@@ -145,7 +148,7 @@ impl Handler for Route {
         match self.router.choose(event) {
             Ok(target) if self.deliveries.has_delivered(target, event.sequence) => {}
             Ok(target) if self.ahead.has(target, || self.deliveries.id_of(event)) => {}
-            Ok(target) => self.deliveries.add(target, event, None),
+            Ok(target) => self.deliveries.add(target, event),
             Err(Unrouted::Unmatched) => {}
             Err(Unrouted::Interrupted) => return Ok(Taken::Deferred),
             Err(Unrouted::Failed(reason)) => return Err(Failure::Event(reason)),

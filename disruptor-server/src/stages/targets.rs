@@ -126,7 +126,8 @@ impl fmt::Display for Origin {
 
 impl Targets {
     pub(super) fn new(texts: &[String]) -> Result<Self, Vec<Problem>> {
-        let (mut allowed, mut problems) = (Vec::new(), Vec::new());
+        let mut allowed = Vec::new();
+        let mut problems = Vec::new();
         for (index, text) in texts.iter().enumerate() {
             match Target::read(text) {
                 Some(target) => allowed.push(target),
@@ -163,10 +164,11 @@ impl Targets {
     }
 
     fn allows(&self, origin: &Origin) -> bool {
-        let allowed = self.allowed.iter().filter(|target| target.allows_port(origin.port));
         match origin.host.parse() {
             Ok(address) => self.allows_address(SocketAddr::new(address, origin.port)),
-            Err(_) => allowed.into_iter().any(|target| target.allows_name(&origin.host)),
+            Err(_) => {
+                self.allowed.iter().any(|it| it.allows_port(origin.port) && it.allows_name(&origin.host))
+            }
         }
     }
 

@@ -36,7 +36,11 @@ pub(crate) struct PureStage {
 impl PureStage {
     pub(super) fn compile(name: &str, text: &str, is_map: bool) -> Result<Self, Vec<Problem>> {
         let problem = |CompileError { message, help, offset, .. }| {
-            help.into_iter().fold(Problem::new(message).offset(offset), Problem::help)
+            let problem = Problem::new(message).offset(offset);
+            match help {
+                Some(help) => problem.help(help),
+                None => problem,
+            }
         };
         let program =
             Program::compile(text).map_err(|errors| Vec::from_iter(errors.into_iter().map(problem)))?;
@@ -48,7 +52,9 @@ impl PureStage {
         if self.program.uses_metadata() {
             metadata.sequence = event.sequence;
             metadata.time = event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-            (metadata.key, metadata.kind, metadata.id) = (event.key(), event.kind(), event.id());
+            metadata.key = event.key();
+            metadata.kind = event.kind();
+            metadata.id = event.id();
         }
         metadata
     }
@@ -253,7 +259,8 @@ impl View {
         let mut is_mapped = false;
         for (index, stage) in self.stages.iter().enumerate() {
             let data = if is_mapped { self.data.as_bytes() } else { event.payload() };
-            let (program, metadata) = (&stage.program, &stage.metadata(event));
+            let program = &stage.program;
+            let metadata = &stage.metadata(event);
             let passes = if stage.is_map {
                 program.map_within(data, metadata, &mut self.spare, &mut self.allowance)
             } else {
@@ -292,7 +299,8 @@ impl View {
     }
 
     pub(crate) fn free_result(&mut self) {
-        (self.data, self.spare) = Default::default();
+        self.data = String::new();
+        self.spare = String::new();
     }
 
     /// Frees the output of the maps if it is large. Call this once the event has been used.

@@ -11,8 +11,9 @@ use disruptor_engine::Sequence;
 use disruptor_service::Isolation;
 
 use super::log::{Place, StageId, hash};
+use super::open::Open;
 use super::verdict::{Record, Verdict};
-use super::{Activity, Open, PipelineCrashes, signals};
+use super::{Activity, PipelineCrashes, signals};
 use crate::util::lock;
 
 /// A handler doesn't run again after it has caused this many fatal signals at the same sequence. A failed
@@ -94,7 +95,8 @@ impl Isolation for ServiceCrashes {
     }
 
     fn begin_recovery(&self) -> Result<(), String> {
-        let (mut slot, mut state) = (lock(&self.recovery_slot), lock(&self.open.state));
+        let mut slot = lock(&self.recovery_slot);
+        let mut state = lock(&self.open.state);
         let is_halted = |it: &&Record| it.place == self.recovery() && it.verdict == Verdict::Halted;
         if let Some(Record { kills, .. }) = state.records.iter().find(is_halted) {
             return Err(format!(
@@ -104,7 +106,9 @@ impl Isolation for ServiceCrashes {
         }
         let culprits = state.records.iter().filter(|it| self.is_culprit(it)).map(|it| it.place.sequence);
         self.last_culprit.store(culprits.max().unwrap_or(Sequence::MIN), Ordering::Relaxed);
-        slot.get_or_insert_with(|| self.open.set_marker(&mut state, self.recovery()));
+        if slot.is_none() {
+            *slot = Some(self.open.set_marker(&mut state, self.recovery()));
+        }
         Ok(())
     }
 

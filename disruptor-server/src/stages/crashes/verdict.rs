@@ -25,7 +25,7 @@ const MAX_STAGE_SIGNALS: u32 = 5;
 const KILLS_BEFORE_PAUSE: u32 = 3;
 
 /// Crashes that are further apart than this are unrelated.
-pub(super) const RELATED_SECONDS: u64 = 3_600;
+const RELATED_SECONDS: u64 = 3_600;
 
 /// What a stage does when it reaches the event or activity at which it crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,28 +77,48 @@ pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
     let others = crash.marked.iter().filter(|place| crash.fatal.is_none_or(|fatal| fatal.id != place.id));
     for &place in others.chain(&crash.fatal) {
         let known = records.iter().position(|it| it.place.id == place.id).map(|at| records.swap_remove(at));
-        let stage_signals = known.as_ref().map_or(0, |known| known.stage_signals);
-        let (signals, kills) = known
-            .filter(|known| known.place == place && known.verdict != Verdict::Cleared)
-            .map_or((0, 0), |known| (known.signals, known.kills));
-        let is_culprit = crash.fatal == Some(place);
-        let (signals, stage_signals) =
-            (signals + u32::from(is_culprit), stage_signals + u32::from(is_culprit));
-        let kills = kills + u32::from(crash.fatal.is_none());
-        let needed = if crash.marked == [place] { SIGNALS_WHEN_ALONE } else { SIGNALS_AMONG_OTHERS };
-        let is_proven = is_culprit && signals >= needed;
-        let verdict = if is_proven && place.sequence >= 0 {
-            Verdict::DeadLetter
-        } else if is_proven || is_culprit && stage_signals >= MAX_STAGE_SIGNALS || kills > KILLS_BEFORE_PAUSE
-        {
-            Verdict::Halted
-        } else if kills == KILLS_BEFORE_PAUSE {
-            Verdict::Paused
-        } else {
-            Verdict::Suspect
-        };
-        records.push(Record { place, verdict, signals, kills, stage_signals, time: now });
+        let mut record =
+            Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
+        if let Some(known) = known {
+            record.stage_signals = known.stage_signals;
+            if known.place == place && known.verdict != Verdict::Cleared {
+                record.signals = known.signals;
+                record.kills = known.kills;
+            }
+        }
+        if crash.fatal == Some(place) {
+            record.signals += 1;
+            record.stage_signals += 1;
+        } else if crash.fatal.is_none() {
+            record.kills += 1;
+        }
+        record.verdict = decide(&record, crash);
+        records.push(record);
     }
+}
+
+/// Returns the verdict on a record whose counts include this crash.
+fn decide(record: &Record, crash: &Crash) -> Verdict {
+    let Record { place, signals, kills, stage_signals, .. } = *record;
+    let is_culprit = crash.fatal == Some(place);
+    let needed = if crash.marked == [place] { SIGNALS_WHEN_ALONE } else { SIGNALS_AMONG_OTHERS };
+    let is_proven = is_culprit && signals >= needed;
+    let crashes_often = is_culprit && stage_signals >= MAX_STAGE_SIGNALS;
+    if is_proven && place.sequence >= 0 {
+        Verdict::DeadLetter
+    } else if is_proven || crashes_often || kills > KILLS_BEFORE_PAUSE {
+        Verdict::Halted
+    } else if kills == KILLS_BEFORE_PAUSE {
+        Verdict::Paused
+    } else {
+        Verdict::Suspect
+    }
+}
+
+/// Returns the number of related crashes in a row, including this one.
+pub(super) fn consecutive_crashes(crash: &Crash, now: u64) -> u64 {
+    let is_related = now.saturating_sub(crash.started) < RELATED_SECONDS;
+    if is_related { crash.earlier_crashes.saturating_add(1) } else { 1 }
 }
 
 #[cfg(test)]
@@ -123,7 +143,8 @@ mod tests {
 
     #[test]
     fn a_second_signal_proves_guilt_only_if_the_stage_ran_alone() {
-        let (own, other) = (at(1, 7), at(2, 3));
+        let own = at(1, 7);
+        let other = at(2, 3);
         assert_eq!(verdicts(1, &[(Some(own), &[]), (Some(own), &[own])]), [Suspect, DeadLetter]);
         let both = [own, other];
         let together = [(Some(own), &both[..]); 3];

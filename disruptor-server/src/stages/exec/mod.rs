@@ -14,13 +14,14 @@ use disruptor_engine::{Event, Outcome, Sequence};
 use serde_json::value::RawValue;
 
 use super::deliveries::Deliveries;
+use super::delivery::Replacement;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::{Check, Context, Environment, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
 use process::{Program, Trouble};
 
 /// How long to wait for a new program to start reading its input. After this time, events are sent anyway.
-const USUAL_START: Duration = Duration::from_secs(1);
+const USUAL_START_TIME: Duration = Duration::from_secs(1);
 
 struct Exec {
     stage: ExecStage,
@@ -65,8 +66,9 @@ impl<'a> Kind<'a> for &'a ExecStage {
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
-        let (stage, environment, source) =
-            (ExecStage::clone(self), context.environment.clone(), context.source());
+        let stage = ExecStage::clone(self);
+        let environment = context.environment.clone();
+        let source = context.source();
         let recipe = Recipe::new(move || Ok(Exec::new(stage.clone(), &environment, source.clone())));
         Recipe { attempts: self.attempts, ..recipe }
     }
@@ -103,7 +105,7 @@ impl Exec {
             Some(program) => program,
             none => {
                 let program = none.insert(Program::start(&self.stage.program, &self.command)?);
-                let limit = if self.starts_slowly { self.stage.timeout.0 } else { USUAL_START };
+                let limit = if self.starts_slowly { self.stage.timeout.0 } else { USUAL_START_TIME };
                 program.skip_banner(limit, self.starts_slowly)?;
                 program
             }
@@ -179,7 +181,7 @@ impl Handler for Exec {
         self.events.push(event.sequence);
         if let Some(to) = &self.stage.to {
             // Add the event with empty data for now. The program's response replaces the data later.
-            self.deliveries.add(to, event, Some((&[], false)));
+            self.deliveries.add_without_data(to, event);
         }
         Ok(Taken::Passed)
     }
@@ -201,8 +203,14 @@ impl Handler for Exec {
             // such as `error`.
             let refusal = refusal(answer, self.stage.to.is_some() || answer == line.trim_ascii());
             let is_published = refusal.is_none() && !answer.is_empty() && answer != b"null";
-            published.push(is_published.then(|| (answer.to_vec(), is_value(answer))));
-            self.refused.extend(refusal.map(|refusal| (*sequence, refusal)));
+            if is_published {
+                published.push(Some(Replacement { data: answer.to_vec(), is_json: is_value(answer) }));
+            } else {
+                published.push(None);
+            }
+            if let Some(refusal) = refusal {
+                self.refused.push((*sequence, refusal));
+            }
         }
         if let Some(to) = &self.stage.to {
             self.deliveries.replace(to, published);
@@ -218,10 +226,8 @@ impl Handler for Exec {
     /// Fails if the program has written an extra line since the last batch. The next batch would detect that
     /// too, but there may be no next batch.
     fn sync(&mut self) -> Result<(), Failure> {
-        self.program
-            .as_mut()
-            .map_or(Ok(()), Program::check_quiet)
-            .map_err(|trouble| self.end_program(trouble))
+        let Some(program) = &mut self.program else { return Ok(()) };
+        program.check_quiet().map_err(|trouble| self.end_program(trouble))
     }
 
     fn must_store(&self) -> bool {

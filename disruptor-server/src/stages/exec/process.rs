@@ -34,7 +34,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a non-JSON line is treated as a possible log line, if [`Reader`] can't detect whether the program
 /// is waiting for input.
-const SUSPICION: Duration = Duration::from_secs(1);
+const SUSPICION_TIME: Duration = Duration::from_secs(1);
 
 /// How long to search for a [`Reader`] after the first responses, if the program was slow to start.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(100);
@@ -68,8 +68,10 @@ pub(super) struct Program {
     answers: Vec<u8>,
     /// The last bytes of the program's stderr.
     said: Vec<u8>,
-    /// The total number of bytes written to the program: now, and before the current batch.
-    written: (u64, u64),
+    /// The total number of bytes written to the program.
+    written_bytes: u64,
+    /// The part of `written_bytes` that precedes the current batch.
+    earlier_bytes: u64,
     /// The thread that reads the input, if one was seen.
     reader: Option<Reader>,
     /// Whether the program may still have been starting when it received the current lines.
@@ -84,6 +86,13 @@ enum Arrival {
     Nothing,
     Some,
     End,
+}
+
+/// How far a batch had got when its last response arrived.
+struct Exchange {
+    sent_bytes: usize,
+    answered_lines: usize,
+    answered_bytes: usize,
 }
 
 impl Program {
@@ -107,10 +116,9 @@ impl Program {
             .process_group(0)
             .spawn()
             .map_err(broken)?;
-        let (input, output, errors) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let (Some(input), Some(output), Some(errors)) = (input, output, errors) else {
-            unreachable!("all three were asked for");
-        };
+        let input = child.stdin.take().expect("it is piped");
+        let output = child.stdout.take().expect("it is piped");
+        let errors = child.stderr.take().expect("it is piped");
         for set in [
             fcntl_setfl(&input, OFlags::NONBLOCK),
             fcntl_setfl(&output, OFlags::NONBLOCK),
@@ -126,7 +134,8 @@ impl Program {
             errors,
             answers: Vec::new(),
             said: Vec::new(),
-            written: (0, 0),
+            written_bytes: 0,
+            earlier_bytes: 0,
             reader: None,
             may_be_starting: true,
             answers_text: false,
@@ -142,7 +151,8 @@ impl Program {
             if self.answers.is_empty() {
                 break;
             }
-            let (name, banner) = (&self.name, quote(&std::mem::take(&mut self.answers)));
+            let name = &self.name;
+            let banner = quote(&std::mem::take(&mut self.answers));
             log(format_args!("ignoring {banner}, which the program `{name}` wrote before its first event"));
             if Instant::now() >= deadline {
                 break;
@@ -161,7 +171,8 @@ impl Program {
     /// Reports that the program wrote too many lines. `may_be_old` means that one of the lines may be the
     /// response to an earlier event.
     fn surplus(&self, may_be_old: bool) -> Trouble {
-        let (name, output) = (&self.name, quote(&self.answers));
+        let name = &self.name;
+        let output = quote(&self.answers);
         let reason = format!(
             "the program `{name}` was stopped: it wrote more lines than it received, including {output}; \
              only responses may go to its standard output"
@@ -226,62 +237,81 @@ impl Program {
         if !self.may_be_starting {
             self.check_quiet()?;
         }
-        let may_be_behind = self.reader.is_none() && self.written.0 > 0;
-        self.written.1 = self.written.0;
-        let (mut sent, mut answered, mut searched) = (0, 0, 0);
-        let mut deadline = Instant::now() + timeout;
-        while answered < count {
-            sent += self.write(&lines[sent..])?;
-            let arrival = self.read()?;
-            let new = memchr::memchr_iter(b'\n', &self.answers[searched..]).count();
-            searched = self.answers.len();
-            if new > 0 {
-                answered += new;
-                deadline = Instant::now() + timeout;
-            } else if arrival == Arrival::End {
-                return Err(self.ended());
-            } else if arrival == Arrival::Nothing && !self.wait(sent < lines.len(), deadline)? {
-                let reason = format!("it hasn't responded for {}", humantime::format_duration(timeout));
-                return Err(if self.has_read_any() {
-                    self.failed(&format!("{reason}; does it flush its output after each line?"))
-                } else {
-                    let text = format!("the program `{}` doesn't read its input: {reason}", self.name);
-                    Trouble::Broken(text + "; raise `timeout` if it takes that long to start")
-                });
-            }
-            if self.answers.len() > MAX_ANSWER_BYTES {
-                return Err(self.failed(&format!("its response exceeds {} MiB", MAX_ANSWER_BYTES >> 20)));
-            }
-        }
+        let may_be_behind = self.reader.is_none() && self.written_bytes > 0;
+        self.earlier_bytes = self.written_bytes;
+        let Exchange { sent_bytes, answered_lines, answered_bytes } = self.exchange(lines, count, timeout)?;
         // The input counts as read once the program has started on the last line. A streaming JSON parser may
         // respond without reading the final newline.
         let last_line =
             lines.len() - memchr::memrchr(b'\n', &lines[..lines.len() - 1]).map_or(0, |end| end + 1);
-        let has_read_all = sent == lines.len() && self.unread() < last_line as u64;
+        let has_read_all = sent_bytes == lines.len() && self.unread() < last_line as u64;
         let mut answers: Vec<_> = self.answers.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
-        if answered > count || answers.pop().is_some_and(|rest| !rest.is_empty()) {
+        if answered_lines > count || answers.pop().is_some_and(|rest| !rest.is_empty()) {
             return Err(self.surplus(may_be_behind));
         }
-        let is_text = |answer: &Vec<u8>| !answer.trim_ascii().is_empty() && !is_value(answer.trim_ascii());
-        let limit = if self.reader.is_some() || !has_read_all {
-            timeout
-        } else if !self.answers_text && answers.iter().any(is_text) {
-            self.answers_text = true;
-            SUSPICION.min(timeout)
-        } else if self.may_be_starting {
-            SEARCH_TIMEOUT
-        } else {
-            Duration::ZERO
-        };
+        let limit = self.settle_time(&answers, has_read_all, timeout);
         if !limit.is_zero() {
             self.settle(Instant::now() + limit)?;
         }
-        if self.answers.len() > searched || sent < lines.len() || !has_read_all && self.unread() > 0 {
+        let has_said_more = self.answers.len() > answered_bytes;
+        if has_said_more || sent_bytes < lines.len() || !has_read_all && self.unread() > 0 {
             return Err(self.surplus(may_be_behind));
         }
         self.answers.clear();
         self.may_be_starting = false;
         Ok(answers)
+    }
+
+    /// Writes and reads in turns, until at least `count` lines have arrived.
+    fn exchange(&mut self, lines: &[u8], count: usize, timeout: Duration) -> Result<Exchange, Trouble> {
+        let mut sent_bytes = 0;
+        let mut answered_lines = 0;
+        let mut answered_bytes = 0;
+        let mut deadline = Instant::now() + timeout;
+        while answered_lines < count {
+            sent_bytes += self.write(&lines[sent_bytes..])?;
+            let arrival = self.read()?;
+            let new = memchr::memchr_iter(b'\n', &self.answers[answered_bytes..]).count();
+            answered_bytes = self.answers.len();
+            if new > 0 {
+                answered_lines += new;
+                deadline = Instant::now() + timeout;
+            } else if arrival == Arrival::End {
+                return Err(self.ended());
+            } else if arrival == Arrival::Nothing && !self.wait(sent_bytes < lines.len(), deadline)? {
+                return Err(self.timed_out(timeout));
+            }
+            if self.answers.len() > MAX_ANSWER_BYTES {
+                return Err(self.failed(&format!("its response exceeds {} MiB", MAX_ANSWER_BYTES >> 20)));
+            }
+        }
+        Ok(Exchange { sent_bytes, answered_lines, answered_bytes })
+    }
+
+    fn timed_out(&self, timeout: Duration) -> Trouble {
+        let reason = format!("it hasn't responded for {}", humantime::format_duration(timeout));
+        if self.has_read_any() {
+            self.failed(&format!("{reason}; does it flush its output after each line?"))
+        } else {
+            let text = format!("the program `{}` doesn't read its input: {reason}", self.name);
+            Trouble::Broken(text + "; raise `timeout` if it takes that long to start")
+        }
+    }
+
+    /// Decides how long to watch for a stray line before these responses are accepted. Only the first
+    /// responses that aren't JSON are suspected.
+    fn settle_time(&mut self, answers: &[Vec<u8>], has_read_all: bool, timeout: Duration) -> Duration {
+        let is_text = |answer: &Vec<u8>| !answer.trim_ascii().is_empty() && !is_value(answer.trim_ascii());
+        if self.reader.is_some() || !has_read_all {
+            timeout
+        } else if !self.answers_text && answers.iter().any(is_text) {
+            self.answers_text = true;
+            SUSPICION_TIME.min(timeout)
+        } else if self.may_be_starting {
+            SEARCH_TIMEOUT
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Writes as much as the pipe accepts without blocking, and returns the number of bytes.
@@ -292,7 +322,7 @@ impl Program {
         }
         match input.write(bytes) {
             Ok(written) => {
-                self.written.0 += written as u64;
+                self.written_bytes += written as u64;
                 Ok(written)
             }
             Err(error) if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) => Ok(0),
@@ -333,7 +363,7 @@ impl Program {
         }
         let mut pipes =
             vec![PollFd::new(&self.output, PollFlags::IN), PollFd::new(&self.errors, PollFlags::IN)];
-        if let Some(input) = self.input.as_ref().filter(|_| writes) {
+        if writes && let Some(input) = &self.input {
             pipes.push(PollFd::new(input, PollFlags::OUT));
         }
         // The next read detects any error on the pipes.
@@ -371,8 +401,7 @@ impl Program {
     /// Whether the program has read any of the current lines. If it hasn't, the lines can't have caused the
     /// failure.
     fn has_read_any(&self) -> bool {
-        let (written, before) = self.written;
-        written.saturating_sub(self.unread()) > before
+        self.written_bytes.saturating_sub(self.unread()) > self.earlier_bytes
     }
 
     fn last_words(&self) -> String {

@@ -23,7 +23,9 @@ impl Reader {
         let pipe = format!("pipe:[{pipe}]");
         let find_in = |process: u32| {
             let directory = Path::new("/proc").join(process.to_string());
-            fs::read_link(directory.join("fd/0")).ok().filter(|input| input == Path::new(&pipe))?;
+            if fs::read_link(directory.join("fd/0")).ok()? != Path::new(&pipe) {
+                return None;
+            }
             let threads = fs::read_dir(directory.join("task")).ok()?.flatten();
             let calls = threads.filter_map(|thread| File::open(thread.path().join("syscall")).ok());
             calls.map(Self).find(Self::is_reading)

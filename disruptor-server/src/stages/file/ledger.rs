@@ -2,8 +2,8 @@
 //! this list.
 //!
 //! The ledger has one line of JSON per file, oldest first. A line holds the `sequence` and `time` of the
-//! file's first event, the `suffix` of the file's name, and a `checksum` of these. A file belongs to the stage only while it is
-//! empty or begins with the recorded event.
+//! file's first event, the `suffix` of the file's name, and a `checksum` of these. A file belongs to the
+//! stage only while it is empty or begins with the recorded event.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -103,6 +103,13 @@ pub(super) struct Ledger {
     entries: Vec<Entry>,
 }
 
+/// The files that may belong to a stage, oldest first.
+struct Candidates {
+    entries: Vec<Entry>,
+    /// Whether they come from an intact ledger, and not from a search.
+    is_listed: bool,
+}
+
 impl Ledger {
     /// Reads the ledger, or creates a new one. `is_in_stream` returns whether the pipeline contains an event,
     /// or `None` if retention has removed the event's sequence.
@@ -112,24 +119,12 @@ impl Ledger {
     ) -> io::Result<Self> {
         let mut ledger = Self { location, entries: Vec::new() };
         ledger.create_directory()?;
-        let (candidates, is_listed) = match fs::read(&ledger.location.ledger) {
-            Ok(text) => {
-                let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-                let intact: Vec<_> = lines.clone().filter_map(Entry::decode).collect();
-                // A crash, too, can leave the last line incomplete.
-                if intact.len() == lines.count() { (intact, true) } else { (ledger.rebuild(intact)?, false) }
-            }
-            Err(_) if files::check_not_lost(&ledger.location.ledger).is_err() => {
-                (ledger.rebuild(Vec::new())?, false)
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => (ledger.unlisted()?, false),
-            Err(error) => return Err(error),
-        };
+        let Candidates { entries, is_listed } = ledger.candidates()?;
         // Keep only the entries whose first event is in this stream. That excludes files from an earlier
         // pipeline of the same name, and files whose events were lost in a failover. If retention has removed
         // an entry's event, keep the entry if it comes from the ledger, lies in the stage's own directory, or
         // precedes an entry that was kept.
-        for entry in candidates.into_iter().rev() {
+        for entry in entries.into_iter().rev() {
             let has_newer = !ledger.entries.is_empty();
             let is_likely = has_newer || is_listed || ledger.location.is_private;
             if is_listed && has_newer || is_in_stream(&entry.first)?.unwrap_or(is_likely) {
@@ -147,6 +142,24 @@ impl Ledger {
 
     pub(super) fn directory(&self) -> &Path {
         &self.location.directory
+    }
+
+    fn candidates(&self) -> io::Result<Candidates> {
+        let found = match fs::read(&self.location.ledger) {
+            Ok(text) => {
+                let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+                let intact: Vec<_> = lines.clone().filter_map(Entry::decode).collect();
+                if intact.len() == lines.count() {
+                    return Ok(Candidates { entries: intact, is_listed: true });
+                }
+                // A crash, too, can leave the last line incomplete.
+                self.rebuild(intact)?
+            }
+            Err(_) if files::check_not_lost(&self.location.ledger).is_err() => self.rebuild(Vec::new())?,
+            Err(error) if error.kind() == ErrorKind::NotFound => self.unlisted()?,
+            Err(error) => return Err(error),
+        };
+        Ok(Candidates { entries: found, is_listed: false })
     }
 
     /// Returns the files that a stage without a ledger may have written.
@@ -178,7 +191,9 @@ impl Ledger {
         let mut entries = Vec::new();
         for name in self.names()?.iter().filter(|name| after_sequence(name) == Some(&end)) {
             let first = head(&self.directory().join(name))?.and_then(|head| Stamp::of_line(&head));
-            entries.extend(first.map(|first| Entry { first, suffix: suffix.to_owned() }));
+            if let Some(first) = first {
+                entries.push(Entry { first, suffix: suffix.to_owned() });
+            }
         }
         entries.sort_by_key(|entry| entry.first.sequence);
         Ok(entries)
@@ -201,7 +216,7 @@ impl Ledger {
     /// Returns the newest file, if it is still there.
     pub(super) fn newest(&self) -> io::Result<Option<PathBuf>> {
         let Some(entry) = self.entries.last() else { return Ok(None) };
-        Ok(self.is_there(entry)?.then(|| self.path(entry)))
+        if self.is_there(entry)? { Ok(Some(self.path(entry))) } else { Ok(None) }
     }
 
     /// Returns the files that may contain `sequence` or later events, oldest first.
@@ -224,8 +239,10 @@ impl Ledger {
         // file systems have no locks, but `create_new` still fails if the name is taken.
         let directory = File::open(self.directory())?;
         let _ = directory.lock();
-        let suffix =
-            self.entries.last().map_or_else(|| self.free_suffix(), |last| Ok(last.suffix.clone()))?;
+        let suffix = match self.entries.last() {
+            Some(last) => last.suffix.clone(),
+            None => self.free_suffix()?,
+        };
         let mut entry = Entry { first, suffix };
         match fs::symlink_metadata(self.path(&entry)) {
             Ok(found) if found.len() == 0 && self.entries.contains(&entry) => {
@@ -243,7 +260,8 @@ impl Ledger {
 
     /// Returns a suffix that no file in the directory uses, including compressed and rotated files.
     fn free_suffix(&self) -> io::Result<String> {
-        let (names, owner) = (self.names()?, &self.location.owner);
+        let names = self.names()?;
+        let owner = &self.location.owner;
         let is_free = |suffix: &String| {
             let end = format!("{suffix}{EXTENSION}");
             !names.iter().filter_map(|name| after_sequence(name)).any(|rest| rest.starts_with(&end))
@@ -257,7 +275,8 @@ impl Ledger {
     }
 
     fn add(&mut self, entry: Entry) -> io::Result<()> {
-        let (listed, line) = (self.entries.len(), entry.encode()?);
+        let listed = self.entries.len();
+        let line = entry.encode()?;
         self.entries.retain(|known| *known != entry);
         self.entries.push(entry);
         // Checking only when the count is a power of two keeps the amortized cost per file constant.
@@ -279,7 +298,9 @@ impl Ledger {
         if old == 0 {
             return Ok(());
         }
-        self.entries[..old].iter().try_for_each(|entry| fs::remove_file(self.path(entry)))?;
+        for entry in &self.entries[..old] {
+            fs::remove_file(self.path(entry))?;
+        }
         self.entries.drain(..old);
         self.save()
     }
@@ -314,8 +335,11 @@ fn after_sequence(name: &str) -> Option<&str> {
 
 /// Opens a file for reading. Returns `None` if it is gone, isn't a plain file, or belongs to another user.
 pub(super) fn open_plain(path: &Path) -> io::Result<Option<File>> {
-    let opened =
-        fs::symlink_metadata(path).and_then(|found| found.is_file().then(|| File::open(path)).transpose());
+    let opened = match fs::symlink_metadata(path) {
+        Ok(found) if found.is_file() => File::open(path).map(Some),
+        Ok(_) => Ok(None),
+        Err(error) => Err(error),
+    };
     match opened {
         Err(error) if [ErrorKind::NotFound, ErrorKind::PermissionDenied].contains(&error.kind()) => Ok(None),
         opened => opened,

@@ -21,7 +21,7 @@ use crate::lines::{Frame, Writer};
 use crate::util::lock;
 use disruptor_api::{FileStage, Secret};
 use ledger::{Ledger, Location, Stamp};
-use recovery::{Search, find_end};
+use recovery::{End, Search, find_end};
 
 /// The maximum number of events in one write.
 const MAX_BATCH_EVENTS: usize = 1_024;
@@ -32,7 +32,8 @@ impl<'a> Kind<'a> for &'a FileStage {
     }
 
     fn check(&self, check: &mut Check<'_>) {
-        if let (Some(directory), Some(permissions)) = (&self.directory, check.permissions())
+        if let Some(directory) = &self.directory
+            && let Some(permissions) = check.permissions()
             && !permissions.allows_directory(Path::new(directory))
         {
             let help = "leave `directory` out, or let the operator add it to `allow.directories` in \
@@ -46,7 +47,8 @@ impl<'a> Kind<'a> for &'a FileStage {
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
-        let (location, stage) = (locate(self, context), FileStage::clone(self));
+        let location = locate(self, context);
+        let stage = FileStage::clone(self);
         let events = Mutex::new(context.stream.consumer(Start::Live));
         Recipe::new(move || {
             Files::open(location.clone(), &stage, &mut lock(&events)).map_err(|error| {
@@ -69,7 +71,8 @@ impl<'a> Kind<'a> for &'a FileStage {
 }
 
 fn locate(stage: &FileStage, context: &Context<'_>) -> Location {
-    let (name, own) = (context.name, context.directory.join("files"));
+    let name = context.name;
+    let own = context.directory.join("files");
     let owner = format!("{}.{name}", context.definition.name);
     let directory = stage.directory.as_ref().map_or_else(|| own.join(name), PathBuf::from);
     let ledger = if stage.directory.is_some() && context.definition.is_replicated() {
@@ -96,7 +99,7 @@ fn is_in_stream(events: &mut Consumer, stamp: &Stamp) -> io::Result<Option<bool>
 
 struct Files {
     ledger: Ledger,
-    rotate: u64,
+    rotate_bytes: u64,
     keep: Option<u32>,
     /// Whether a file was created since old files were last removed, so that the limit `keep` must be applied
     /// again.
@@ -130,7 +133,7 @@ impl Current {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
             opened => opened?,
         };
-        let (length, last) = find_end(&file)?;
+        let End { length, last } = find_end(&file)?;
         if last.is_some() || length == 0 {
             file.set_len(length)?;
         }
@@ -140,7 +143,8 @@ impl Current {
 
     /// Whether the file still has its original name, and its length matches what the stage wrote.
     fn is_untouched(&self) -> io::Result<bool> {
-        let (own, named) = (self.file.metadata()?, fs::symlink_metadata(&self.path));
+        let own = self.file.metadata()?;
+        let named = fs::symlink_metadata(&self.path);
         Ok(named.is_ok_and(|it| (it.dev(), it.ino(), it.len()) == (own.dev(), own.ino(), self.length)))
     }
 
@@ -159,11 +163,16 @@ impl Files {
         // Seek away from the old events, so that the consumer closes their segment and retention can remove
         // it.
         events.seek(Start::Live).map_err(io::Error::other)?;
-        let current = ledger.newest()?.map(Current::resume).transpose()?.flatten();
+        let current = match ledger.newest()? {
+            Some(path) => Current::resume(path)?,
+            None => None,
+        };
+        let last = current.as_ref().map(|current| current.last);
+        tracing::debug!(directory = %ledger.directory().display(), last, "a file stage has opened its files");
         Ok(Self {
-            written: current.as_ref().map_or(Sequence::MAX, |current| current.last),
+            written: last.unwrap_or(Sequence::MAX),
             ledger,
-            rotate: stage.rotate.0,
+            rotate_bytes: stage.rotate.0,
             keep: stage.keep,
             has_new_file: true,
             current,
@@ -197,13 +206,18 @@ impl Files {
     /// Whether the lines in the buffer can follow those in the current file.
     fn can_append(&self, first: Sequence) -> bool {
         self.current.as_ref().is_some_and(|current| {
-            current.length < self.rotate && current.last < first && current.is_untouched().unwrap_or(false)
+            current.length < self.rotate_bytes
+                && current.last < first
+                && current.is_untouched().unwrap_or(false)
         })
     }
 
     fn write(&mut self, first: Stamp) -> io::Result<()> {
         let current = match &mut self.current {
-            Some(current) => current,
+            Some(current) => {
+                assert!(current.last < first.sequence, "a search relies on ascending events in each file");
+                current
+            }
             none => {
                 let (file, path) = self.ledger.create(first)?;
                 self.has_new_file = true;
@@ -232,7 +246,7 @@ impl Handler for Files {
 
     fn is_full(&self) -> bool {
         let length = self.current.as_ref().map_or(0, |current| current.length);
-        let room = if length < self.rotate { self.rotate - length } else { self.rotate };
+        let room = if length < self.rotate_bytes { self.rotate_bytes - length } else { self.rotate_bytes };
         self.buffer.len() as u64 >= room.min(MAX_BATCH_BYTES as u64)
     }
 
@@ -245,7 +259,8 @@ impl Handler for Files {
     }
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
-        let (sequence, start) = (event.sequence, self.buffer.len());
+        let sequence = event.sequence;
+        let start = self.buffer.len();
         self.writer.write(event, &mut self.buffer);
         if sequence <= self.written && self.has_line(sequence, start).map_err(|error| self.failed(&error))? {
             self.buffer.truncate(start);
@@ -265,7 +280,9 @@ impl Handler for Files {
             self.current = None;
         }
         self.write(first).map_err(|error| self.failed(&error))?;
-        if let Some(keep) = self.keep.filter(|_| self.has_new_file) {
+        if self.has_new_file
+            && let Some(keep) = self.keep
+        {
             self.ledger.remove_old(keep.max(1) as usize).map_err(|error| {
                 let directory = self.ledger.directory().display();
                 Failure::Wait(format!("cannot remove old files from {directory}: {error}"))

@@ -1,4 +1,9 @@
 //! Determines what a stage wrote before a crash, so that no event is written twice.
+//!
+//! The stage's position is stored after its lines are synced, so the files may be ahead of the position. The
+//! stage first cuts off an incomplete last line ([`find_end`]). It then skips each event whose exact line is
+//! in its files ([`Search`]). The sequence alone would prove nothing, because a failover may have replaced
+//! the event.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -55,13 +60,19 @@ impl Search {
     }
 }
 
-/// Returns the length up to which a file has complete lines, and the event of the last one.
-pub(super) fn find_end(file: &File) -> io::Result<(u64, Option<Stamp>)> {
+/// Where the complete lines of a file end.
+pub(super) struct End {
+    pub(super) length: u64,
+    /// The event of the last complete line, if that line is an event.
+    pub(super) last: Option<Stamp>,
+}
+
+pub(super) fn find_end(file: &File) -> io::Result<End> {
     let end = line_start(file, file.metadata()?.len())?;
     let start = line_start(file, end.saturating_sub(1))?;
     let mut line = vec![0; (end - start).min(BLOCK_BYTES) as usize];
     file.read_exact_at(&mut line, start)?;
-    Ok((end, Stamp::of_line(&line)))
+    Ok(End { length: end, last: Stamp::of_line(&line) })
 }
 
 /// Returns the offset after the last newline before `end`, or 0 if there is no newline.

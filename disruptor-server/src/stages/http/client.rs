@@ -85,8 +85,9 @@ impl Client {
         body: &[u8],
     ) -> Result<Response<Vec<u8>>, Error> {
         let mut request = Request::new(body);
-        (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
-            (Method::POST, url.clone(), headers);
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = url.clone();
+        *request.headers_mut() = headers;
         let sent = self.agent.run(request);
         let mut state = lock(&self.state);
         let State { verifies, is_connecting } = *state;

@@ -38,14 +38,21 @@ pub(super) struct Concurrent {
     link: Link,
     schedule: Schedule,
     pool: Pool,
-    /// The unfinished events, each with the memory that it uses.
-    requests: BTreeMap<Sequence, (Arc<Request>, usize)>,
+    requests: BTreeMap<Sequence, Unfinished>,
+    /// The memory that all unfinished events use.
     bytes: usize,
     memory: Reservation,
     /// The last event that has finished.
     last_finished: Sequence,
     /// Whether the last request couldn't get a thread.
     lacks_thread: bool,
+}
+
+/// An event that is neither delivered nor a dead letter yet.
+struct Unfinished {
+    request: Arc<Request>,
+    /// The memory that the event uses.
+    bytes: usize,
 }
 
 impl Concurrent {
@@ -81,12 +88,15 @@ impl Concurrent {
 
     /// Records the results that arrive within `timeout`.
     fn collect(&mut self, timeout: Duration, reports: &mut Vec<Report>) {
-        let (results, now) = (self.pool.results(timeout), Instant::now());
+        let results = self.pool.results(timeout);
+        let now = Instant::now();
         for (sequence, result) in results {
             let report = self.schedule.record(sequence, result, now);
             if !matches!(report, Report::Failed(_)) {
-                let (request, bytes) = self.requests.remove(&sequence).expect("it was in flight");
-                (self.bytes, self.last_finished) = (self.bytes - bytes, self.last_finished.max(sequence));
+                let Unfinished { request, bytes } =
+                    self.requests.remove(&sequence).expect("it was in flight");
+                self.bytes -= bytes;
+                self.last_finished = self.last_finished.max(sequence);
                 if report == Report::Handled(sequence) {
                     // The clock may have been set back.
                     self.link.progress.measure(request.published.elapsed().unwrap_or_default(), 1);
@@ -103,7 +113,7 @@ impl Concurrent {
             if sequence >= end {
                 return false;
             }
-            let is_started = self.pool.start(&self.requests[&sequence].0).unwrap_or_else(|error| {
+            let is_started = self.pool.start(&self.requests[&sequence].request).unwrap_or_else(|error| {
                 self.link
                     .progress
                     .set_error(system::explain(&format_args!("cannot start a thread: {error}")));
@@ -138,11 +148,10 @@ impl Handler for Concurrent {
         if !self.make_room(bytes) {
             return Ok(Taken::Deferred);
         }
-        let (sequence, body) = (event.sequence, event.payload().to_vec());
-        self.requests.insert(
-            sequence,
-            (Arc::new(Request { sequence, published: event.time(), headers, body }), bytes),
-        );
+        let sequence = event.sequence;
+        let body = event.payload().to_vec();
+        let request = Arc::new(Request { sequence, published: event.time(), headers, body });
+        self.requests.insert(sequence, Unfinished { request, bytes });
         self.bytes += bytes;
         self.schedule.add(sequence, event.key());
         Ok(Taken::Passed)
@@ -176,7 +185,8 @@ impl Handler for Concurrent {
     /// Waits for the requests in flight, and sends the events that are older than a finished event. Otherwise
     /// the position would stay behind finished events, and the stage would send them again.
     fn drain(&mut self) -> Vec<Report> {
-        let (deadline, mut reports) = (Instant::now() + DRAIN_TIMEOUT, Vec::new());
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        let mut reports = Vec::new();
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             self.dispatch(self.last_finished);
             if self.schedule.in_flight() == 0 {
@@ -188,7 +198,8 @@ impl Handler for Concurrent {
         self.schedule.clear();
         self.requests.clear();
         self.memory.resize(0);
-        (self.bytes, self.last_finished) = (0, -1);
+        self.bytes = 0;
+        self.last_finished = -1;
         reports
     }
 }

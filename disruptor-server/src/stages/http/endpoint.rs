@@ -127,7 +127,8 @@ fn secrets(stage: &HttpStage) -> Vec<String> {
 /// Returns the failure that an unsuccessful response maps to.
 fn refusal(response: &Response<Vec<u8>>, secrets: &[String]) -> Failure {
     let mask = |text: &str| secrets.iter().fold(text.to_owned(), |text, it| text.replace(it, Secret::HIDDEN));
-    let (status, delay) = (response.status(), retry_after(response.headers()));
+    let status = response.status();
+    let delay = retry_after(response.headers());
     let body: String =
         mask(&String::from_utf8_lossy(response.body())).trim().chars().take(MAX_QUOTED_CHARS).collect();
     let reason = format!("the target answered {status}{}{body}", if body.is_empty() { "" } else { ": " });
@@ -157,7 +158,8 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
     let date = |name| httpdate::parse_http_date(text(name)?).ok();
     let seconds = match text(RETRY_AFTER)?.parse::<f64>() {
-        Ok(seconds) => Some(seconds).filter(|seconds| *seconds >= 0.0)?,
+        Ok(seconds) if seconds >= 0.0 => seconds,
+        Ok(_) => return None,
         Err(_) => {
             // The target's clock may differ from ours.
             let now = date(DATE).unwrap_or_else(SystemTime::now);

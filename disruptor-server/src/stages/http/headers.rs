@@ -8,7 +8,7 @@ use ureq::http::{HeaderName, HeaderValue};
 
 use super::signature::ID;
 use crate::content::{self, content_type, has_attributes};
-use crate::stages::deliveries::delivery_id;
+use crate::stages::delivery::delivery_id;
 
 const FIRST: HeaderName = HeaderName::from_static("disruptor-sequence");
 const LAST: HeaderName = HeaderName::from_static("disruptor-last-sequence");
@@ -33,6 +33,19 @@ pub(super) fn is_overridable(name: &HeaderName) -> bool {
     *name != FIRST && *name != LAST
 }
 
+/// The events of a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Events {
+    first: Sequence,
+    last: Sequence,
+}
+
+impl Events {
+    pub(super) fn only(sequence: Sequence) -> Self {
+        Self { first: sequence, last: sequence }
+    }
+}
+
 /// The headers that differ between the requests of a stage.
 pub(super) struct EventHeaders(Vec<(HeaderName, HeaderValue)>);
 
@@ -46,16 +59,17 @@ impl EventHeaders {
             None if has_attributes(event) => None,
             None => Some(HeaderValue::from_static("application/octet-stream")),
         };
-        let mut headers = Self::common((event.sequence, event.sequence), identity(source, event), media);
+        let mut headers = Self::common(Events::only(event.sequence), identity(source, event), media);
         let own =
             [("disruptor-key", event.key()), ("disruptor-kind", event.kind()), ("disruptor-id", event.id())];
         let own = own.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)));
         // The HTTP binding of CloudEvents sends this attribute as `Content-Type`, without percent-encoding.
         let mut attributes: Vec<_> =
-            event.attributes().filter(|it| it.0 != Attributes::CONTENT_TYPE).collect();
+            event.attributes().filter(|(name, _)| *name != Attributes::CONTENT_TYPE).collect();
         attributes.sort_by_key(|(name, _)| !REQUIRED_ATTRIBUTES.contains(name));
         let texts = attributes.into_iter().map(|(name, text)| (format!("ce-{name}"), text)).chain(own);
-        let (mut room, mut omitted) = (MAX_TEXT_BYTES, Vec::new());
+        let mut room = MAX_TEXT_BYTES;
+        let mut omitted = Vec::new();
         for (name, text) in texts {
             let value = utf8_percent_encode(text, ENCODED).to_string();
             match (room.checked_sub(name.len() + value.len()), name.parse(), value.parse()) {
@@ -66,18 +80,20 @@ impl EventHeaders {
                 _ => omitted.push(name),
             }
         }
-        if !omitted.is_empty() {
-            headers.0.extend(omitted.join(", ").parse().ok().map(|names| (OMITTED, names)));
+        if !omitted.is_empty()
+            && let Ok(names) = omitted.join(", ").parse()
+        {
+            headers.0.push((OMITTED, names));
         }
         headers
     }
 
-    fn common((first, last): (Sequence, Sequence), identity: Sha256, media: Option<HeaderValue>) -> Self {
+    fn common(events: Events, identity: Sha256, media: Option<HeaderValue>) -> Self {
         let id = u128::from_be_bytes(*identity.finalize().first_chunk().expect("it has 32 bytes"));
         let id: HeaderValue = format!("msg_{id:032x}").parse().expect("it is ASCII");
         let always = [
-            (FIRST, first.into()),
-            (LAST, last.into()),
+            (FIRST, events.first.into()),
+            (LAST, events.last.into()),
             (HeaderName::from_static(ID), id.clone()),
             (IDEMPOTENCY_KEY, id),
         ];
@@ -97,24 +113,25 @@ impl EventHeaders {
 /// Hashes what identifies a delivery. It uses only what the journal stores, so every replica gets the same
 /// hash.
 fn identity(source: &str, event: &Event<'_>) -> Sha256 {
-    let parts = [&delivery_id(source, event), "\n", event.id().unwrap_or_default()];
-    parts.into_iter().fold(Sha256::new(), Sha256::chain_update)
+    Sha256::new()
+        .chain_update(delivery_id(source, event))
+        .chain_update("\n")
+        .chain_update(event.id().unwrap_or_default())
 }
 
 /// The headers of a request with one line for each event.
 pub(super) struct BatchHeaders {
-    /// The first and the last event.
-    pub(super) events: (Sequence, Sequence),
+    pub(super) events: Events,
     identity: Sha256,
 }
 
 impl BatchHeaders {
     pub(super) fn new(source: &str, first: &Event<'_>) -> Self {
-        Self { events: (first.sequence, first.sequence), identity: identity(source, first) }
+        Self { events: Events::only(first.sequence), identity: identity(source, first) }
     }
 
     pub(super) fn add(&mut self, event: &Event<'_>) {
-        self.events.1 = event.sequence;
+        self.events.last = event.sequence;
         self.identity.update(event.sequence.to_le_bytes());
     }
 

@@ -31,6 +31,9 @@ use serial::Serial;
 /// Each request in flight needs a thread and a connection.
 const MAX_CONCURRENCY: u32 = 256;
 
+/// The headers that the client sets for every request.
+const TRANSPORT_HEADERS: [&str; 4] = ["content-length", "transfer-encoding", "host", "connection"];
+
 impl<'a> Kind<'a> for &'a HttpStage {
     fn name(&self) -> &'static str {
         "http"
@@ -44,32 +47,8 @@ impl<'a> Kind<'a> for &'a HttpStage {
                 check.error("/url", format!("`{}` is not a URL: {reason}", self.url), help);
             }
         }
-        for (name, value) in &self.headers {
-            let is_reserved = ["content-length", "transfer-encoding", "host", "connection"]
-                .iter()
-                .chain(signature::HEADERS.iter().filter(|_| self.secret.is_some()))
-                .any(|reserved| name.eq_ignore_ascii_case(reserved));
-            let pointer = pointer("headers", name);
-            if name.parse::<HeaderName>().is_err() || HeaderValue::from_str(value.reveal()).is_err() {
-                let help = "use a name without spaces or colons, and a value without line breaks";
-                check.error(&pointer, format!("`{name}` or its value isn't valid in a header"), help);
-            } else if is_reserved {
-                check.error(&pointer, format!("the server itself sets the header `{name}`"), "remove it");
-            }
-        }
-        for (pointer, secret) in signing_secrets(self) {
-            if secret.reveal() != Secret::HIDDEN && signature::decode(secret).is_none() {
-                let text = "a signing secret must be `whsec_` followed by 24 to 64 bytes in Base64";
-                check.error(&pointer, text, "generate a secret with: echo whsec_$(openssl rand -base64 32)");
-            }
-        }
-        if self.secret.is_none() && self.previous_secret.is_some() {
-            check.error(
-                "/previous_secret",
-                "`previous_secret` needs `secret`",
-                "add the new secret as `secret`",
-            );
-        }
+        check_headers(self, check);
+        check_signing_secrets(self, check);
         if !(1..=MAX_CONCURRENCY).contains(&self.concurrency) {
             let text = format!("`concurrency` is out of range: {}", self.concurrency);
             check.error("/concurrency", text, format!("choose 1 to {MAX_CONCURRENCY}"));
@@ -88,12 +67,14 @@ impl<'a> Kind<'a> for &'a HttpStage {
     fn build(&self, context: &Context<'_>) -> Recipe {
         let permissions = Arc::clone(&context.environment.permissions);
         let endpoint = Arc::new(Endpoint::new(self, permissions, context.source()));
-        let (shared, batch, concurrency) =
-            (Arc::clone(&endpoint), self.batch as usize, self.concurrency as usize);
+        let shared = Arc::clone(&endpoint);
+        let batch = self.batch as usize;
+        let concurrency = self.concurrency as usize;
         let serial = Recipe::new(move || Ok(Serial::new(Arc::clone(&shared), batch)));
         let mut recipe = Recipe { attempts: self.attempts, longest_pause: self.longest_pause.0, ..serial };
         if concurrency > 1 {
-            let (retry, backoff) = (recipe.retry(), recipe.backoff());
+            let retry = recipe.retry();
+            let backoff = recipe.backoff();
             recipe.make = Arc::new(move |link| {
                 let schedule = schedule::Schedule::new(concurrency, retry.clone(), backoff.clone());
                 Ok(Box::new(Concurrent::new(Arc::clone(&endpoint), schedule, link)))
@@ -116,6 +97,33 @@ impl<'a> Kind<'a> for &'a HttpStage {
 
     fn targets(&self) -> Vec<(String, &'a str)> {
         Vec::new()
+    }
+}
+
+fn check_headers(stage: &HttpStage, check: &mut Check<'_>) {
+    for (name, value) in &stage.headers {
+        let is_among = |names: &[&str]| names.iter().any(|reserved| name.eq_ignore_ascii_case(reserved));
+        let is_reserved =
+            is_among(&TRANSPORT_HEADERS) || stage.secret.is_some() && is_among(&signature::HEADERS);
+        let pointer = pointer("headers", name);
+        if name.parse::<HeaderName>().is_err() || HeaderValue::from_str(value.reveal()).is_err() {
+            let help = "use a name without spaces or colons, and a value without line breaks";
+            check.error(&pointer, format!("`{name}` or its value isn't valid in a header"), help);
+        } else if is_reserved {
+            check.error(&pointer, format!("the server itself sets the header `{name}`"), "remove it");
+        }
+    }
+}
+
+fn check_signing_secrets(stage: &HttpStage, check: &mut Check<'_>) {
+    for (pointer, secret) in signing_secrets(stage) {
+        if secret.reveal() != Secret::HIDDEN && signature::decode(secret).is_none() {
+            let text = "a signing secret must be `whsec_` followed by 24 to 64 bytes in Base64";
+            check.error(&pointer, text, "generate a secret with: echo whsec_$(openssl rand -base64 32)");
+        }
+    }
+    if stage.secret.is_none() && stage.previous_secret.is_some() {
+        check.error("/previous_secret", "`previous_secret` needs `secret`", "add the new secret as `secret`");
     }
 }
 

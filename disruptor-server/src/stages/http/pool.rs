@@ -107,7 +107,8 @@ impl Drop for Pool {
         let mut state = lock(&self.0.state);
         state.requests.clear();
         let stopper = state.stopper.take();
-        drop((state, stopper));
+        drop(state);
+        drop(stopper);
         self.0.has_request.notify_all();
     }
 }
@@ -134,12 +135,14 @@ impl Shared {
                 .unwrap_or_else(|_| Err(Failure::Attempt("the HTTP client panicked".to_owned()).into()));
             let mut state = lock(&self.state);
             // An earlier result that hasn't been collected has already woken the supervisor.
-            let stopper = state.stopper.clone().filter(|_| state.results.is_empty());
+            let stopper = if state.results.is_empty() { state.stopper.clone() } else { None };
             state.results.push((request.sequence, result));
             state.busy -= 1;
             drop(state);
             self.has_result.notify_one();
-            stopper.iter().for_each(Stopper::wake);
+            if let Some(stopper) = stopper {
+                stopper.wake();
+            }
         }
     }
 

@@ -81,7 +81,7 @@ impl Schedule {
     }
 
     fn next_new(&self) -> Option<Sequence> {
-        self.ready.first().copied().filter(|_| self.failing.len() < MAX_FAILING_EVENTS)
+        if self.failing.len() < MAX_FAILING_EVENTS { self.ready.first().copied() } else { None }
     }
 
     /// Offers each event that may be sent now to `start`, until `start` returns false.
@@ -89,9 +89,11 @@ impl Schedule {
         self.paused_until.take_if(|until| *until <= now);
         while self.paused_until.is_none() && self.has_free_slot() {
             let retry = self.retries.first().filter(|(due, _)| *due <= now).map(|(_, sequence)| *sequence);
+            let new = self.next_new();
             // A new event is the better probe, because a failed event may fail for its own reasons.
-            let retry = retry.filter(|_| !self.is_probing || self.next_new().is_none());
-            if !retry.or_else(|| self.next_new()).is_some_and(&mut start) {
+            let retry = if self.is_probing && new.is_some() { None } else { retry };
+            let Some(sequence) = retry.or(new) else { return };
+            if !start(sequence) {
                 return;
             }
             if retry.is_some() {
@@ -105,8 +107,11 @@ impl Schedule {
 
     /// Returns when [`dispatch`](Self::dispatch) has an event to offer, unless a response arrives first.
     pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
-        let due = self.next_new().map(|_| now).or_else(|| self.retries.first().map(|(due, _)| *due));
-        due.filter(|_| self.has_free_slot()).map(|due| due.max(self.paused_until.unwrap_or(now)))
+        if !self.has_free_slot() {
+            return None;
+        }
+        let due = if self.next_new().is_some() { now } else { self.retries.first().map(|(due, _)| *due)? };
+        Some(due.max(self.paused_until.unwrap_or(now)))
     }
 
     /// Records the result of an event's request.
@@ -126,14 +131,19 @@ impl Schedule {
             let is_outage =
                 !self.failing.contains_key(&sequence) || self.is_probing && self.failing.len() > 1;
             if is_outage && self.paused_until.is_none() {
-                (self.paused_until, self.is_probing) = (Some(now + self.backoff.next_delay()), true);
+                self.paused_until = Some(now + self.backoff.next_delay());
+                self.is_probing = true;
             }
             if !failure.min_delay().is_zero() {
                 self.paused_until = self.paused_until.max(Some(now + failure.min_delay()));
             }
         }
         let retry = self.failing.entry(sequence).or_insert_with(|| self.policy.clone());
-        if (0..=u8::from(counts_twice)).any(|_| retry.gives_up(&failure, sequence)) {
+        let mut gives_up = retry.gives_up(&failure, sequence);
+        if counts_twice && !gives_up {
+            gives_up = retry.gives_up(&failure, sequence);
+        }
+        if gives_up {
             self.finish(sequence);
             return Report::Dead(sequence, failure.reason().to_owned());
         }
@@ -164,7 +174,9 @@ mod tests {
     fn schedule(concurrency: usize, events: Sequence) -> Schedule {
         let backoff = Backoff::new(SECOND, SECOND);
         let mut schedule = Schedule::new(concurrency, Retry::new(3, backoff.clone()), backoff);
-        (0..events).for_each(|sequence| schedule.add(sequence, None));
+        for sequence in 0..events {
+            schedule.add(sequence, None);
+        }
         schedule
     }
 
@@ -179,7 +191,8 @@ mod tests {
 
     #[test]
     fn a_busy_target_gets_a_pause_and_then_one_request_until_it_recovers() {
-        let (mut schedule, now) = (schedule(3, 10), Instant::now());
+        let mut schedule = schedule(3, 10);
+        let now = Instant::now();
         assert_eq!(started(&mut schedule, now), [0, 1, 2]);
         schedule.record(0, Err(Failure::Wait("busy".into()).retry_after(60 * SECOND).into()), now);
         for sequence in [1, 2] {
@@ -196,7 +209,8 @@ mod tests {
 
     #[test]
     fn each_failed_probe_starts_another_pause() {
-        let (mut schedule, mut now) = (schedule(2, 4), Instant::now());
+        let mut schedule = schedule(2, 4);
+        let mut now = Instant::now();
         for round in 0..10 {
             let sent = started(&mut schedule, now);
             assert_eq!(sent.len(), if round == 0 { 2 } else { 1 });
@@ -210,7 +224,9 @@ mod tests {
 
     #[test]
     fn a_target_that_fails_everything_gets_only_a_limited_number_of_events() {
-        let (mut schedule, now, mut sent) = (schedule(1, 1_000), Instant::now(), 0);
+        let mut schedule = schedule(1, 1_000);
+        let now = Instant::now();
+        let mut sent = 0;
         while let [sequence] = started(&mut schedule, now)[..] {
             schedule.record(sequence, Err(Failure::Attempt("500".into()).into()), now);
             sent += 1;

@@ -7,7 +7,7 @@ use disruptor_engine::{Event, Sequence};
 
 use super::client::Client;
 use super::endpoint::{Endpoint, Unsent};
-use super::headers::{BatchHeaders, EventHeaders};
+use super::headers::{BatchHeaders, EventHeaders, Events};
 use crate::lines::{Frame, Writer};
 use crate::stages::MAX_BATCH_BYTES;
 use crate::stages::handler::{Failure, Handler, Taken};
@@ -19,8 +19,13 @@ pub(super) struct Serial {
     writer: Writer,
     body: BytesMut,
     content: Content,
-    /// A failed request that the supervisor hasn't counted as an attempt yet, with the range of its events.
-    uncounted: Option<((Sequence, Sequence), Failure)>,
+    uncounted: Option<Uncounted>,
+}
+
+/// A failed request that the supervisor hasn't counted as an attempt yet.
+struct Uncounted {
+    events: Events,
+    failure: Failure,
 }
 
 /// What the body holds.
@@ -79,16 +84,19 @@ impl Handler for Serial {
     fn finish(&mut self) -> Result<(), Failure> {
         let (events, headers) = match std::mem::replace(&mut self.content, Content::Nothing) {
             Content::Nothing => return Ok(()),
-            Content::Event(sequence, headers) => ((sequence, sequence), headers),
+            Content::Event(sequence, headers) => (Events::only(sequence), headers),
             Content::Lines(headers) => (headers.events, headers.finish()),
         };
-        if let Some((_, failure)) = self.uncounted.take().filter(|(broken, _)| *broken == events) {
-            return Err(failure);
+        if let Some(uncounted) = self.uncounted.take()
+            && uncounted.events == events
+        {
+            return Err(uncounted.failure);
         }
         let sent = self.endpoint.send(&mut self.client, &headers, &self.body);
-        sent.map_err(|Unsent { failure, counts_twice }| {
-            self.uncounted = counts_twice.then(|| (events, failure.clone()));
-            failure
-        })
+        let Err(Unsent { failure, counts_twice }) = sent else { return Ok(()) };
+        if counts_twice {
+            self.uncounted = Some(Uncounted { events, failure: failure.clone() });
+        }
+        Err(failure)
     }
 }

@@ -42,9 +42,9 @@ impl Signer {
         let timestamp = format!(".{seconds}.");
         let sign = |key| {
             let mut context = hmac::Context::with_key(key);
-            [headers[ID].as_bytes(), timestamp.as_bytes(), body]
-                .into_iter()
-                .for_each(|it| context.update(it));
+            context.update(headers[ID].as_bytes());
+            context.update(timestamp.as_bytes());
+            context.update(body);
             format!("v1,{}", STANDARD.encode(context.sign()))
         };
         let signatures = self.0.iter().map(sign).collect::<Vec<_>>().join(" ");

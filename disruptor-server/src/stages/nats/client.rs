@@ -47,6 +47,23 @@ pub(super) struct Reply {
     pub(super) payload: Vec<u8>,
 }
 
+/// What the line before a message says about it.
+struct Head<'a> {
+    subject: &'a str,
+    header_bytes: usize,
+    total_bytes: usize,
+}
+
+impl<'a> Head<'a> {
+    /// Returns `None` if the sizes are invalid.
+    fn parse(subject: &'a str, header_bytes: &str, total_bytes: &str) -> Option<Self> {
+        let header_bytes = header_bytes.parse().ok()?;
+        let total_bytes = total_bytes.parse().ok()?;
+        let is_valid = header_bytes <= total_bytes && total_bytes <= MAX_READ_BYTES;
+        is_valid.then_some(Self { subject, header_bytes, total_bytes })
+    }
+}
+
 trait Duplex: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Duplex for T {}
@@ -66,14 +83,18 @@ impl Client {
     /// Connects and logs in. `tls` is used if the caller or the server requires it.
     pub(super) fn connect(
         addresses: &[SocketAddr],
-        (host, needs_tls): (&str, bool),
+        host: &str,
+        needs_tls: bool,
         tls: impl FnOnce() -> ClientConfig,
         login: &Login<'_>,
         timeout: Duration,
     ) -> io::Result<Self> {
         let mut connected = Err(ErrorKind::AddrNotAvailable.into());
         for address in addresses {
-            connected = connected.or_else(|_| TcpStream::connect_timeout(address, timeout));
+            connected = TcpStream::connect_timeout(address, timeout);
+            if connected.is_ok() {
+                break;
+            }
         }
         let socket = connected?;
         socket.set_nodelay(true)?;
@@ -100,7 +121,8 @@ impl Client {
         for (option, is_on) in [("verbose", false), ("headers", true), ("no_responders", true)] {
             options[option] = is_on.into();
         }
-        let (stream, pending) = (BufReader::new(stream), format!("CONNECT {options}\r\n").into_bytes());
+        let stream = BufReader::new(stream);
+        let pending = format!("CONNECT {options}\r\n").into_bytes();
         let mut client =
             Self { stream, pending, timeout, sent_at: Instant::now(), max_payload: info.max_payload };
         client.confirm()?;
@@ -119,9 +141,10 @@ impl Client {
     /// Queues a message. `reply` may be empty. `headers` is the complete header block, starting with
     /// `NATS/1.0`.
     pub(super) fn publish(&mut self, subject: &str, reply: &str, headers: &str, data: &[u8]) {
-        let sizes = (headers.len(), headers.len() + data.len());
+        let header_bytes = headers.len();
+        let total_bytes = header_bytes + data.len();
         let space = if reply.is_empty() { "" } else { " " };
-        let head = format!("HPUB {subject}{space}{reply} {} {}\r\n{headers}", sizes.0, sizes.1);
+        let head = format!("HPUB {subject}{space}{reply} {header_bytes} {total_bytes}\r\n{headers}");
         for part in [head.as_bytes(), data, b"\r\n"] {
             self.pending.extend_from_slice(part);
         }
@@ -151,8 +174,7 @@ impl Client {
     pub(super) fn receive(&mut self) -> io::Result<Option<Reply>> {
         while self.sent_at.elapsed() < self.timeout {
             let line = read_line(&mut self.stream)?;
-            let size = |text: &str| text.parse().ok().filter(|size| *size <= MAX_READ_BYTES);
-            let (subject, headers, total) = match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+            let head = match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
                 ["PONG"] => return Ok(None),
                 ["PING"] => {
                     self.write(b"PONG\r\n")?;
@@ -160,20 +182,19 @@ impl Client {
                 }
                 ["INFO" | "+OK", ..] => continue,
                 ["-ERR", ..] => return Err(io::Error::other(line[4..].trim().trim_matches('\'').to_owned())),
-                ["MSG", subject, .., total] => (subject, Some(0), size(total)),
-                ["HMSG", subject, .., headers, total] => (subject, size(headers), size(total)),
-                _ => ("", None, None),
+                ["MSG", subject, .., total] => Head::parse(subject, "0", total),
+                ["HMSG", subject, .., headers, total] => Head::parse(subject, headers, total),
+                _ => None,
             };
-            let Some((headers, total)) = headers.zip(total).filter(|(headers, total)| headers <= total)
-            else {
+            let Some(Head { subject, header_bytes, total_bytes }) = head else {
                 return Err(io::Error::other(format!("unexpected response `{:.80}`", line.trim())));
             };
-            let mut message = vec![0; total + 2];
+            let mut message = vec![0; total_bytes + 2];
             self.stream.read_exact(&mut message)?;
             return Ok(Some(Reply {
                 subject: subject.to_owned(),
-                has_no_responders: message[..headers].starts_with(b"NATS/1.0 503"),
-                payload: message[headers..total].to_vec(),
+                has_no_responders: message[..header_bytes].starts_with(b"NATS/1.0 503"),
+                payload: message[header_bytes..total_bytes].to_vec(),
             }));
         }
         Err(ErrorKind::TimedOut.into())

@@ -14,7 +14,7 @@ use disruptor_engine::{Event, Sequence};
 use serde::Deserialize;
 use ureq::http::Uri;
 
-use super::deliveries::delivery_id;
+use super::delivery::delivery_id;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::targets::Origin;
 use super::{Check, Context, Kind, MAX_BATCH_BYTES, Permissions};
@@ -88,8 +88,13 @@ impl Refusal {
     }
 }
 
-/// Returns the host and port in the address of a NATS server.
-fn origin(url: &str) -> Result<(Origin, bool), String> {
+/// Where a NATS server listens.
+struct Address {
+    origin: Origin,
+    is_tls: bool,
+}
+
+fn parse_address(url: &str) -> Result<Address, String> {
     let uri = url.parse::<Uri>().map_err(|error| error.to_string())?;
     let is_tls = match uri.scheme_str() {
         Some("nats") => false,
@@ -100,7 +105,7 @@ fn origin(url: &str) -> Result<(Origin, bool), String> {
     if authority.as_str().contains('@') {
         return Err("it must not contain credentials; use the keys `user` and `password`".to_owned());
     }
-    Ok((Origin::new(authority, 4222), is_tls))
+    Ok(Address { origin: Origin::new(authority, 4222), is_tls })
 }
 
 impl<'a> Kind<'a> for &'a NatsStage {
@@ -109,8 +114,8 @@ impl<'a> Kind<'a> for &'a NatsStage {
     }
 
     fn check(&self, check: &mut Check<'_>) {
-        match origin(&self.url) {
-            Ok((origin, _)) => check.origin(&origin),
+        match parse_address(&self.url) {
+            Ok(address) => check.origin(&address.origin),
             Err(reason) => {
                 let text = format!("`{}` is not the URL of a NATS server: {reason}", self.url.escape_debug());
                 check.error("/url", text, "write it as in `nats://127.0.0.1:4222`");
@@ -138,7 +143,8 @@ impl<'a> Kind<'a> for &'a NatsStage {
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
-        let (stage, source) = (NatsStage::clone(self), context.source());
+        let stage = NatsStage::clone(self);
+        let source = context.source();
         let permissions = Arc::clone(&context.environment.permissions);
         Recipe::new(move || {
             Ok(Nats {
@@ -177,8 +183,19 @@ impl Nats {
         Failure::Wait(format!("cannot {action} the NATS server {}: {reason}", self.stage.url))
     }
 
+    /// Takes the connection of the previous batch, unless it has closed.
+    fn take_connection(&mut self) -> Option<Client> {
+        let mut client = self.client.take()?;
+        // The client doesn't answer pings between batches, so the server eventually closes an idle
+        // connection.
+        if client.idle_for() >= MAX_UNCHECKED_IDLE && client.confirm().is_err() {
+            return None;
+        }
+        Some(client)
+    }
+
     fn connect(&self) -> io::Result<Client> {
-        let (origin, is_tls) = origin(&self.stage.url).map_err(io::Error::other)?;
+        let Address { origin, is_tls } = parse_address(&self.stage.url).map_err(io::Error::other)?;
         let found: Vec<_> = (origin.host.as_str(), origin.port).to_socket_addrs()?.collect();
         let addresses = self.permissions.targets.select(&origin, &found).map_err(io::Error::other)?;
         let login = Login {
@@ -189,7 +206,7 @@ impl Nats {
         };
         let tls = || tls_config(&self.permissions.authorities);
         let mut client =
-            Client::connect(&addresses, (&origin.host, is_tls), tls, &login, self.stage.timeout.0)?;
+            Client::connect(&addresses, &origin.host, is_tls, tls, &login, self.stage.timeout.0)?;
         if self.stage.jetstream {
             client.subscribe(&format!("{}*", self.inbox)).map_err(|error| {
                 io::Error::other(format!(
@@ -235,7 +252,8 @@ impl Nats {
     fn await_acks(&self, client: &mut Client, waiting: &mut BTreeMap<u64, Sequence>) -> Result<(), Failure> {
         let failed = |error| self.failed("publish to JetStream on", &error);
         client.send().map_err(failed)?;
-        let (mut result, mut refused) = (Ok(()), 0);
+        let mut result = Ok(());
+        let mut refused = 0;
         while waiting.len() > refused {
             let Some(reply) = client.receive().map_err(failed)? else { continue };
             let number = reply.subject.strip_prefix(&self.inbox).and_then(|number| number.parse().ok());
@@ -248,7 +266,10 @@ impl Nats {
             }
             match serde_json::from_slice(&reply.payload) {
                 Ok(Ack::Refused { error }) => {
-                    (result, refused) = (result.and(Err(error.to_failure())), refused + 1);
+                    if result.is_ok() {
+                        result = Err(error.to_failure());
+                    }
+                    refused += 1;
                 }
                 Ok(Ack::Stored { .. }) => _ = waiting.remove(&number),
                 // Ignore a reply that isn't from JetStream. It comes from another subscriber to the subject.
@@ -294,11 +315,7 @@ impl Handler for Nats {
         if self.messages.is_empty() {
             return Ok(());
         }
-        // The client doesn't answer pings between batches, so the server eventually closes an idle
-        // connection.
-        let is_alive =
-            |client: &mut Client| client.idle_for() < MAX_UNCHECKED_IDLE || client.confirm().is_ok();
-        let mut client = match self.client.take().and_then(|mut it| is_alive(&mut it).then_some(it)) {
+        let mut client = match self.take_connection() {
             Some(client) => client,
             None => self.connect().map_err(|error| self.failed("connect to", &error))?,
         };
@@ -337,7 +354,8 @@ mod tests {
 
     #[test]
     fn address_needs_a_scheme_and_has_a_default_port() {
-        let found = |url| origin(url).map(|(origin, is_tls)| (origin.host, origin.port, is_tls));
+        let found =
+            |url| parse_address(url).map(|Address { origin, is_tls }| (origin.host, origin.port, is_tls));
         assert_eq!(found("nats://127.0.0.1"), Ok(("127.0.0.1".to_owned(), 4222, false)));
         assert_eq!(found("tls://Nats.example.com:4443"), Ok(("nats.example.com".to_owned(), 4443, true)));
         for wrong in ["127.0.0.1:4222", "http://127.0.0.1", "nats://a:b@127.0.0.1", ""] {

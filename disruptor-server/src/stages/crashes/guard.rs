@@ -1,0 +1,156 @@
+//! Runs the code of a stage: applies the verdict on its last crash, and leaves the evidence for the next.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_engine::{Sequence, Stopper};
+
+use super::log::{Place, StageId, hash};
+use super::open::{Marker, Open};
+use super::signals::Attribution;
+use super::verdict::{Record, Verdict};
+use super::{Activity, PipelineCrashes};
+use crate::stages::handler::Failure;
+use crate::util::lock;
+
+/// After one crash, a stage writes markers for at most this many events. After a second crash, it writes
+/// markers for its whole backlog.
+const MAX_MARKED_EVENTS: u32 = 10_000;
+
+/// After a second crash, a stage writes markers for at least this many events, even if its backlog seems
+/// shorter. On a replica, the backlog may not be committed yet when the stages start.
+const MIN_MARKED_EVENTS: u32 = 1_000;
+
+/// How long a [paused](Verdict::Paused) stage waits after the server has started.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// Runs the code of one stage so that a crash can be traced to it.
+#[derive(Debug)]
+pub(crate) struct CrashGuard {
+    open: Option<Arc<Open>>,
+    id: StageId,
+    pipeline: String,
+    backlog_end: Sequence,
+    marked_events: Cell<u32>,
+    /// The sequence of the stage's last crash. `None` once the stage has advanced beyond that sequence.
+    suspect: Cell<Option<Sequence>>,
+}
+
+impl PipelineCrashes {
+    /// Returns the guard for a stage. The stage's backlog ends at the sequence `committed`.
+    pub(crate) fn guard(&self, stage: &str, committed: Sequence) -> CrashGuard {
+        let id = StageId { pipeline: hash(&self.pipeline), stage: hash(stage) };
+        let suspect = self.open.as_ref().and_then(|open| Some(lock(&open.state).pending(id)?.place.sequence));
+        CrashGuard {
+            open: self.open.clone(),
+            id,
+            pipeline: self.pipeline.clone(),
+            backlog_end: committed,
+            marked_events: Cell::new(0),
+            suspect: Cell::new(suspect),
+        }
+    }
+}
+
+impl CrashGuard {
+    /// Handles an event, unless the event has crashed the process too many times.
+    #[inline]
+    pub(crate) fn handle<T>(
+        &self,
+        sequence: Sequence,
+        stopper: &Stopper,
+        run: impl FnOnce() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let Some(open) = &self.open else { return run() };
+        let place = Place { id: self.id, sequence };
+        let is_watched = open.crashes > 0 || self.suspect.get().is_some();
+        let _marker = if is_watched { self.admit(open, place, stopper)? } else { None };
+        let _attribution = Attribution::new(&open.log, place);
+        run()
+    }
+
+    /// Like [`handle`](Self::handle), for the stage's other work.
+    pub(crate) fn perform<T>(
+        &self,
+        activity: Activity,
+        stopper: &Stopper,
+        run: impl FnOnce() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        self.handle(activity as Sequence, stopper, run)
+    }
+
+    /// Attributes fatal signals to an activity, but writes no marker. Use this for frequent work, and for
+    /// work that waits for the network. With a marker, such work would become a suspect whenever the process
+    /// is killed.
+    #[inline]
+    pub(crate) fn attribute<T>(&self, activity: Activity, run: impl FnOnce() -> T) -> T {
+        let place = Place { id: self.id, sequence: activity as Sequence };
+        let _attribution = self.open.as_ref().map(|open| Attribution::new(&open.log, place));
+        run()
+    }
+
+    /// Fails if a verdict forbids the stage to run here. Otherwise, sets a marker if the place needs one.
+    fn admit<'a>(
+        &self,
+        open: &'a Open,
+        place: Place,
+        stopper: &Stopper,
+    ) -> Result<Option<Marker<'a>>, Failure> {
+        let suspect = self.suspect.get();
+        // If the last crash happened outside an event, such as while saving a snapshot, apply the verdict
+        // when the stage starts.
+        let is_due = suspect.is_some_and(|at| at < 0) && place.sequence == Activity::Start as Sequence;
+        if is_due || suspect == Some(place.sequence) {
+            let record = lock(&open.state).pending(self.id).cloned();
+            if let Some(record) = &record
+                && let Some(refusal) = self.refusal(open, record)
+            {
+                return Err(refusal);
+            }
+            if record.is_some_and(|record| record.place == place) {
+                self.suspect.set(None);
+                return Ok(Some(open.mark(place, true, stopper)));
+            }
+        }
+        let count = self.marked_events.get();
+        let is_in_backlog = place.sequence < self.backlog_end;
+        let is_marked = match open.crashes {
+            0 => false,
+            1 => is_in_backlog && count < MAX_MARKED_EVENTS,
+            _ => is_in_backlog || count < MIN_MARKED_EVENTS,
+        };
+        self.marked_events.set(count.saturating_add(1));
+        if is_marked { Ok(Some(open.mark(place, false, stopper))) } else { Ok(None) }
+    }
+
+    /// Returns the reason why the stage must not retry the event or activity at which it last crashed.
+    fn refusal(&self, open: &Open, record: &Record) -> Option<Failure> {
+        let Record { place, signals, kills, stage_signals, .. } = *record;
+        let task = match place.sequence {
+            at if at == Activity::Start as Sequence => "starting".to_owned(),
+            at if at == Activity::Load as Sequence => "loading its snapshot".to_owned(),
+            at if at == Activity::Save as Sequence => "saving a snapshot".to_owned(),
+            at if at == Activity::Finish as Sequence => "completing a batch".to_owned(),
+            at => format!("handling event {at}"),
+        };
+        let killed = format!(
+            "the server's process was killed {kills} times while the stage was {task}, possibly because it \
+             ran out of memory"
+        );
+        let remedy = format!("fix the cause, and then run `disruptor pipeline start {}`", self.pipeline);
+        Some(match record.verdict {
+            Verdict::Cleared | Verdict::Suspect => return None,
+            Verdict::Paused if open.opened.elapsed() >= PAUSE => return None,
+            Verdict::Paused => Failure::Halt(format!("{killed}; the stage will try once more")),
+            Verdict::Halted if signals == 0 => Failure::Halt(format!("{killed}; {remedy}")),
+            Verdict::Halted => Failure::Halt(format!(
+                "the stage has crashed the server's process {stage_signals} times, the last time while \
+                 {task}; {remedy}"
+            )),
+            Verdict::DeadLetter => Failure::Event(format!(
+                "the stage crashed the server's process {signals} times while handling this event"
+            )),
+        })
+    }
+}

@@ -1,0 +1,93 @@
+//! An event on its way to another pipeline, and the id by which a receiver recognizes a repetition.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use disruptor_engine::{Attributes, Event, Message};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+/// The prefix of the ids of routed events.
+const ID_PREFIX: &str = "route/";
+
+/// An event that is waiting to be published. Servers send this struct to each other, so its fields are a wire
+/// format.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Delivery {
+    pub(super) id: String,
+    data: Vec<u8>,
+    is_json: bool,
+    time: SystemTime,
+    key: Option<String>,
+    kind: Option<String>,
+    version: Option<u32>,
+    /// The correlation id together with the attributes.
+    correlation: Option<String>,
+    causation: String,
+}
+
+/// What a delivery carries instead of its event's data.
+pub(super) struct Replacement {
+    pub(super) data: Vec<u8>,
+    pub(super) is_json: bool,
+}
+
+impl Delivery {
+    /// `source` names the pipeline and the stage from which the event comes.
+    pub(super) fn new(source: &str, event: &Event<'_>, data: &[u8], is_json: bool) -> Self {
+        Self {
+            id: routed_id(source, event),
+            data: data.to_vec(),
+            is_json,
+            time: event.time(),
+            key: event.key().map(str::to_owned),
+            kind: event.kind().map(str::to_owned),
+            version: event.version(),
+            correlation: event.stored_correlation(),
+            causation: format!("{source}/{}", event.sequence),
+        }
+    }
+
+    pub(super) fn replace_data(&mut self, replacement: Replacement) {
+        self.data = replacement.data;
+        self.is_json = replacement.is_json;
+        // Readers correct the type of JSON themselves, but would trust it for any other data.
+        if !self.is_json {
+            self.correlation = self.correlation.as_deref().and_then(Attributes::remove_content_type);
+        }
+    }
+
+    pub(crate) fn message(&self) -> Message<'_> {
+        let mut message = Message::new(&self.data).id(&self.id).time(self.time).causation(&self.causation);
+        if let Some(key) = &self.key {
+            message = message.key(key.as_str());
+        }
+        if let Some(kind) = &self.kind {
+            message = message.kind(kind.as_str());
+        }
+        if let Some(correlation) = &self.correlation {
+            message = message.correlation(correlation.as_str());
+        }
+        if let Some(version) = self.version {
+            message = message.version(version);
+        }
+        if self.is_json { message.json() } else { message }
+    }
+}
+
+/// Returns the event's id for deduplication. The id is the same for every target and every retry.
+///
+/// A pipeline that is deleted and recreated restarts at sequence 0, so the id includes the event's time.
+/// Routed events of one batch all have the same time, so the id also includes the event's own id.
+pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
+    let time = event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+    let Some(id) = event.id().filter(|id| id.starts_with(ID_PREFIX)) else {
+        return format!("{source}/{}/{time:x}", event.sequence);
+    };
+    let digest = u64::from_be_bytes(*Sha256::digest(id).first_chunk().expect("it has 32 bytes"));
+    format!("{source}/{}/{time:x}/{digest:x}", event.sequence)
+}
+
+/// Returns the id that an event has in the pipeline to which it is routed.
+pub(super) fn routed_id(source: &str, event: &Event<'_>) -> String {
+    format!("{ID_PREFIX}{}", delivery_id(source, event))
+}
