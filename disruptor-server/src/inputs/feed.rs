@@ -66,7 +66,8 @@ impl Progress {
     /// Counts a line, row or file that won't be published.
     pub(super) fn skip(&self, reason: String) {
         let mut shown = self.shown();
-        (shown.skipped, shown.last_error) = (shown.skipped + 1, Some(reason));
+        shown.skipped += 1;
+        shown.last_error = Some(reason);
     }
 
     /// Replaces the list of files that can't be read.
@@ -86,7 +87,8 @@ impl Progress {
     /// Records an error that blocks the input until it is fixed.
     pub(super) fn wait(&self, error: String) {
         let mut shown = self.shown();
-        (shown.state, shown.last_error) = (InputState::Waiting, Some(error));
+        shown.state = InputState::Waiting;
+        shown.last_error = Some(error);
     }
 
     /// Records that the input is working again.
@@ -96,7 +98,8 @@ impl Progress {
 
     pub(super) fn fail(&self, error: String) {
         let mut shown = self.shown();
-        (shown.state, shown.last_error) = (InputState::Failed, Some(error));
+        shown.state = InputState::Failed;
+        shown.last_error = Some(error);
     }
 
     pub(super) fn end(&self) {
@@ -145,6 +148,20 @@ pub(super) enum Outcome {
     Refused(String),
 }
 
+/// The ids of consecutive events: `PREFIX/NUMBER`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ids<'a> {
+    pub(super) prefix: &'a str,
+    /// The number of the next event.
+    pub(super) next: u64,
+}
+
+impl Ids<'_> {
+    fn of_next(self, count: usize) -> Vec<String> {
+        (self.next..self.next + count as u64).map(|number| format!("{}/{number}", self.prefix)).collect()
+    }
+}
+
 /// Publishes events, and waits while the pipeline can't accept them.
 #[derive(Clone, Debug)]
 pub(super) struct Feed {
@@ -165,21 +182,19 @@ impl Feed {
         self.next
     }
 
-    /// Publishes events, and returns when they are on disk. `ids` holds the prefix of the event ids and the
-    /// number of the first event. If an event is rejected, the following events are published only if
-    /// `skips_errors` is set.
+    /// Publishes events, and returns when they are on disk. If an event is rejected, the following events
+    /// are published only if `skips_errors` is set.
     pub(super) fn publish(
         &mut self,
         events: &Events,
-        mut ids: Option<(&str, u64)>,
+        mut ids: Option<Ids<'_>>,
         skips_errors: bool,
     ) -> Result<Vec<Outcome>, Stop> {
         let mut outcomes = Vec::new();
         let mut parts: VecDeque<_> = events.parts(self.max_batch_events).collect();
         while let Some(part) = parts.pop_front() {
-            let name =
-                |(prefix, first)| (first..first + part.len() as u64).map(move |n| format!("{prefix}/{n}"));
-            let outcome = self.send(part, &ids.into_iter().flat_map(name).collect::<Vec<_>>())?;
+            let names = ids.map(|ids| ids.of_next(part.len())).unwrap_or_default();
+            let outcome = self.send(part, &names)?;
             let is_refused = matches!(outcome, Outcome::Refused(_));
             if is_refused && part.len() > 1 {
                 // One event caused the rejection, so retry the events individually.
@@ -187,7 +202,9 @@ impl Feed {
                 continue;
             }
             outcomes.push(outcome);
-            ids = ids.map(|(prefix, first)| (prefix, first + part.len() as u64));
+            if let Some(ids) = &mut ids {
+                ids.next += part.len() as u64;
+            }
             if is_refused && !skips_errors {
                 break;
             }

@@ -18,15 +18,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// to wait.
 const FILE_TIMEOUT: Duration = Duration::from_secs(10);
 
+#[derive(Default)]
+struct Input {
+    account: Account,
+    progress: Arc<Progress>,
+}
+
 thread_local! {
     /// The input that this thread runs. This is thread-local because a file input opens files in many places
     /// in the code, but always on its own thread.
-    static INPUT: RefCell<(Account, Arc<Progress>)> = RefCell::default();
+    static INPUT: RefCell<Input> = RefCell::default();
 }
 
 /// Declares that the current thread runs an input with this account.
 pub(super) fn enter(account: Account, progress: Arc<Progress>) {
-    INPUT.set((account, progress));
+    INPUT.set(Input { account, progress });
 }
 
 /// Resizes a reservation, and waits for at most `timeout`. Returns false if the time has passed, or if the input
@@ -53,7 +59,7 @@ pub(super) struct Buffers(Option<Reservation>);
 impl Buffers {
     /// Changes the size. Call this on the input's thread.
     pub(super) fn resize(&mut self, bytes: usize) {
-        INPUT.with_borrow(|(account, progress)| {
+        INPUT.with_borrow(|Input { account, progress }| {
             let reservation = self.0.get_or_insert_with(|| account.empty(Use::Inputs));
             if !wait(reservation, bytes, FILE_TIMEOUT, progress) {
                 reservation.resize(bytes);
@@ -64,7 +70,7 @@ impl Buffers {
 
 /// Decompresses a source if it is compressed. Reading fails if it would need most of the budget.
 pub(super) fn decompress<'a>(source: impl Read + Send + 'a) -> io::Result<Decompressed<'a>> {
-    let max_bytes = INPUT.with_borrow(|(account, _)| account.share(Use::Inputs).saturating_mul(3));
+    let max_bytes = INPUT.with_borrow(|input| input.account.share(Use::Inputs).saturating_mul(3));
     let mut buffers = Buffers::default();
     decompress_with(source, move |bytes| {
         if bytes > max_bytes {

@@ -7,6 +7,7 @@
 //! | `sources` | what the operator allows |
 //! | `reading` | decodes a text, and publishes its events |
 //! | `feed` | publishes with backpressure, and reports the input's status |
+//! | `memory` | counts an input's buffers against the budget |
 
 mod feed;
 mod file;
@@ -77,12 +78,15 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
 
 /// Returns the errors in an input's definition, with pointers relative to it.
 pub(crate) fn check(input: &InputDefinition, name: &str, sources: &Sources) -> Vec<Problem> {
-    let invalid_name = (!is_valid_name(name)).then(|| {
+    let mut problems = Vec::new();
+    if !is_valid_name(name) {
         let text = format!("`{}` can't be an input's name", name.escape_debug());
-        Problem::new(text).at("").help("use 1 to 100 ASCII letters, digits, `-` and `_`")
-    });
-    let within = |problem: Problem| problem.within(&format!("/{}", input.kind()));
-    invalid_name.into_iter().chain(kind(input).check(sources).into_iter().map(within)).collect()
+        problems.push(Problem::new(text).at("").help("use 1 to 100 ASCII letters, digits, `-` and `_`"));
+    }
+    for problem in kind(input).check(sources) {
+        problems.push(problem.within(&format!("/{}", input.kind())));
+    }
+    problems
 }
 
 /// All inputs of a pipeline. Each input has its own thread.
@@ -95,6 +99,13 @@ pub(crate) struct Inputs {
     inlet: Inlet,
     /// In the order of the definitions.
     running: OnceLock<Vec<Arc<Progress>>>,
+}
+
+/// An input that has been started.
+struct Running<'a> {
+    name: &'a str,
+    definition: &'a InputDefinition,
+    progress: &'a Progress,
 }
 
 impl Inputs {
@@ -120,7 +131,8 @@ impl Inputs {
         let progress = Arc::new(Progress::default());
         let feed = Feed::new(self.inlet.clone(), stream.ring_size(), Arc::clone(&progress));
         let context = Context { name, directory, stream, is_replicated: *is_replicated, sources };
-        let (run, ended) = (kind(input).build(&context, feed), Arc::clone(&progress));
+        let run = kind(input).build(&context, feed);
+        let ended = Arc::clone(&progress);
         let account = stream.memory().clone();
         let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
             memory::enter(account, Arc::clone(&ended));
@@ -134,23 +146,26 @@ impl Inputs {
         progress
     }
 
-    fn running(&self) -> impl Iterator<Item = ((&String, &InputDefinition), &Arc<Progress>)> {
-        self.definitions.iter().zip(self.running.get().into_iter().flatten())
+    fn running(&self) -> impl Iterator<Item = Running<'_>> {
+        let pairs = self.definitions.iter().zip(self.running.get().into_iter().flatten());
+        pairs.map(|((name, definition), progress)| Running { name, definition, progress })
     }
 
     /// Stops all inputs. After this returns, no input writes to the pipeline's directory.
     pub(crate) fn stop(&self) {
-        self.running().for_each(|(_, progress)| progress.stop());
+        for input in self.running() {
+            input.progress.stop();
+        }
         let deadline = Instant::now() + STOP_TIMEOUT;
-        while self.running().any(|((_, input), it)| kind(input).stores_position() && !it.has_finished())
-            && Instant::now() < deadline
-        {
+        let may_write =
+            |it: Running<'_>| kind(it.definition).stores_position() && !it.progress.has_finished();
+        while self.running().any(may_write) && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
         }
     }
 
     pub(crate) fn status(&self) -> Vec<InputStatus> {
-        self.running().map(|((name, input), progress)| progress.status(name, input.kind())).collect()
+        self.running().map(|it| it.progress.status(it.name, it.definition.kind())).collect()
     }
 }
 

@@ -3,7 +3,7 @@
 use disruptor_api::{self as api, Form, Problem};
 use disruptor_decode::{ColumnType, DecimalMark, Decoder, Error, ErrorKind, Format, Options};
 
-use super::feed::{Feed, Outcome, Stop};
+use super::feed::{Feed, Ids, Outcome, Stop};
 use super::memory::Buffers;
 
 /// How much is read at a time.
@@ -124,9 +124,9 @@ impl Reading {
             self.checksum = checksum(self.checksum, events.iter().take(known as usize));
             events.skip(known as usize);
             self.events += known;
-            let id = self.id.as_deref().map(|id| (id, self.events));
+            let ids = self.id.as_deref().map(|prefix| Ids { prefix, next: self.events });
             let mut payloads = events.iter();
-            for outcome in feed.publish(&events, id, self.skips_errors)? {
+            for outcome in feed.publish(&events, ids, self.skips_errors)? {
                 let count = match outcome {
                     Outcome::Published { events, .. } => events,
                     Outcome::Refused(reason) => {

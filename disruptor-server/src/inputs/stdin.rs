@@ -14,9 +14,13 @@ const NAME: &str = "standard input";
 
 impl Kind for StdinInput {
     fn check(&self, sources: &Sources) -> Vec<Problem> {
-        let help = "use `disruptor run`, or publish with `disruptor event publish`";
-        let on_server = Problem::new("a server has no standard input").at("").help(help);
-        (!sources.is_local).then_some(on_server).into_iter().chain(reading::check(&self.csv)).collect()
+        let mut problems = Vec::new();
+        if !sources.is_local {
+            let help = "use `disruptor run`, or publish with `disruptor event publish`";
+            problems.push(Problem::new("a server has no standard input").at("").help(help));
+        }
+        problems.extend(reading::check(&self.csv));
+        problems
     }
 
     fn build(&self, _: &Context<'_>, mut feed: Feed) -> Box<dyn FnOnce() + Send> {

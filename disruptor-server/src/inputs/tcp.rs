@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -47,19 +47,25 @@ const TIMEOUTS: [ErrorKind; 3] = [ErrorKind::WouldBlock, ErrorKind::TimedOut, Er
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The idle time before the first keepalive probe.
-const KEEPALIVE: Duration = Duration::from_secs(60);
+const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
 impl Kind for TcpInput {
     fn check(&self, sources: &Sources) -> Vec<Problem> {
-        let connections = (!(1..=10_000).contains(&self.connections)).then(|| {
+        let mut problems = Vec::new();
+        if let Err(problem) = address(self, sources) {
+            problems.push(problem);
+        }
+        if !(1..=10_000).contains(&self.connections) {
             let text = format!("an input can't have {} connections", self.connections);
-            Problem::new(text).at("/connections").help("choose 1 to 10000")
-        });
-        [address(self, sources).err(), connections, reading::check(&self.csv)].into_iter().flatten().collect()
+            problems.push(Problem::new(text).at("/connections").help("choose 1 to 10000"));
+        }
+        problems.extend(reading::check(&self.csv));
+        problems
     }
 
     fn build(&self, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {
-        let (input, address) = (self.clone(), address(self, context.sources));
+        let input = self.clone();
+        let address = address(self, context.sources);
         let account = context.stream.memory().clone();
         Box::new(move || run(&input, address, &feed, &account))
     }
@@ -92,21 +98,7 @@ fn address(input: &TcpInput, sources: &Sources) -> Result<SocketAddr, Problem> {
 
 fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, account: &Account) {
     let progress = &feed.progress;
-    let listener = loop {
-        let bound = match &address {
-            Ok(address) => TcpListener::bind(address).map_err(|error| error.to_string()),
-            Err(problem) => Err(problem.text.clone()),
-        };
-        match bound {
-            Ok(listener) => break listener,
-            Err(error) => {
-                progress.wait(format!("cannot listen on {}: {error}; choose another address", input.bind))
-            }
-        }
-        if progress.sleep(5 * POLL_INTERVAL) {
-            return progress.end();
-        }
-    };
+    let Some(listener) = bind(input, &address, progress) else { return progress.end() };
     progress.resume();
     if let Ok(address) = listener.local_addr() {
         progress.listens(address.to_string());
@@ -126,36 +118,69 @@ fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, acco
                 continue;
             }
         };
-        if Arc::strong_count(&connections) > input.connections as usize {
-            let text = format!(
-                "there are {} connections already: close one, or raise `connections`",
-                input.connections
-            );
-            turn_away(stream, input, &text);
-            progress.warn(text);
-            continue;
-        }
-        let account = account.clone().with_client(peer.ip());
-        let Some(reservation) = account.try_reserve(Use::Connections, CONNECTION_BYTES) else {
-            let text = "the server has no memory for another connection now: retry, or raise `server.memory`";
-            turn_away(stream, input, text);
-            progress.warn(text.to_owned());
-            continue;
-        };
-        let (input, feed, connection) = (input.clone(), feed.clone(), Arc::clone(&connections));
-        let served =
-            thread::Builder::new().name("tcp-input".to_owned()).stack_size(STACK_BYTES).spawn(move || {
-                let progress = feed.progress.clone();
-                if let Err(reason) = serve(stream, &input, feed, &account) {
-                    progress.warn(reason);
-                }
-                drop((connection, reservation));
-            });
-        if let Err(error) = served {
-            progress.warn(format!("cannot start a thread for a connection: {error}"));
-        }
+        admit(stream, peer.ip(), input, feed, account, &connections);
     }
     progress.end();
+}
+
+/// Tries to listen until that succeeds. Returns `None` if the input is told to stop first.
+fn bind(input: &TcpInput, address: &Result<SocketAddr, Problem>, progress: &Progress) -> Option<TcpListener> {
+    loop {
+        let bound = match address {
+            Ok(address) => TcpListener::bind(address).map_err(|error| error.to_string()),
+            Err(problem) => Err(problem.text.clone()),
+        };
+        match bound {
+            Ok(listener) => return Some(listener),
+            Err(error) => {
+                progress.wait(format!("cannot listen on {}: {error}; choose another address", input.bind))
+            }
+        }
+        if progress.sleep(5 * POLL_INTERVAL) {
+            return None;
+        }
+    }
+}
+
+/// Starts a thread for a new connection, or turns the client away.
+fn admit(
+    stream: TcpStream,
+    peer: IpAddr,
+    input: &TcpInput,
+    feed: &Feed,
+    account: &Account,
+    connections: &Arc<()>,
+) {
+    let progress = &feed.progress;
+    if Arc::strong_count(connections) > input.connections as usize {
+        let text =
+            format!("there are {} connections already: close one, or raise `connections`", input.connections);
+        turn_away(stream, input, &text);
+        progress.warn(text);
+        return;
+    }
+    let account = account.clone().with_client(peer);
+    let Some(reservation) = account.try_reserve(Use::Connections, CONNECTION_BYTES) else {
+        let text = "the server has no memory for another connection now: retry, or raise `server.memory`";
+        turn_away(stream, input, text);
+        progress.warn(text.to_owned());
+        return;
+    };
+    let input = input.clone();
+    let feed = feed.clone();
+    let connection = Arc::clone(connections);
+    let served =
+        thread::Builder::new().name("tcp-input".to_owned()).stack_size(STACK_BYTES).spawn(move || {
+            let progress = feed.progress.clone();
+            if let Err(reason) = serve(stream, &input, feed, &account) {
+                progress.warn(reason);
+            }
+            drop(connection);
+            drop(reservation);
+        });
+    if let Err(error) = served {
+        progress.warn(format!("cannot start a thread for a connection: {error}"));
+    }
 }
 
 /// Waits briefly for a connection.
@@ -200,14 +225,15 @@ impl LongLine {
 fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Account) -> Result<(), String> {
     let client = stream.peer_addr().map_or_else(|_| "a client".to_owned(), |address| address.to_string());
     let lost = |error: io::Error| format!("{client}: the connection was interrupted: {error}");
-    let alive = TcpKeepalive::new().with_time(KEEPALIVE);
+    let alive = TcpKeepalive::new().with_time(KEEPALIVE_TIME);
     SockRef::from(&stream).set_tcp_keepalive(&alive).map_err(lost)?;
     stream.set_nodelay(true).map_err(lost)?;
     stream.set_read_timeout(Some(POLL_INTERVAL)).map_err(lost)?;
     stream.set_write_timeout(Some(WRITE_TIMEOUT)).map_err(lost)?;
     let mut options = reading::options(Some(input.form), &input.csv, "");
     options.max_event_bytes = MAX_EVENT_BYTES;
-    let (mut decoder, mut chunk) = (Decoder::new(options), vec![0; CHUNK_BYTES]);
+    let mut decoder = Decoder::new(options);
+    let mut chunk = vec![0; CHUNK_BYTES];
     let mut line = LongLine { reservation: account.empty(Use::Inputs), since: Instant::now() };
     while !feed.progress.is_stopped() {
         if !line.update(decoder.buffered_bytes(), &feed.progress) {

@@ -6,9 +6,9 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use crc32c::crc32c;
+use serde::{Deserialize, Serialize};
 
 use crate::inputs::memory::decompress;
-use serde::{Deserialize, Serialize};
 
 /// The number of bytes at each end of a file that its fingerprint covers.
 const SAMPLE_BYTES: u64 = 16 << 10;
@@ -91,7 +91,8 @@ impl Content {
                 tail: sample(length.saturating_sub(SAMPLE_BYTES))?,
             });
         }
-        let (mut reader, mut window) = (self.reader(0)?.take(max_bytes), Vec::new());
+        let mut reader = self.reader(0)?.take(max_bytes);
+        let mut window = Vec::new();
         let mut length = reader.by_ref().take(SAMPLE_BYTES).read_to_end(&mut window)? as u64;
         let head = crc32c(&window);
         while let more @ 1.. = reader.by_ref().take(16 * SAMPLE_BYTES).read_to_end(&mut window)? {

@@ -109,15 +109,21 @@ impl Entry {
         }
     }
 
+    pub(super) fn is_named(&self) -> bool {
+        matches!(self.role, Role::Named)
+    }
+
     pub(super) fn is_held(&self) -> bool {
         matches!(self.role, Role::Held { .. })
     }
 
     /// Updates the entry to the file's current version.
     pub(super) fn refresh(&mut self) {
-        let metadata = fs::metadata(&self.path).ok().filter(|metadata| FileId::of(metadata) == self.id);
-        if let Some(version) = metadata.as_ref().map(Version::of).filter(|version| *version != self.version) {
-            (self.version, self.cache) = (version, Arc::default());
+        let Ok(metadata) = fs::metadata(&self.path) else { return };
+        let version = Version::of(&metadata);
+        if FileId::of(&metadata) == self.id && version != self.version {
+            self.version = version;
+            self.cache = Arc::default();
         }
     }
 

@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Bound;
 
 use super::content::Fingerprint;
-use super::entry::{Entry, Role};
+use super::entry::Entry;
 use super::known::Known;
 use crate::auth::digest;
 
@@ -67,8 +67,9 @@ impl Starts {
         alike
     }
 
-    /// Returns the entries that begin with a known file's head.
-    pub(super) fn with_head(&self, (length, sha256): &(usize, String)) -> Vec<usize> {
+    /// Returns the entries that begin with this file's head.
+    pub(super) fn with_head(&self, known: &Known) -> Vec<usize> {
+        let (length, sha256) = &known.head;
         let mut heads = self.heads.borrow_mut();
         let by_hash = heads.entry(*length).or_insert_with(|| {
             let mut by_hash = HashMap::<_, Vec<_>>::new();
@@ -98,7 +99,7 @@ impl Missing {
             let Known { name, head: (length, sha256), fingerprint, is_gone, .. } = &files[at];
             all.names.add(name, at);
             all.heads.entry(*length).or_default().entry(sha256.clone()).or_default().push(at);
-            if let Some(fingerprint) = fingerprint.filter(|_| !*is_gone) {
+            if !*is_gone && let Some(fingerprint) = fingerprint {
                 all.beginnings.entry(fingerprint.beginning()).or_default().push(at);
             }
         }
@@ -110,8 +111,7 @@ impl Missing {
         let start = entry.start()?;
         let heads = self.heads.range(..=start.len());
         let heads = heads.filter_map(|(length, files)| files.get(&digest(&start[..*length])));
-        let alike = self.beginnings.get(&fingerprint.beginning());
-        let alike = alike.filter(|_| !matches!(entry.role, Role::Named));
+        let alike = if entry.is_named() { None } else { self.beginnings.get(&fingerprint.beginning()) };
         let all: BTreeSet<_> = heads.chain(alike).flatten().chain(self.names.get(&entry.name)).collect();
         Ok(all.into_iter().copied().collect())
     }

@@ -102,6 +102,11 @@ impl FirstLines {
 }
 
 impl Known {
+    fn head_bytes(&self) -> usize {
+        let (bytes, _) = self.head;
+        bytes
+    }
+
     /// Whether a file that begins with these bytes has the same head. Returns `None` if they are too few to tell.
     pub(super) fn has_head(&self, start: &[u8]) -> Option<bool> {
         let (head_bytes, sha256) = &self.head;
@@ -132,7 +137,7 @@ impl Known {
 
     /// Returns the number of bytes that are known to exist.
     pub(super) fn length(&self) -> u64 {
-        self.fingerprint.map_or(self.consumed().max(self.head.0 as u64), |it| it.length)
+        self.fingerprint.map_or(self.consumed().max(self.head_bytes() as u64), |it| it.length)
     }
 
     pub(super) fn is_read(&self) -> bool {
@@ -141,7 +146,7 @@ impl Known {
 
     /// Whether `entry` starts with all the known bytes of this content.
     pub(super) fn is_continued_by(&self, entry: &Entry) -> io::Result<bool> {
-        if self.head.0 == 0 || self.has_head(entry.start()?) != Some(true) {
+        if self.head_bytes() == 0 || self.has_head(entry.start()?) != Some(true) {
             return Ok(false);
         }
         match &self.fingerprint {
@@ -163,7 +168,8 @@ impl Known {
             // that.
             self.replay = fingerprint.length;
         }
-        (self.fingerprint, self.version) = (Some(fingerprint), entry.version);
+        self.fingerprint = Some(fingerprint);
+        self.version = entry.version;
         self.found_as(entry);
         Ok(())
     }
@@ -172,13 +178,19 @@ impl Known {
     pub(super) fn found_as(&mut self, entry: &Entry) {
         self.is_replaced &= self.name == entry.name && entry.is_held();
         self.name.clone_from(&entry.name);
-        (self.id, self.is_gone, self.missing_since) = (entry.id, false, None);
+        self.id = entry.id;
+        self.is_gone = false;
+        self.missing_since = None;
         self.is_elsewhere = false;
     }
 
     /// Rereads the file from its start, skipping the events that are already published.
     pub(super) fn rewind(&mut self) {
-        (self.offset, self.lines, self.replay, self.events, self.size) = (0, 0, 0, 0, 0);
+        self.offset = 0;
+        self.lines = 0;
+        self.replay = 0;
+        self.events = 0;
+        self.size = 0;
         self.fingerprint = None;
     }
 }
@@ -217,7 +229,8 @@ impl AllKnown {
         for known in self.files.iter_mut().filter(|known| known.origin.is_empty()) {
             known.origin.clone_from(&known.name);
             if known.offset == 0 && known.size > 0 && !known.is_invalid {
-                (known.replay, known.events) = (known.size, known.published);
+                known.replay = known.size;
+                known.events = known.published;
             }
         }
     }
@@ -254,7 +267,8 @@ impl AllKnown {
             return false;
         };
         let known = self.get(number).expect("it was just found");
-        (known.schema, known.inherited) = (Some(schema.clone()), Some(schema));
+        known.schema = Some(schema.clone());
+        known.inherited = Some(schema);
         true
     }
 
@@ -263,7 +277,8 @@ impl AllKnown {
         let mut known = Known { number: self.next, origin: entry.name.clone(), ..Known::default() };
         known.found_as(entry);
         known.version = entry.version;
-        (self.next, self.families) = (self.next + 1, None);
+        self.next += 1;
+        self.families = None;
         self.files.push(known);
         self.files.len() - 1
     }

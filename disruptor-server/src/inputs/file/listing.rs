@@ -47,6 +47,15 @@ pub(super) struct Listing {
     pub(super) unreadable: Vec<Unreadable>,
 }
 
+/// A rotated file that a [search](Selector::search) has found.
+#[derive(Debug)]
+pub(super) struct Find {
+    pub(super) entry: Entry,
+    pub(super) archive: Archive,
+    /// Whether the name and location alone prove that the file belongs to the input.
+    pub(super) is_obvious: bool,
+}
+
 /// The path of an input.
 #[derive(Debug)]
 pub(super) struct Selector {
@@ -60,13 +69,13 @@ impl Selector {
     pub(super) fn new(path: &Path, sources: Sources) -> Self {
         let directory = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let pattern = Pattern::new(&name).ok().filter(|_| has_pattern(&name));
+        let pattern = if has_pattern(&name) { Pattern::new(&name).ok() } else { None };
         Self { directory: directory.to_owned(), name, pattern, sources }
     }
 
     /// Returns the path, unless it is a pattern.
     pub(super) fn single_file(&self) -> Option<PathBuf> {
-        self.pattern.is_none().then(|| self.directory.join(&self.name))
+        if self.pattern.is_none() { Some(self.directory.join(&self.name)) } else { None }
     }
 
     fn matches(&self, name: &str) -> bool {
@@ -122,16 +131,19 @@ impl Selector {
         let mut listing = Listing::default();
         let rotated = |directory: &Path, name: &str| {
             let mut here = archives.iter().filter(|archive| archive.directory == directory).peekable();
-            let naming = here.peek().and_then(|_| self.own_naming(name, origins))?;
+            // Determining the naming may read the disk.
+            let naming = if here.peek().is_some() { self.own_naming(name, origins)? } else { return None };
             here.find(|archive| archive.naming == naming)
                 .map(|archive| Role::Rotated { since: archive.since })
         };
-        let beside = |name: &str| match self.matches(name) {
-            true => Some(Role::Named),
-            false if self.pattern.is_none() && without_suffix(name) == self.name => {
+        let beside = |name: &str| {
+            if self.matches(name) {
+                Some(Role::Named)
+            } else if self.pattern.is_none() && without_suffix(name) == self.name {
                 Some(Role::Rotated { since: 0 })
+            } else {
+                rotated(&self.directory, name)
             }
-            false => rotated(&self.directory, name),
         };
         self.add(&self.directory, beside, &mut listing)
             .map_err(|error| format!("cannot read {}: {error}", self.directory.display()))?;
@@ -148,7 +160,7 @@ impl Selector {
             }
         }
         // Links can give a file several names. Keep only one name per file.
-        let key = |entry: &Entry| (!matches!(entry.role, Role::Named), entry.path.clone());
+        let key = |entry: &Entry| (!entry.is_named(), entry.path.clone());
         listing.entries.sort_by_cached_key(key);
         let mut ids = HashSet::new();
         listing.entries.retain(|entry| ids.insert(entry.id));
@@ -156,24 +168,16 @@ impl Selector {
     }
 
     /// Lists rotated files that [`list`](Self::list) doesn't find. It searches the input's directory, the
-    /// directories that the operator allows, and their direct subdirectories. Each file is returned with its
-    /// archive and a flag. The flag is true if the name and location alone prove that the file belongs to the
-    /// input.
+    /// directories that the operator allows, and their direct subdirectories.
     pub(super) fn search(
         &self,
         known: &[Archive],
         origins: &HashSet<&str>,
         foreign: &mut BTreeSet<PathBuf>,
-    ) -> Vec<(Archive, bool, Entry)> {
-        let mut directories = Vec::new();
-        for root in [&self.directory].into_iter().chain(self.sources.directories()) {
-            let below = fs::read_dir(root).into_iter().flatten().flatten();
-            let below =
-                below.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir() || kind.is_symlink()));
-            directories.extend([root.clone()].into_iter().chain(below.map(|it| it.path())));
-        }
-        let (mut found, mut seen) = (Vec::new(), HashSet::new());
-        for directory in directories {
+    ) -> Vec<Find> {
+        let mut found = Vec::new();
+        let mut seen = HashSet::new();
+        for directory in self.searched_directories() {
             let is_new = directory.canonicalize().is_ok_and(|real| seen.insert(real));
             let is_beside = directory == self.directory;
             if !is_new || foreign.contains(&directory) {
@@ -190,8 +194,9 @@ impl Selector {
                     || known.iter().any(|it| it.directory == directory && it.naming == naming)
             };
             let role = |name: &str| {
-                let naming = self.own_naming(name, origins).filter(|_| !(is_beside && self.matches(name)))?;
-                (!is_listed(naming)).then_some(Role::Rotated { since: 0 })
+                let naming = self.own_naming(name, origins)?;
+                let is_named = is_beside && self.matches(name);
+                if is_named || is_listed(naming) { None } else { Some(Role::Rotated { since: 0 }) }
             };
             let mut listing = Listing::default();
             // An unreadable directory is skipped.
@@ -204,10 +209,21 @@ impl Selector {
                     && self.matches(base)
                     && self.directory.join(base).exists();
                 let archive = Archive { directory: directory.clone(), naming, since: entry.version.modified };
-                found.push((archive, is_obvious, entry));
+                found.push(Find { entry, archive, is_obvious });
             }
         }
         found
+    }
+
+    fn searched_directories(&self) -> Vec<PathBuf> {
+        let mut directories = Vec::new();
+        for root in [&self.directory].into_iter().chain(self.sources.directories()) {
+            let below = fs::read_dir(root).into_iter().flatten().flatten();
+            let below =
+                below.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir() || kind.is_symlink()));
+            directories.extend([root.clone()].into_iter().chain(below.map(|it| it.path())));
+        }
+        directories
     }
 
     /// Whether a directory belongs to another program. It does if the directory or its parent contains a live
@@ -254,7 +270,8 @@ impl Selector {
 
 /// Returns the rotation scheme that would produce `name` from an original file name.
 pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<Naming> {
-    if Some(without_suffix(name)).is_some_and(|base| base != name && is_original(base)) {
+    let base = without_suffix(name);
+    if base != name && is_original(base) {
         return Some(Naming::Suffix);
     }
     let name = without_compression(name);

@@ -10,7 +10,7 @@
 //! | `content`, `entry` | one file: its bytes and fingerprint, its name and inode |
 //! | `listing` | finds the input's files |
 //! | `known`, `positions` | what is stored, and where |
-//! | `matching` | decides which known content each file has |
+//! | `matching`, `index` | decides which known content each file has |
 //! | `scanner` | lists and matches until the result is consistent |
 //! | `tail` | reads one file |
 //! | `follower` | the input's thread |
@@ -39,18 +39,19 @@ use super::{Context, Kind, Sources, reading};
 
 impl Kind for FileInput {
     fn check(&self, sources: &Sources) -> Vec<Problem> {
-        let path = if let Err(reason) = check_path(Path::new(&self.path)) {
+        let mut problems = Vec::new();
+        if let Err(reason) = check_path(Path::new(&self.path)) {
             let text = format!("cannot read `{}`: {reason}", self.path.escape_debug());
-            Some(Problem::new(text).help("write it as in `/var/log/orders.ndjson` or `/data/orders-*.csv`"))
+            let help = "write it as in `/var/log/orders.ndjson` or `/data/orders-*.csv`";
+            problems.push(Problem::new(text).help(help).at("/path"));
         } else if !sources.may_read(Path::new(&self.path)) {
             let text = format!("this server may not read `{}`", self.path.escape_debug());
             let help = "the operator can allow it: add the absolute path of its directory to `allow.read` in \
                         the server's configuration";
-            Some(Problem::new(text).help(help).code(Code::NotAllowed))
-        } else {
-            None
-        };
-        path.map(|problem| problem.at("/path")).into_iter().chain(reading::check(&self.csv)).collect()
+            problems.push(Problem::new(text).help(help).code(Code::NotAllowed).at("/path"));
+        }
+        problems.extend(reading::check(&self.csv));
+        problems
     }
 
     fn build(&self, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {

@@ -28,12 +28,17 @@ pub(crate) fn export_positions(
     for name in definition.inputs.keys() {
         let positions = Positions::new(directory, name, definition.is_replicated().then_some(stream));
         let read_note = || positions.read_note().map_err(io::Error::other);
-        // A new leader removes the file after it has saved the note, so the note is checked again.
-        let text = match read_note()? {
-            Some(text) => Some(text),
-            None => positions.read_file()?.map_or_else(read_note, |text| Ok(Some(text)))?,
-        };
-        all.extend(text.map(|text| (name.clone(), text)));
+        let mut text = read_note()?;
+        if text.is_none() {
+            text = positions.read_file()?;
+        }
+        if text.is_none() {
+            // A new leader removes the file after it has saved the note, so the note is checked again.
+            text = read_note()?;
+        }
+        if let Some(text) = text {
+            all.push((name.clone(), text));
+        }
     }
     Ok(all)
 }
@@ -47,8 +52,10 @@ pub(crate) fn import_positions(directory: &Path, input: &str, text: &[u8]) -> io
 pub(crate) fn share_positions(directory: &Path, definition: &Definition, stream: &Stream) -> io::Result<()> {
     for input in definition.inputs.keys() {
         let positions = Positions::new(directory, input, Some(stream));
-        if let (Some(text), Some((_, note))) = (positions.read_file()?, &positions.note) {
-            stream.save_note(note, &text).map_err(io::Error::other)?;
+        if let Some(text) = positions.read_file()?
+            && let Some(note) = &positions.note
+        {
+            stream.save_note(&note.name, &text).map_err(io::Error::other)?;
         }
     }
     Ok(())
@@ -60,7 +67,12 @@ pub(super) struct Positions {
     /// A replicated pipeline may still have this file, if it used to be local or was run by an earlier
     /// version.
     file: PathBuf,
-    note: Option<(Stream, String)>,
+    note: Option<Note>,
+}
+
+struct Note {
+    stream: Stream,
+    name: String,
 }
 
 impl Positions {
@@ -70,7 +82,7 @@ impl Positions {
         let name = || format!("{POSITIONS_NOTE_PREFIX}{}", &digest(input.as_bytes())[..32]);
         Self {
             file: directory.join("inputs").join(format!("{input}.json")),
-            note: replicated.map(|stream| (stream.clone(), name())),
+            note: replicated.map(|stream| Note { stream: stream.clone(), name: name() }),
         }
     }
 
@@ -95,7 +107,7 @@ impl Positions {
     }
 
     fn read_note(&self) -> Result<Option<Vec<u8>>, disruptor_engine::Error> {
-        self.note.as_ref().map_or(Ok(None), |(stream, name)| stream.note(name))
+        self.note.as_ref().map_or(Ok(None), |note| note.stream.note(&note.name))
     }
 
     fn read_file(&self) -> io::Result<Option<Vec<u8>>> {
@@ -113,7 +125,7 @@ impl Positions {
     pub(super) fn store(&self, known: &AllKnown) -> Result<(), Stop> {
         let text = serde_json::to_vec(known).expect("it has only texts as keys");
         let stored = match &self.note {
-            Some((stream, name)) => {
+            Some(Note { stream, name }) => {
                 stream.save_note(name, &text).map_err(|error| format!("cannot store the positions: {error}"))
             }
             None => {
@@ -125,7 +137,7 @@ impl Positions {
 
     /// Waits until the stored positions are replicated.
     pub(super) fn wait_for_replicas(&self, progress: &Progress) -> Result<(), Stop> {
-        let Some((stream, _)) = &self.note else { return Ok(()) };
+        let Some(Note { stream, .. }) = &self.note else { return Ok(()) };
         while !stream.wait_for_notes(POLL_INTERVAL) {
             if progress.sleep(POLL_INTERVAL) {
                 return Err(Stop::Asked);
@@ -145,6 +157,8 @@ impl Positions {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
         }
-        files::replace(&self.file, &files::seal(text)).map(|()| files::add_witness(&self.file))
+        files::replace(&self.file, &files::seal(text))?;
+        files::add_witness(&self.file);
+        Ok(())
     }
 }

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::entry::{Cache, Entry, FileId, Role, Version};
+use super::entry::{Cache, Entry, FileId, Version};
 use super::known::{AllKnown, Known};
-use super::listing::{Listing, Selector, Unreadable, naming, without_suffix};
+use super::listing::{Find, Listing, Selector, Unreadable, naming, without_suffix};
 use super::matching::{Matches, Rules, SETTLE_TIME, match_files};
 
 /// How often to search for archives while no file is missing.
@@ -19,10 +19,25 @@ const MAX_RETRIES: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Scanner {
-    /// For each file: its version, when that version was first seen, and the data that the last scan read.
-    caches: HashMap<FileId, (Version, Instant, Arc<Cache>)>,
+    seen: HashMap<FileId, Seen>,
     searched: Option<Instant>,
     retries: u32,
+}
+
+/// What the last scan knew about a file.
+#[derive(Clone, Debug)]
+struct Seen {
+    version: Version,
+    /// When this version was first seen.
+    since: Instant,
+    cache: Arc<Cache>,
+}
+
+/// A known file that isn't where it was.
+struct Lost<'a> {
+    known: &'a Known,
+    /// The directory in which it was found first. The search starts with the most likely candidates.
+    directory: Option<PathBuf>,
 }
 
 /// A consistent view of the files.
@@ -59,20 +74,7 @@ impl Scanner {
             scan = Scan { notes, ..again };
         }
         // If a file was renamed to something that isn't a rotated name, it is read to the end one last time.
-        let is_missing = |it: &&Known| it.missing_since.is_some() && !it.is_left_out && !it.is_invalid;
-        let is_new = |it: &&Known| {
-            before
-                .files
-                .binary_search_by_key(&it.number, |it| it.number)
-                .is_ok_and(|at| before.files[at].missing_since.is_none() && !before.files[at].is_gone)
-        };
-        let missing: Vec<_> = scan.known.files.iter().filter(is_missing).filter(is_new).collect();
-        let ids: Vec<_> = missing.iter().map(|known| known.id).collect();
-        let mut moved = if ids.is_empty() { Vec::new() } else { rules.selector.find_moved(&ids) };
-        moved.retain(|entry| {
-            !missing.iter().any(|it| it.name == entry.name && it.is_read())
-                && !scan.entries.iter().any(|it| it.id == entry.id)
-        });
+        let moved = scan.find_moved(before, rules.selector);
         if !moved.is_empty() {
             let Some(again) = self.scan_once(known.clone(), &[held, &moved].concat(), rules)? else {
                 return Ok(None);
@@ -95,31 +97,13 @@ impl Scanner {
             rules.selector.list(&known.archives, &known.origins())?;
         let listed = names(&entries);
         entries.extend(held.iter().filter(|held| !listed.iter().any(|(_, id)| *id == held.id)).cloned());
-        let mut caches = HashMap::new();
-        entries.retain_mut(|entry| {
-            let cached = self.caches.get(&entry.id);
-            let unchanged = cached.filter(|(version, ..)| *version == entry.version).cloned();
-            // An archive that is still being written isn't decompressed again until it stops growing.
-            let is_growing = unchanged.is_none() && cached.is_some_and(|(.., cache)| cache.is_damaged());
-            let cached = unchanged.unwrap_or_else(|| (entry.version, Instant::now(), Arc::default()));
-            entry.cache = Arc::clone(&cached.2);
-            caches.insert(entry.id, cached);
-            !is_growing
-        });
-        self.caches = caches;
+        self.attach_caches(&mut entries);
         let Ok(mut matches) = match_files(&mut known, &mut entries, rules) else { return Ok(None) };
         if matches.has_changed {
             let now = rules.selector.list(&known.archives, &known.origins())?.entries;
-            let versions: HashMap<_, _> = now.iter().map(|entry| (entry.id, entry.version)).collect();
-            let taken = matches.numbers.iter().enumerate();
-            let taken =
-                taken.filter_map(|(index, number)| Some((index, known.get((*number)?)?.fingerprint?)));
-            let was_truncated = taken.chain(matches.evidence.iter().copied()).any(|(index, fingerprint)| {
-                let entry = &entries[index];
-                versions.get(&entry.id).is_some_and(|version| *version != entry.version)
-                    && entry.open().and_then(|it| it.starts_with(&fingerprint)).is_ok_and(|has_it| !has_it)
-            });
-            if was_truncated || self.retries < MAX_RETRIES && names(&now) != listed {
+            if was_truncated(&mut known, &entries, &matches, &now)
+                || self.retries < MAX_RETRIES && names(&now) != listed
+            {
                 self.retries += 1;
                 return Ok(None);
             }
@@ -127,8 +111,7 @@ impl Scanner {
         self.retries = 0;
         for (index, error) in matches.errors.drain(..) {
             let entry = &entries[index];
-            let is_new =
-                self.caches.get(&entry.id).is_some_and(|(_, since, _)| since.elapsed() < SETTLE_TIME);
+            let is_new = self.seen.get(&entry.id).is_some_and(|seen| seen.since.elapsed() < SETTLE_TIME);
             if !(rules.waits && is_new && entry.cache.is_damaged()) {
                 unreadable.push(Unreadable {
                     path: entry.path.clone(),
@@ -138,6 +121,24 @@ impl Scanner {
             }
         }
         Ok(Some(Scan { known, entries, unreadable, matches, notes: Vec::new() }))
+    }
+
+    /// Gives each unchanged file what the last scan has read of it. Removes the archives that are still being
+    /// written, so that they aren't decompressed again until they stop growing.
+    fn attach_caches(&mut self, entries: &mut Vec<Entry>) {
+        let mut all = HashMap::new();
+        entries.retain_mut(|entry| {
+            let earlier = self.seen.get(&entry.id);
+            let is_growing = earlier.is_some_and(|it| it.version != entry.version && it.cache.is_damaged());
+            let seen = match earlier {
+                Some(earlier) if earlier.version == entry.version => earlier.clone(),
+                _ => Seen { version: entry.version, since: Instant::now(), cache: Arc::default() },
+            };
+            entry.cache = Arc::clone(&seen.cache);
+            all.insert(entry.id, seen);
+            !is_growing
+        });
+        self.seen = all;
     }
 
     /// Adds the archives to which files of the input were rotated. Returns whether there are any.
@@ -150,21 +151,19 @@ impl Scanner {
             listed.get(&it.number).is_none_or(|entry| entry.name == it.name && !entry.id.is_same(&it.id))
         };
         let missing = before.files.iter().filter(|it| !it.is_gone && !it.is_left_out).filter(has_left);
-        // Pair each missing file with the directory in which it is found. The search starts with the most
-        // likely candidates.
-        let mut missing: Vec<(_, Option<PathBuf>)> = missing.map(|known| (known, None)).collect();
+        let mut missing: Vec<_> = missing.map(|known| Lost { known, directory: None }).collect();
         if missing.is_empty() && self.searched.is_some_and(|it| it.elapsed() < SEARCH_INTERVAL) {
             return false;
         }
         self.searched = Some(Instant::now());
         let count = before.archives.len();
         let origins = before.files.iter().map(|known| known.origin.as_str()).collect();
-        for (mut archive, is_obvious, entry) in
+        for Find { entry, mut archive, is_obvious } in
             selector.search(&before.archives, &origins, &mut before.foreign)
         {
             archive.since = archive.since.max(before.since);
             let mut is_proven = is_obvious && entry.version.modified > before.since;
-            for (known, found) in &mut missing {
+            for Lost { known, directory } in &mut missing {
                 // Another program's file may start with the same bytes. So if the inode differs, also require
                 // a rotated name, and that the file was created after the last write to the missing file.
                 let created = entry.id.created.unwrap_or(entry.version.modified);
@@ -172,10 +171,11 @@ impl Scanner {
                     && created > before.since
                     && naming(&entry.name, &|it| it == without_suffix(&known.origin)).is_some();
                 if (entry.id.is_same(&known.id) || is_later)
-                    && found.as_ref().is_none_or(|found| *found == archive.directory)
+                    && directory.as_ref().is_none_or(|found| *found == archive.directory)
                     && known.is_continued_by(&entry).unwrap_or(false)
                 {
-                    (is_proven, *found) = (true, Some(archive.directory.clone()));
+                    is_proven = true;
+                    *directory = Some(archive.directory.clone());
                 }
             }
             if is_proven {
@@ -193,7 +193,39 @@ impl Scanner {
     }
 }
 
+/// Whether a file has changed since it was matched, and no longer begins with the bytes that were used for
+/// that. `now` is a later listing.
+fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, now: &[Entry]) -> bool {
+    let versions: HashMap<_, _> = now.iter().map(|entry| (entry.id, entry.version)).collect();
+    let taken = matches.numbers.iter().enumerate();
+    let taken = taken.filter_map(|(index, number)| Some((index, known.get((*number)?)?.fingerprint?)));
+    taken.chain(matches.evidence.iter().copied()).any(|(index, fingerprint)| {
+        let entry = &entries[index];
+        versions.get(&entry.id).is_some_and(|version| *version != entry.version)
+            && entry.open().and_then(|it| it.starts_with(&fingerprint)).is_ok_and(|has_it| !has_it)
+    })
+}
+
 impl Scan {
+    /// Looks for the inodes of the files that have gone missing since `before`.
+    fn find_moved(&self, before: &AllKnown, selector: &Selector) -> Vec<Entry> {
+        let is_missing = |it: &&Known| it.missing_since.is_some() && !it.is_left_out && !it.is_invalid;
+        let is_new = |it: &&Known| {
+            before
+                .files
+                .binary_search_by_key(&it.number, |it| it.number)
+                .is_ok_and(|at| before.files[at].missing_since.is_none() && !before.files[at].is_gone)
+        };
+        let missing: Vec<_> = self.known.files.iter().filter(is_missing).filter(is_new).collect();
+        let ids: Vec<_> = missing.iter().map(|known| known.id).collect();
+        let mut moved = if ids.is_empty() { Vec::new() } else { selector.find_moved(&ids) };
+        moved.retain(|entry| {
+            !missing.iter().any(|it| it.name == entry.name && it.is_read())
+                && !self.entries.iter().any(|it| it.id == entry.id)
+        });
+        moved
+    }
+
     /// Returns the files with their numbers, in the order in which they were written.
     pub(super) fn in_order(&self) -> Vec<(u64, &Entry)> {
         let files = self.matches.numbers.iter().zip(&self.entries);
@@ -201,7 +233,7 @@ impl Scan {
         // If the timestamps are equal, `app.log.2` is older than `app.log.1`, and `day-1` is older than
         // `day-2`.
         files.sort_by(|(_, one), (_, other)| {
-            let key = |entry: &Entry| (matches!(entry.role, Role::Named), entry.version.modified);
+            let key = |entry: &Entry| (entry.is_named(), entry.version.modified);
             let names = (one.name.len(), &one.name).cmp(&(other.name.len(), &other.name));
             let is_numbered = without_suffix(&one.name) == without_suffix(&other.name);
             key(one).cmp(&key(other)).then(if is_numbered { names.reverse() } else { names })

@@ -29,8 +29,16 @@ pub(super) struct Tail {
     pub(super) changed: Instant,
     /// Whether the last byte was a line feed.
     pub(super) ends_with_line: bool,
-    /// The line on which an incomplete row or value begins, and when it was first seen to be incomplete.
-    unclosed: Option<(u64, Instant)>,
+    unclosed: Option<Unclosed>,
+}
+
+/// An incomplete row or value.
+#[derive(Clone, Copy, Debug)]
+struct Unclosed {
+    /// The line on which it begins.
+    line: u64,
+    /// When it was first seen to be incomplete.
+    since: Instant,
 }
 
 impl Tail {
@@ -43,8 +51,9 @@ impl Tail {
         content: &Content,
     ) -> Result<Self, Stop> {
         let has_offset = known.offset > 0 && known.offset >= known.replay && options.format != Format::Csv;
-        if let Some(checksum) = known.checksum.filter(|_| has_offset) {
-            (reading.decoder, reading.checksum) = (Decoder::resume(options, known.lines), checksum);
+        if has_offset && let Some(checksum) = known.checksum {
+            reading.decoder = Decoder::resume(options, known.lines);
+            reading.checksum = checksum;
         } else if known.consumed() > 0 {
             let mut reader = content.reader(0).map_err(unreadable(entry))?.take(known.consumed());
             while let Some(chunk) = read_chunk(&mut reader).map_err(unreadable(entry))? {
@@ -54,8 +63,10 @@ impl Tail {
             reading.decoder.flush();
             reading.discard()?;
         }
-        (reading.events, reading.published) = (known.events, known.published);
-        let (path, offset) = (entry.path.clone(), known.consumed());
+        reading.events = known.events;
+        reading.published = known.published;
+        let path = entry.path.clone();
+        let offset = known.consumed();
         Ok(Self {
             reading,
             path,
@@ -69,20 +80,22 @@ impl Tail {
 
     /// Returns the open file as a scan entry.
     pub(super) fn held(&self) -> Option<Entry> {
-        let (file, metadata) = (Arc::clone(self.file.as_ref()?), self.file.as_ref()?.metadata().ok()?);
+        let file = Arc::clone(self.file.as_ref()?);
+        let metadata = file.metadata().ok()?;
         Some(Entry::new(self.path.clone(), Role::Held { file, is_deleted: metadata.nlink() == 0 }, &metadata))
     }
 
-    /// Returns the line of an unclosed quote or bracket that blocks later lines, and how long it has been
-    /// open.
-    pub(super) fn unclosed(&self) -> Option<(u64, Duration)> {
-        self.unclosed.map(|(line, since)| (line, since.elapsed()))
+    /// Returns the line of an unclosed quote or bracket that blocks later lines, if it has been open for at
+    /// least this long.
+    pub(super) fn unclosed_for(&self, time: Duration) -> Option<u64> {
+        self.unclosed.filter(|unclosed| unclosed.since.elapsed() >= time).map(|unclosed| unclosed.line)
     }
 
     /// Records the file's new name.
     pub(super) fn follow(&mut self, entry: &Entry) {
         if self.path != entry.path {
-            (self.path, self.reading.name) = (entry.path.clone(), entry.path.display().to_string());
+            self.path = entry.path.clone();
+            self.reading.name = entry.path.display().to_string();
         }
     }
 
@@ -90,20 +103,29 @@ impl Tail {
     pub(super) fn publish(&mut self, known: &mut Known, feed: &mut Feed) -> Result<(), Stop> {
         let result = self.reading.publish(feed);
         let Reading { decoder, events, published, checksum, .. } = &self.reading;
-        let since = |line| self.unclosed.filter(|it| it.0 == line).unwrap_or_else(|| (line, Instant::now()));
-        self.unclosed = decoder.unclosed_line().map(since);
+        self.unclosed = decoder.unclosed_line().map(|line| match self.unclosed {
+            Some(earlier) if earlier.line == line => earlier,
+            _ => Unclosed { line, since: Instant::now() },
+        });
         known.published = *published;
         known.schema = decoder.schema().or(known.schema.take());
         if events == published {
             known.published_checksum = Some((*published, *checksum));
         }
         result?;
-        (known.offset, known.lines, known.replay) = match decoder.checkpoint() {
-            Some((unfinished, lines)) => (self.offset - unfinished as u64, lines, 0),
-            None if decoder.is_settled() => (0, 0, self.offset),
-            None => return Ok(()),
-        };
-        (known.events, known.checksum) = (*events, Some(*checksum));
+        if let Some((unfinished_bytes, lines)) = decoder.checkpoint() {
+            known.offset = self.offset - unfinished_bytes as u64;
+            known.lines = lines;
+            known.replay = 0;
+        } else if decoder.is_settled() {
+            known.offset = 0;
+            known.lines = 0;
+            known.replay = self.offset;
+        } else {
+            return Ok(());
+        }
+        known.events = *events;
+        known.checksum = Some(*checksum);
         known.size = if known.is_read() { known.version.size } else { known.offset };
         Ok(())
     }
@@ -112,13 +134,17 @@ impl Tail {
 /// Returns the decoder options for a file. Rotation may have changed the file's original extension.
 pub(super) fn options(input: &FileInput, known: &Known) -> Options {
     let mut options = reading::options(input.form, &input.csv, &known.origin);
-    known.inherited.iter().for_each(|schema| options.csv.set_predecessor(schema.clone()));
+    if let Some(schema) = &known.inherited {
+        options.csv.set_predecessor(schema.clone());
+    }
     options
 }
 
 /// Returns the checksum of the first events of a file, or `None` if the file has too few events.
 pub(super) fn checksum_of(entry: &Entry, options: Options, mut count: u64) -> io::Result<Option<u32>> {
-    let (mut reader, mut decoder, mut sum) = (entry.open()?.reader(0)?, Decoder::new(options), 0);
+    let mut reader = entry.open()?.reader(0)?;
+    let mut decoder = Decoder::new(options);
+    let mut sum = 0;
     let mut has_ended = false;
     while count > 0 && !has_ended {
         match read_chunk(&mut reader)? {
@@ -141,7 +167,7 @@ pub(super) fn read_chunk(reader: &mut impl Read) -> io::Result<Option<Bytes>> {
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     reader.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
     chunk.shrink_to_fit();
-    Ok((!chunk.is_empty()).then(|| chunk.into()))
+    Ok(if chunk.is_empty() { None } else { Some(chunk.into()) })
 }
 
 pub(super) fn unreadable(entry: &Entry) -> impl Fn(io::Error) -> Stop {

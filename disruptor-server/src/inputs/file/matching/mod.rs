@@ -4,6 +4,11 @@
 //! starts with all the bytes that the record covers. Each record is matched to at most one file, so files
 //! with the same beginning can't be mistaken for each other. An unmatched file is a copy if it is a prefix of
 //! another file. Otherwise it is new.
+//!
+//! The evidence is used in the order of its strength: first the inode, then a corrected error, then a copy
+//! that an earlier scan has found, and last the content alone (`by_content`).
+
+mod by_content;
 
 use std::cell::{LazyCell, OnceCell};
 use std::cmp::Reverse;
@@ -17,7 +22,7 @@ use super::content::Fingerprint;
 use super::entry::{Entry, Role};
 use super::index::{Missing, Names, Starts};
 use super::known::{AllKnown, Known};
-use super::listing::{Selector, naming, without_compression, without_suffix};
+use super::listing::{Selector, without_compression};
 use super::tail::{checksum_of, options};
 
 /// How long a missing file may take to reappear, while it is being compressed or rewritten in place.
@@ -68,21 +73,19 @@ pub(super) fn match_files(
     entries: &mut [Entry],
     rules: &Rules<'_>,
 ) -> io::Result<Matches> {
-    let (known_of, entry_of) = (vec![None; entries.len()], vec![None; all.files.len()]);
-    let (postponed, awaited, dropped, failed, names, starts, result) = Default::default();
     let mut matcher = Matcher {
+        known_of: vec![None; entries.len()],
+        entry_of: vec![None; all.files.len()],
         all,
         entries,
         rules,
-        known_of,
-        entry_of,
-        postponed,
-        awaited,
-        dropped,
-        failed,
-        names,
-        starts,
-        result,
+        postponed: HashSet::new(),
+        awaited: HashSet::new(),
+        dropped: HashSet::new(),
+        failed: HashSet::new(),
+        names: OnceCell::new(),
+        starts: OnceCell::new(),
+        result: Matches::default(),
     };
     matcher.match_by_inode()?;
     let unmatched = matcher.unmatched()?;
@@ -121,6 +124,15 @@ struct Matcher<'a> {
     result: Matches,
 }
 
+/// A copy of known content that this scan has found. The longest copy is the greatest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FoundCopy {
+    length: u64,
+    number: u64,
+    /// The index of its entry.
+    index: usize,
+}
+
 impl Matcher<'_> {
     /// Runs a step for an entry that isn't matched yet. One file's error doesn't affect the others.
     fn attempt(
@@ -143,15 +155,21 @@ impl Matcher<'_> {
     }
 
     fn link(&mut self, known: usize, index: usize) {
-        (self.entry_of[known], self.known_of[index]) = (Some(index), Some(known));
-        self.names.get_mut().into_iter().for_each(|names| names.add(&self.entries[index].name, known));
+        self.entry_of[known] = Some(index);
+        self.known_of[index] = Some(known);
+        if let Some(names) = self.names.get_mut() {
+            names.add(&self.entries[index].name, known);
+        }
     }
 
     /// Adds a file to the known files, and returns its index there.
     fn add(&mut self, index: usize) -> usize {
         let at = self.all.add(&self.entries[index]);
         self.entry_of.push(None);
-        self.names.get_mut().into_iter().for_each(|names| names.add(&self.entries[index].name, at));
+        assert_eq!(self.entry_of.len(), self.all.files.len(), "each known file has a place for its entry");
+        if let Some(names) = self.names.get_mut() {
+            names.add(&self.entries[index].name, at);
+        }
         at
     }
 
@@ -161,7 +179,7 @@ impl Matcher<'_> {
 
     /// Returns the entries that may continue known content.
     fn continuations(&self, known: &Known) -> Vec<usize> {
-        self.starts().with_head(&known.head)
+        self.starts().with_head(known)
     }
 
     /// Returns the known files that may have this name or origin.
@@ -171,14 +189,18 @@ impl Matcher<'_> {
 
     /// Assigns known content to a file, and extends the known content to cover the rest of the file.
     fn assign(&mut self, known: usize, index: usize) -> io::Result<()> {
-        let (file, entry) = (&mut self.all.files[known], &self.entries[index]);
-        let fingerprint = match file.is_left_out && file.copy_of.is_none() {
-            true => entry.open()?.fingerprint(entry.version.size, MAX_LEFT_OUT_BYTES)?,
-            false => entry.fingerprint()?,
+        let file = &mut self.all.files[known];
+        let entry = &self.entries[index];
+        let fingerprint = if file.is_left_out && file.copy_of.is_none() {
+            entry.open()?.fingerprint(entry.version.size, MAX_LEFT_OUT_BYTES)?
+        } else {
+            entry.fingerprint()?
         };
-        self.result
-            .evidence
-            .extend(file.fingerprint.filter(|it| it.length <= fingerprint.length).map(|it| (index, it)));
+        if let Some(earlier) = file.fingerprint
+            && earlier.length <= fingerprint.length
+        {
+            self.result.evidence.push((index, earlier));
+        }
         // The fingerprint doesn't cover the middle of a file, so an edit in the middle can be detected only
         // by comparing the events.
         let may_be_edited = file.name == entry.name
@@ -217,7 +239,7 @@ impl Matcher<'_> {
         let selector = self.rules.selector;
         let is_original = |it: &Known| it.origin == entry.name && it.copy_of.is_none();
         let was_live = || self.named(&entry.name).iter().any(|at| is_original(&self.all.files[*at]));
-        matches!(entry.role, Role::Named)
+        entry.is_named()
             && (selector.single_file().is_some() || selector.naming(&entry.name).is_none() && was_live())
     }
 
@@ -230,31 +252,40 @@ impl Matcher<'_> {
         for index in 0..self.entries.len() {
             let id = self.entries[index].id;
             let Some(&at) = inodes.get(&(id.device, id.inode)) else { continue };
-            self.attempt(index, |matcher, index| {
-                let (known, entry) = (&mut matcher.all.files[at], &matcher.entries[index]);
-                let is_unchanged = known.version == entry.version;
-                let is_deleted = matches!(entry.role, Role::Held { is_deleted: true, .. });
-                if !known.id.is_same(&id) || is_deleted && is_unchanged {
-                    return Ok(());
-                }
-                if is_unchanged {
-                    matcher.result.has_changed |= known.name != entry.name;
-                    known.found_as(entry);
-                    matcher.link(at, index);
-                } else if known.copy_of.is_some() {
-                    matcher.dropped.insert(known.number);
-                } else {
-                    let result = known
-                        .is_continued_by(entry)
-                        .and_then(|is_it| if is_it { matcher.assign(at, index) } else { Ok(()) });
-                    // After a read error, keep the file matched, so that a temporarily unreadable file isn't
-                    // reported as missing.
-                    return result.inspect_err(|_| matcher.entry_of[at] = Some(index));
-                }
-                Ok(())
-            })?;
+            self.attempt(index, |matcher, index| matcher.match_same_inode(at, index))?;
         }
         Ok(())
+    }
+
+    /// Matches an entry to the known file with its inode, unless the inode has other content by now.
+    fn match_same_inode(&mut self, at: usize, index: usize) -> io::Result<()> {
+        let known = &mut self.all.files[at];
+        let entry = &self.entries[index];
+        let is_unchanged = known.version == entry.version;
+        let is_deleted = matches!(entry.role, Role::Held { is_deleted: true, .. });
+        if !known.id.is_same(&entry.id) || is_deleted && is_unchanged {
+            return Ok(());
+        }
+        if is_unchanged {
+            self.result.has_changed |= known.name != entry.name;
+            known.found_as(entry);
+            self.link(at, index);
+            return Ok(());
+        }
+        if known.copy_of.is_some() {
+            self.dropped.insert(known.number);
+            return Ok(());
+        }
+        let result = match known.is_continued_by(entry) {
+            Ok(true) => self.assign(at, index),
+            Ok(false) => Ok(()),
+            Err(error) => Err(error),
+        };
+        if result.is_err() {
+            // Keep the file matched, so that a temporarily unreadable file isn't reported as missing.
+            self.entry_of[at] = Some(index);
+        }
+        result
     }
 
     /// Returns the unmatched files that aren't empty. Originals are ordered before their possible copies.
@@ -270,14 +301,16 @@ impl Matcher<'_> {
                 // order, the copy is either complete or will still receive all of those lines.
                 matcher.entries[index].refresh();
                 let entry = &matcher.entries[index];
-                if matcher.rules.is_first && !matches!(entry.role, Role::Named) {
+                if matcher.rules.is_first && !entry.is_named() {
                     return matcher.leave_out(index, None);
                 }
                 let length = entry.fingerprint()?.length;
                 entry.start()?;
                 let is_rotated = matcher.rules.selector.naming(&entry.name).is_some();
                 let order = (!matcher.is_live(entry), Reverse(length), is_rotated, entry.id.created);
-                unmatched.extend((length > 0).then_some((order, index)));
+                if length > 0 {
+                    unmatched.push((order, index));
+                }
                 Ok(())
             })?;
         }
@@ -296,8 +329,8 @@ impl Matcher<'_> {
             return Ok(false);
         }
         match known.published_checksum {
-            Some(events) if events.0 == known.published => {
-                Ok(checksum_of(entry, options(self.rules.input, known), events.0)? == Some(events.1))
+            Some((count, checksum)) if count == known.published => {
+                Ok(checksum_of(entry, options(self.rules.input, known), count)? == Some(checksum))
             }
             Some(_) => Ok(false),
             // Positions from the first release have no checksum, so the earlier events can't be compared.
@@ -309,12 +342,16 @@ impl Matcher<'_> {
     /// Matches a file in which an error was corrected. The editor may have kept the original as a backup.
     fn match_correction(&mut self, index: usize, invalid: &[usize]) -> io::Result<()> {
         for &at in invalid {
-            let (known, backup) = (&self.all.files[at], self.entry_of[at]);
+            let known = &self.all.files[at];
+            let backup = self.entry_of[at];
             let is_rotated =
                 || backup.is_some_and(|it| self.rules.selector.naming(&self.entries[it].name).is_some());
             if known.published > 0 && !is_rotated() && self.is_rewritten(known, &self.entries[index])? {
                 self.restart(at, index)?;
-                return backup.map_or(Ok(()), |backup| self.leave_out(backup, None));
+                if let Some(backup) = backup {
+                    self.leave_out(backup, None)?;
+                }
+                return Ok(());
             }
         }
         Ok(())
@@ -325,7 +362,9 @@ impl Matcher<'_> {
     fn hand_over_to_copies(&mut self, unmatched: &HashSet<usize>) -> io::Result<()> {
         let mut copies_of = HashMap::<_, Vec<_>>::new();
         for (at, copy) in self.all.files.iter().enumerate() {
-            copy.copy_of.into_iter().for_each(|original| copies_of.entry(original).or_default().push(at));
+            if let Some(original) = copy.copy_of {
+                copies_of.entry(original).or_default().push(at);
+            }
         }
         for at in 0..self.entry_of.len() {
             let known = &self.all.files[at];
@@ -333,9 +372,11 @@ impl Matcher<'_> {
                 continue;
             }
             let copies = copies_of.get(&known.number).into_iter().flatten();
-            let copies = copies.map(|copy| (&self.all.files[*copy], self.entry_of[*copy]));
-            let copies = copies.filter_map(|(copy, index)| Some((copy.length(), copy.number, index?)));
-            let Some((length, number, index)) = copies.max() else { continue };
+            let copies = copies.filter_map(|copy| {
+                let file = &self.all.files[*copy];
+                Some(FoundCopy { length: file.length(), number: file.number, index: self.entry_of[*copy]? })
+            });
+            let Some(FoundCopy { length, number, index }) = copies.max() else { continue };
             // Don't switch to the copy if a newly found file has more of the missing file's content.
             let has_more = |it: &usize| {
                 let entry = &self.entries[*it];
@@ -349,7 +390,8 @@ impl Matcher<'_> {
                 continue;
             }
             if length < known.length() {
-                let (name, lost) = (&known.name, known.length() - length);
+                let name = &known.name;
+                let lost = known.length() - length;
                 self.result
                     .skipped
                     .push(format!("{name} was truncated, and its copy lacks the last {lost} bytes"));
@@ -368,223 +410,10 @@ impl Matcher<'_> {
         Missing::new(&self.all.files, (0..self.entry_of.len()).filter(is_missing))
     }
 
-    fn match_by_content(
-        &mut self,
-        index: usize,
-        unmatched: &HashSet<usize>,
-        all: &Missing,
-    ) -> io::Result<()> {
-        let entry = self.entries[index].clone();
-        let (fingerprint, is_live) = (entry.fingerprint()?, self.is_live(&entry));
-        let mut missing = all.candidates(&entry, &fingerprint)?;
-        missing.retain(|at| self.entry_of[*at].is_none());
-        missing.sort_by_key(|at| {
-            (Reverse(self.all.files[*at].length()), self.all.files[*at].is_gone, Reverse(*at))
-        });
-        if is_live {
-            // A program is writing to this file. So it can only continue a known file with the same name or
-            // inode, and only if no other file, such as a rotated one, continues that known file.
-            missing.retain(|at| {
-                let known = &self.all.files[*at];
-                let has_it = |it: &usize| {
-                    *it != index
-                        && unmatched.contains(it)
-                        && self.known_of[*it].is_none()
-                        && known.is_continued_by(&self.entries[*it]).unwrap_or(false)
-                };
-                let is_moved_back = known.name != entry.name && known.id.is_same(&entry.id);
-                (known.name == entry.name && !known.is_replaced || is_moved_back)
-                    && !known.is_left_out
-                    && !self.continuations(known).iter().any(has_it)
-            });
-        }
-        // A known file that was already recorded as gone can be continued only by a file with the same name,
-        // or a rotated version of that name. Any other file is new.
-        missing.retain(|at| !self.all.files[*at].is_gone || is_related(&entry, &self.all.files[*at]));
-        let continued = find(&missing, |at| {
-            let known = &self.all.files[at];
-            // If the known file was skipped, a longer file normally doesn't match it, so that the additional
-            // data is still read. The exception is a large archive, of which only the beginning was
-            // fingerprinted.
-            let may_grow =
-                !known.is_left_out || known.copy_of.is_none() && known.length() >= MAX_LEFT_OUT_BYTES;
-            let is_unmeasured = known.fingerprint.is_none() && known.length() == entry.start()?.len() as u64;
-            Ok((may_grow || is_unmeasured || known.length() == fingerprint.length)
-                && known.is_continued_by(&entry)?)
-        })?;
-        if let Some(at) = continued.filter(|at| self.all.files[*at].length() == fingerprint.length) {
-            return self.continue_in(at, index);
-        }
-        if !is_live && let Some(original) = self.find_original(index)? {
-            return self.add_copy(index, original);
-        }
-        if let Some(at) = continued {
-            return self.continue_in(at, index);
-        }
-        missing.retain(|at| !self.all.files[*at].is_left_out);
-        let is_rewritten = |at: usize| {
-            let known = &self.all.files[at];
-            Ok(known.name == entry.name
-                && (known.published > 0 || known.is_invalid)
-                && self.is_rewritten(known, &entry)?)
-        };
-        if let Some(at) = find(&missing, is_rewritten)? {
-            return self.restart(at, index);
-        }
-        if let Some(at) = self.find_longer_original(&entry, &missing)? {
-            self.result.short.push(format!(
-                "{} has {} bytes on this server, but the former leader had {}; the input resumes once the rest is \
-                 there. If it is another file, rename the input to read it from its start",
-                entry.path.display(),
-                fingerprint.length,
-                self.all.files[at].length()
-            ));
-            self.postponed.insert(index);
-            self.awaited.insert(self.all.files[at].number);
-            return Ok(());
-        }
-        for known in missing.iter().map(|at| &self.all.files[*at]).filter(|known| !known.is_gone) {
-            let is_shorter = fingerprint.length < known.length();
-            let is_alike = known.fingerprint.is_some_and(|it| it.begins_like(&fingerprint));
-            if !is_shorter {
-                continue;
-            }
-            if known.name == entry.name && matches!(entry.role, Role::Named) {
-                if self.rules.waits && (is_settling(known) || is_alike && entry.version.age() < SETTLE_TIME) {
-                    self.postponed.insert(index);
-                    return Ok(());
-                }
-            } else if is_alike && !matches!(entry.role, Role::Named) && known.is_read() {
-                // This is a compressed copy of a file that was already read. It is shorter only because the
-                // last lines were written after the compression.
-                return self.leave_out(index, Some(known.number));
-            }
-        }
-        if matches!(entry.role, Role::Rotated { since } if entry.version.modified < since) {
-            return self.leave_out(index, None);
-        }
-        for at in self.named(&entry.name).to_vec() {
-            let known = &mut self.all.files[at];
-            known.is_replaced |= known.name == entry.name;
-        }
-        let at = self.add(index);
-        self.assign(at, index)
-    }
-
-    /// Returns the file that another server has read, and of which this one may be a copy that is still behind.
-    fn find_longer_original(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
-        if self.rules.inherited.is_empty() {
-            return Ok(None);
-        }
-        if let Some(at) = find(missing, |at| self.is_short_copy(&self.all.files[at], entry))? {
-            return Ok(Some(at));
-        }
-        // Only one of the two servers has rotated it yet.
-        let (length, start) = (entry.fingerprint()?.length, entry.start()?);
-        let is_inherited = |known: &Known| self.rules.inherited.contains(&known.number);
-        // If the other server's file of this name is nowhere here, this one may be older than all that it still had.
-        let lacks_namesake = self.named(&entry.name).iter().any(|at| {
-            let known = &self.all.files[*at];
-            known.name == entry.name && self.entry_of[*at].is_none() && is_inherited(known)
-        });
-        // Otherwise this server has rotated it too, and a doubt isn't enough.
-        let begins_alike = |known: &Known| {
-            if lacks_namesake {
-                known.may_begin_with(start, entry)
-            } else {
-                known.has_head(start) == Some(true)
-            }
-        };
-        let is_it = |(known, found): (&Known, &Option<usize>)| {
-            found.is_none()
-                && (is_inherited(known) || known.is_gone && lacks_namesake)
-                && !known.is_left_out
-                && known.published > 0
-                && known.name != entry.name
-                && length <= known.length()
-                && is_related(entry, known)
-                && begins_alike(known)
-        };
-        Ok(self.all.files.iter().zip(&self.entry_of).position(is_it))
-    }
-
-    /// Whether a file may be this server's copy of one that another server has read further. Only its first bytes
-    /// can be compared.
-    fn is_short_copy(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
-        let is_counterpart = self.rules.inherited.contains(&known.number) && known.name == entry.name;
-        if !is_counterpart || known.published == 0 || entry.fingerprint()?.length >= known.length() {
-            return Ok(false);
-        }
-        Ok(known.may_begin_with(entry.start()?, entry))
-    }
-
-    /// Reassigns known content to another file. Reports the reassignment unless the new file name shows that
-    /// the file was rotated.
-    fn continue_in(&mut self, at: usize, index: usize) -> io::Result<()> {
-        let (known, entry) = (&self.all.files[at], &self.entries[index]);
-        if known.published > 0 && !is_related(entry, known) {
-            let (path, name) = (entry.path.display(), &known.name);
-            self.result.skipped.push(format!(
-                "{path} starts with the entire content of {name}; that content isn't published again"
-            ));
-        }
-        self.assign(at, index)
-    }
-
-    /// Returns the known content of an entry. A deleted file is never matched, but it can be the original of
-    /// a copy.
-    fn content_of(&self, index: usize) -> Option<&Known> {
-        let entry = &self.entries[index];
-        match self.known_of[index] {
-            Some(at) => Some(&self.all.files[at]),
-            None if entry.is_held() => {
-                let mut same_inode = self.all.files.iter().filter(|known| known.id == entry.id);
-                same_inode.rfind(|known| known.is_continued_by(entry).unwrap_or(false))
-            }
-            None => None,
-        }
-    }
-
-    /// Returns the entry that the entry at `index` is a copy of.
-    fn find_original(&self, index: usize) -> io::Result<Option<usize>> {
-        let entry = &self.entries[index];
-        let is_decided = |it: &usize| self.content_of(*it).is_some() || self.postponed.contains(it);
-        let mut others = self.starts().alike(entry.start()?);
-        others.retain(is_decided);
-        others.sort_by_key(|it| self.known_of[*it].is_some_and(|at| self.all.files[at].is_left_out));
-        find(&others, |other| {
-            let other = &self.entries[other];
-            match entry.is_prefix_of(other) {
-                // A file that was created before the currently written log file can't be a copy of that log
-                // file.
-                Ok(true) => Ok(entry.id.created.is_none()
-                    || entry.id.created >= other.id.created
-                    || !self.is_live(other)),
-                Err(error) if error.kind() == ErrorKind::NotFound => Err(error),
-                _ => Ok(false),
-            }
-        })
-    }
-
-    fn add_copy(&mut self, index: usize, original: usize) -> io::Result<()> {
-        let (entry, other) = (&self.entries[index], &self.entries[original]);
-        let Some(known) = self.content_of(original) else {
-            self.postponed.insert(index);
-            return Ok(());
-        };
-        let number = known.copy_of.unwrap_or(known.number);
-        if !is_related(entry, known) && checksum_of(entry, options(self.rules.input, known), 1)?.is_some() {
-            let (copy, original) = (entry.path.display(), &other.name);
-            self.result.skipped.push(format!(
-                "{copy} contains only data that is also in {original}, so it is treated as a copy"
-            ));
-        }
-        self.leave_out(index, Some(number))
-    }
-
     fn leave_out(&mut self, index: usize, copy_of: Option<u64>) -> io::Result<()> {
         let at = self.add(index);
-        (self.all.files[at].is_left_out, self.all.files[at].copy_of) = (true, copy_of);
+        self.all.files[at].is_left_out = true;
+        self.all.files[at].copy_of = copy_of;
         self.link(at, index);
         match self.assign(at, index) {
             // Ignore a read error. This file is skipped anyway, and its inode is enough to recognize it
@@ -621,21 +450,4 @@ impl Matcher<'_> {
         self.all.forget();
         self.result
     }
-}
-
-/// Whether a file has the same name as known content, or a rotated version of that name.
-fn is_related(entry: &Entry, known: &Known) -> bool {
-    let is_original =
-        |name: &str| [&known.name, &known.origin].into_iter().any(|it| without_suffix(it) == name);
-    !matches!(entry.role, Role::Named)
-        || is_original(without_suffix(&entry.name))
-        || naming(&entry.name, &is_original).is_some()
-}
-
-fn is_settling(known: &Known) -> bool {
-    known.missing_since.is_none_or(|since| since.elapsed() < SETTLE_TIME)
-}
-
-fn find(among: &[usize], mut is_it: impl FnMut(usize) -> io::Result<bool>) -> io::Result<Option<usize>> {
-    among.iter().find_map(|it| is_it(*it).map(|is_it| is_it.then_some(*it)).transpose()).transpose()
 }

@@ -1,0 +1,325 @@
+//! Decides what a file is whose inode tells nothing: known content under a new name, a copy, a rewritten
+//! file, a file that is still behind another server's, or a new file.
+
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::io::{self, ErrorKind};
+
+use super::{MAX_LEFT_OUT_BYTES, Matcher, SETTLE_TIME};
+use crate::inputs::file::content::Fingerprint;
+use crate::inputs::file::entry::{Entry, Role};
+use crate::inputs::file::index::Missing;
+use crate::inputs::file::known::Known;
+use crate::inputs::file::listing::{naming, without_suffix};
+use crate::inputs::file::tail::{checksum_of, options};
+
+/// The file that is being matched.
+struct Newcomer {
+    /// The index of its entry.
+    index: usize,
+    entry: Entry,
+    fingerprint: Fingerprint,
+    /// Whether a program writes to a file of its name.
+    is_live: bool,
+}
+
+/// What a file is that is shorter than missing content.
+enum Shorter {
+    /// It may still be being rewritten in place.
+    Unfinished,
+    /// It is a compressed copy of the file with this number, which was already read. It is shorter only
+    /// because the last lines were written after the compression.
+    CopyOf(u64),
+}
+
+impl Matcher<'_> {
+    pub(super) fn match_by_content(
+        &mut self,
+        index: usize,
+        unmatched: &HashSet<usize>,
+        all: &Missing,
+    ) -> io::Result<()> {
+        let entry = self.entries[index].clone();
+        let file =
+            Newcomer { index, fingerprint: entry.fingerprint()?, is_live: self.is_live(&entry), entry };
+        let mut missing = self.candidates(&file, unmatched, all)?;
+        let continued = self.find_continued(&file, &missing)?;
+        if let Some(at) = continued
+            && self.all.files[at].length() == file.fingerprint.length
+        {
+            return self.continue_in(at, index);
+        }
+        if !file.is_live
+            && let Some(original) = self.find_original(index)?
+        {
+            return self.add_copy(index, original);
+        }
+        if let Some(at) = continued {
+            return self.continue_in(at, index);
+        }
+        missing.retain(|at| !self.all.files[*at].is_left_out);
+        if let Some(at) = self.find_rewritten(&file.entry, &missing)? {
+            return self.restart(at, index);
+        }
+        if let Some(at) = self.find_longer_original(&file.entry, &missing)? {
+            self.await_rest(&file, at);
+            return Ok(());
+        }
+        match self.explain_shorter(&file, &missing) {
+            Some(Shorter::Unfinished) => {
+                self.postponed.insert(index);
+                Ok(())
+            }
+            Some(Shorter::CopyOf(number)) => self.leave_out(index, Some(number)),
+            None => self.add_new(&file),
+        }
+    }
+
+    /// Returns the missing content that a file may have, the longest first.
+    fn candidates(
+        &self,
+        file: &Newcomer,
+        unmatched: &HashSet<usize>,
+        all: &Missing,
+    ) -> io::Result<Vec<usize>> {
+        let entry = &file.entry;
+        let mut missing = all.candidates(entry, &file.fingerprint)?;
+        missing.retain(|at| self.entry_of[*at].is_none());
+        missing.sort_by_key(|at| {
+            (Reverse(self.all.files[*at].length()), self.all.files[*at].is_gone, Reverse(*at))
+        });
+        if file.is_live {
+            // A program is writing to this file. So it can only continue a known file with the same name or
+            // inode, and only if no other file, such as a rotated one, continues that known file.
+            missing.retain(|at| {
+                let known = &self.all.files[*at];
+                let has_it = |it: &usize| {
+                    *it != file.index
+                        && unmatched.contains(it)
+                        && self.known_of[*it].is_none()
+                        && known.is_continued_by(&self.entries[*it]).unwrap_or(false)
+                };
+                let is_moved_back = known.name != entry.name && known.id.is_same(&entry.id);
+                (known.name == entry.name && !known.is_replaced || is_moved_back)
+                    && !known.is_left_out
+                    && !self.continuations(known).iter().any(has_it)
+            });
+        }
+        // A known file that was already recorded as gone can be continued only by a file with the same name,
+        // or a rotated version of that name. Any other file is new.
+        missing.retain(|at| !self.all.files[*at].is_gone || is_related(entry, &self.all.files[*at]));
+        Ok(missing)
+    }
+
+    /// Returns the missing content with which a file begins.
+    fn find_continued(&self, file: &Newcomer, missing: &[usize]) -> io::Result<Option<usize>> {
+        let Newcomer { entry, fingerprint, .. } = file;
+        find(missing, |at| {
+            let known = &self.all.files[at];
+            // If the known file was skipped, a longer file normally doesn't match it, so that the additional
+            // data is still read. The exception is a large archive, of which only the beginning was
+            // fingerprinted.
+            let may_grow =
+                !known.is_left_out || known.copy_of.is_none() && known.length() >= MAX_LEFT_OUT_BYTES;
+            let is_unmeasured = known.fingerprint.is_none() && known.length() == entry.start()?.len() as u64;
+            Ok((may_grow || is_unmeasured || known.length() == fingerprint.length)
+                && known.is_continued_by(entry)?)
+        })
+    }
+
+    /// Returns the missing content whose events a file of the same name has in other bytes.
+    fn find_rewritten(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
+        find(missing, |at| {
+            let known = &self.all.files[at];
+            Ok(known.name == entry.name
+                && (known.published > 0 || known.is_invalid)
+                && self.is_rewritten(known, entry)?)
+        })
+    }
+
+    /// Postpones a file until it is as long as the known file that another server has read.
+    fn await_rest(&mut self, file: &Newcomer, at: usize) {
+        let known = &self.all.files[at];
+        self.result.short.push(format!(
+            "{} has {} bytes on this server, but the former leader had {}; the input resumes once the rest \
+             is there. If it is another file, rename the input to read it from its start",
+            file.entry.path.display(),
+            file.fingerprint.length,
+            known.length()
+        ));
+        self.postponed.insert(file.index);
+        self.awaited.insert(known.number);
+    }
+
+    fn explain_shorter(&self, file: &Newcomer, missing: &[usize]) -> Option<Shorter> {
+        let Newcomer { entry, fingerprint, .. } = file;
+        for known in missing.iter().map(|at| &self.all.files[*at]) {
+            if known.is_gone || fingerprint.length >= known.length() {
+                continue;
+            }
+            let is_alike = known.fingerprint.is_some_and(|it| it.begins_like(fingerprint));
+            if known.name == entry.name && entry.is_named() {
+                if self.rules.waits && (is_settling(known) || is_alike && entry.version.age() < SETTLE_TIME) {
+                    return Some(Shorter::Unfinished);
+                }
+            } else if is_alike && !entry.is_named() && known.is_read() {
+                return Some(Shorter::CopyOf(known.number));
+            }
+        }
+        None
+    }
+
+    /// Adds a file with unknown content. It is read unless it predates the input.
+    fn add_new(&mut self, file: &Newcomer) -> io::Result<()> {
+        let entry = &file.entry;
+        if matches!(entry.role, Role::Rotated { since } if entry.version.modified < since) {
+            return self.leave_out(file.index, None);
+        }
+        for at in self.named(&entry.name).to_vec() {
+            let known = &mut self.all.files[at];
+            known.is_replaced |= known.name == entry.name;
+        }
+        let at = self.add(file.index);
+        self.assign(at, file.index)
+    }
+
+    /// Returns the file that another server has read, and of which this one may be a copy that is
+    /// still behind.
+    fn find_longer_original(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
+        if self.rules.inherited.is_empty() {
+            return Ok(None);
+        }
+        if let Some(at) = find(missing, |at| self.is_short_copy(&self.all.files[at], entry))? {
+            return Ok(Some(at));
+        }
+        // Only one of the two servers has rotated it yet.
+        let length = entry.fingerprint()?.length;
+        let start = entry.start()?;
+        let is_inherited = |known: &Known| self.rules.inherited.contains(&known.number);
+        // If the other server's file of this name is nowhere here, this one may be older than all that
+        // it still had.
+        let lacks_namesake = self.named(&entry.name).iter().any(|at| {
+            let known = &self.all.files[*at];
+            known.name == entry.name && self.entry_of[*at].is_none() && is_inherited(known)
+        });
+        // Otherwise this server has rotated it too, and a doubt isn't enough.
+        let begins_alike = |known: &Known| {
+            if lacks_namesake {
+                known.may_begin_with(start, entry)
+            } else {
+                known.has_head(start) == Some(true)
+            }
+        };
+        let is_it = |(known, found): (&Known, &Option<usize>)| {
+            found.is_none()
+                && (is_inherited(known) || known.is_gone && lacks_namesake)
+                && !known.is_left_out
+                && known.published > 0
+                && known.name != entry.name
+                && length <= known.length()
+                && is_related(entry, known)
+                && begins_alike(known)
+        };
+        Ok(self.all.files.iter().zip(&self.entry_of).position(is_it))
+    }
+
+    /// Whether a file may be this server's copy of one that another server has read further. Only its
+    /// first bytes can be compared.
+    fn is_short_copy(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
+        let is_counterpart = self.rules.inherited.contains(&known.number) && known.name == entry.name;
+        if !is_counterpart || known.published == 0 || entry.fingerprint()?.length >= known.length() {
+            return Ok(false);
+        }
+        Ok(known.may_begin_with(entry.start()?, entry))
+    }
+
+    /// Reassigns known content to another file. Reports the reassignment unless the new file name shows that
+    /// the file was rotated.
+    fn continue_in(&mut self, at: usize, index: usize) -> io::Result<()> {
+        let known = &self.all.files[at];
+        let entry = &self.entries[index];
+        if known.published > 0 && !is_related(entry, known) {
+            let path = entry.path.display();
+            let name = &known.name;
+            self.result.skipped.push(format!(
+                "{path} starts with the entire content of {name}; that content isn't published again"
+            ));
+        }
+        self.assign(at, index)
+    }
+
+    /// Returns the known content of an entry. A deleted file is never matched, but it can be the original of
+    /// a copy.
+    fn content_of(&self, index: usize) -> Option<&Known> {
+        let entry = &self.entries[index];
+        match self.known_of[index] {
+            Some(at) => Some(&self.all.files[at]),
+            None if entry.is_held() => {
+                let mut same_inode = self.all.files.iter().filter(|known| known.id == entry.id);
+                same_inode.rfind(|known| known.is_continued_by(entry).unwrap_or(false))
+            }
+            None => None,
+        }
+    }
+
+    /// Returns the entry that the entry at `index` is a copy of.
+    fn find_original(&self, index: usize) -> io::Result<Option<usize>> {
+        let entry = &self.entries[index];
+        let is_decided = |it: &usize| self.content_of(*it).is_some() || self.postponed.contains(it);
+        let mut others = self.starts().alike(entry.start()?);
+        others.retain(is_decided);
+        others.sort_by_key(|it| self.known_of[*it].is_some_and(|at| self.all.files[at].is_left_out));
+        find(&others, |other| {
+            let other = &self.entries[other];
+            match entry.is_prefix_of(other) {
+                // A file that was created before the currently written log file can't be a copy of that log
+                // file.
+                Ok(true) => Ok(entry.id.created.is_none()
+                    || entry.id.created >= other.id.created
+                    || !self.is_live(other)),
+                Err(error) if error.kind() == ErrorKind::NotFound => Err(error),
+                _ => Ok(false),
+            }
+        })
+    }
+
+    fn add_copy(&mut self, index: usize, original: usize) -> io::Result<()> {
+        let entry = &self.entries[index];
+        let other = &self.entries[original];
+        let Some(known) = self.content_of(original) else {
+            self.postponed.insert(index);
+            return Ok(());
+        };
+        let number = known.copy_of.unwrap_or(known.number);
+        if !is_related(entry, known) && checksum_of(entry, options(self.rules.input, known), 1)?.is_some() {
+            let copy = entry.path.display();
+            let original = &other.name;
+            self.result.skipped.push(format!(
+                "{copy} contains only data that is also in {original}, so it is treated as a copy"
+            ));
+        }
+        self.leave_out(index, Some(number))
+    }
+}
+
+/// Whether a file has the same name as known content, or a rotated version of that name.
+fn is_related(entry: &Entry, known: &Known) -> bool {
+    let is_original =
+        |name: &str| [&known.name, &known.origin].into_iter().any(|it| without_suffix(it) == name);
+    !entry.is_named()
+        || is_original(without_suffix(&entry.name))
+        || naming(&entry.name, &is_original).is_some()
+}
+
+fn is_settling(known: &Known) -> bool {
+    known.missing_since.is_none_or(|since| since.elapsed() < SETTLE_TIME)
+}
+
+fn find(among: &[usize], mut is_it: impl FnMut(usize) -> io::Result<bool>) -> io::Result<Option<usize>> {
+    for &candidate in among {
+        if is_it(candidate)? {
+            return Ok(Some(candidate));
+        }
+    }
+    Ok(None)
+}
