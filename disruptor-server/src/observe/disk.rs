@@ -21,8 +21,15 @@ pub(super) struct Space {
 pub(super) struct DiskUse {
     pub(super) space: Option<Space>,
     pub(super) bytes_by_source: BTreeMap<String, u64>,
-    /// When the measurement began, and when the last measurement that included idle sources began.
-    pub(super) began: Option<(Instant, Instant)>,
+    pub(super) began: Option<Began>,
+}
+
+/// When measurements began.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Began {
+    pub(super) last: Instant,
+    /// The last measurement that included the idle sources.
+    pub(super) complete: Instant,
 }
 
 impl DiskUse {

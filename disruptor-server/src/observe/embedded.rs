@@ -115,14 +115,16 @@ impl<M: MessageType> Agents for Engine<M> {
 
 impl<M: MessageType> Source for Engine<M> {
     fn sample(&self, name: &str) -> Sample {
-        let (agents, mut sample) = (self.readings(), Sample::default());
+        let agents = self.readings();
+        let mut sample = Sample::default();
         let has_ended = |(status, reading, _): &(AgentStatus, Reading, _)| {
             status.state == AgentState::Stopped && !reading.is_halted
         };
         let has_ended = !agents.is_empty() && agents.iter().all(has_ended);
         let problem = self.stream().and_then(|stream| stream.unavailable());
         sample.status = status(name, SourceKind::Agents, self.published().unsigned_abs(), problem, has_ended);
-        (sample.limits, sample.has_counts) = (self.alert_limits(), self.stream().is_some());
+        sample.limits = self.alert_limits();
+        sample.has_counts = self.stream().is_some();
         for (agent, reading, after) in agents {
             let Counts { passed, filtered, rejected, dead, expired, uncounted, .. } = agent.counts;
             sample.status.stages.push(build!(StageStatus {
@@ -146,9 +148,10 @@ impl<M: MessageType> Source for Engine<M> {
 
 impl Source for Monitor {
     fn sample(&self, name: &str) -> Sample {
-        let (snapshot, rows) = (self.snapshot(), self.topology().stages);
-        let (problem, has_ended) =
-            (snapshot.failure.as_ref().map(ToString::to_string), snapshot.state == StateSnapshot::Ended);
+        let snapshot = self.snapshot();
+        let rows = self.topology().stages;
+        let problem = snapshot.failure.as_ref().map(ToString::to_string);
+        let has_ended = snapshot.state == StateSnapshot::Ended;
         let events = snapshot.published.unsigned_abs();
         let mut sample = Sample::new(status(name, SourceKind::Monitor, events, problem, has_ended));
         for StageSnapshot { stage, cursor, backlog, ended, counters, .. } in &snapshot.stages {

@@ -7,7 +7,7 @@
 //! | `outages` | which served pipelines take no events |
 //! | `alerts` | what is wrong; the engine's `health` decides about stages |
 //! | `history`, `disk`, `metrics` | the last day, disk use, and the text for Prometheus |
-//! | `services` | the metrics of services |
+//! | `scrub` | reads the pipelines' files in the background, to find damage |
 //! | `watch` | the thread that keeps all of this current while nobody asks |
 
 mod alerts;
@@ -17,7 +17,6 @@ mod history;
 mod metrics;
 mod outages;
 mod scrub;
-mod services;
 mod source;
 mod watch;
 
@@ -105,7 +104,8 @@ impl Observer {
         // The old monitor may be the last owner of its ring. Dropping the ring drops its events, which runs
         // the embedding program's destructors.
         let old = std::mem::replace(&mut *embedded, changed);
-        drop((embedded, old));
+        drop(embedded);
+        drop(old);
         Ok(())
     }
 
@@ -158,7 +158,9 @@ impl Observer {
         observed.limits.clone_from(&lock(&self.limits));
         for hosted in self.pipelines.list() {
             let name = hosted.pipeline.spec().name.clone();
-            observed.letters.extend(hosted.settled.open_letters().map(|letters| (name, letters)));
+            if let Some(letters) = hosted.settled.open_letters() {
+                observed.letters.insert(name, letters);
+            }
         }
         if let Some(cluster) = &self.cluster {
             observe_cluster(cluster, &mut observed);
@@ -174,7 +176,9 @@ impl Observer {
         // Omit replicas that are closed only for a handover, because they have no status to show.
         observed.samples.retain(|it| !it.is_closed || it.status.state == PipelineState::Unavailable);
         let mut pipelines: Vec<_> = observed.samples.into_iter().map(|sample| sample.status).collect();
-        pipelines.iter_mut().for_each(|it| it.scrub = observed.scrubs.get(&it.name).map(Record::status));
+        for pipeline in &mut pipelines {
+            pipeline.scrub = observed.scrubs.get(&pipeline.name).map(Record::status);
+        }
         let scrub = Some(Record::total(&observed.scrubs).status());
         let mut overview = build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines, scrub });
         lock(&self.disk).add_to(&mut overview);

@@ -14,7 +14,7 @@ use crate::util::lock;
 /// How long a replicated pipeline may be without a leader before that counts as an outage. This is twice the
 /// default lease. Without a grace period, a load balancer would drop all servers at once during every
 /// handover.
-const GRACE: Duration = Duration::from_secs(3);
+const GRACE_TIME: Duration = Duration::from_secs(3);
 
 /// A placeholder for all replicated pipelines while the server can't retrieve their names. No pipeline has
 /// this name.
@@ -64,31 +64,16 @@ impl Detector {
     /// Returns the current outages. The grace period starts at the first call that sees a problem, so a
     /// clustered server calls this method frequently.
     pub(crate) fn look(&self, pipelines: &Pipelines, cluster: Option<&Cluster>) -> Outages {
-        let mut replicated = BTreeMap::new();
-        if let Some(cluster) = cluster {
-            // Ask first, so that the statuses include every replica that the answer implies.
-            if !cluster.has_reconciled() {
-                replicated.insert(CLUSTER.to_owned(), Some("the server is opening its replicas".to_owned()));
-            }
-            for (name, status) in cluster.statuses() {
-                let reason = status.problem.unwrap_or_else(|| match status.leader {
-                    Some(leader) => format!("this replica doesn't follow its leader `{leader}` yet"),
-                    None => "no server leads it".to_owned(),
-                });
-                // A leader that accepts events despite a problem has no outage.
-                let is_available = cluster.is_available(&name);
-                replicated.insert(name, (!is_available).then_some(reason));
-            }
-            if replicated.is_empty() {
-                replicated.insert(CLUSTER.to_owned(), cluster.problem());
-            }
-        }
+        let replicated = cluster.map(replica_problems).unwrap_or_default();
         let unopened = pipelines.failures().into_iter().map(|(name, problems)| {
             (name, problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; "))
         });
         let mut outages = self.judge(replicated, unopened.collect(), Instant::now());
         // This is no handover, so it gets no grace period.
-        if let Some(reason) = cluster.filter(|it| it.has_left()).and_then(Cluster::problem) {
+        if let Some(cluster) = cluster
+            && cluster.has_left()
+            && let Some(reason) = cluster.problem()
+        {
             outages.0.insert(CLUSTER.to_owned(), Outage { cause: Cause::Replication, reason });
         }
         let hung = cluster.and_then(Cluster::disk_problem);
@@ -115,9 +100,10 @@ impl Detector {
         let mut deadlines = lock(&self.deadlines);
         // A server that has just started gets no grace period, so that it receives no requests until it is
         // ready.
-        let grace = if deadlines.is_some() { GRACE } else { Duration::ZERO };
+        let grace = if deadlines.is_some() { GRACE_TIME } else { Duration::ZERO };
         let before = deadlines.take().unwrap_or_default();
-        let (deadlines, mut outages) = (deadlines.insert(BTreeMap::new()), BTreeMap::new());
+        let deadlines = deadlines.insert(BTreeMap::new());
+        let mut outages = BTreeMap::new();
         for (name, reason) in unopened {
             // An unopened replica gets the grace period too, because a replica is briefly closed whenever its
             // leader or its definition changes.
@@ -128,16 +114,42 @@ impl Detector {
             }
         }
         for (name, reason) in replicated {
+            let Some(reason) = reason else {
+                deadlines.insert(name, None);
+                continue;
+            };
             // A replica that was opened during an outage of the whole cluster gets no new grace period.
             let known = before.get(&name).or(before.get(CLUSTER)).copied().flatten();
-            let deadline = reason.is_some().then(|| known.unwrap_or(now + grace));
-            if let Some(reason) = reason.filter(|_| deadline <= Some(now)) {
+            let deadline = known.unwrap_or(now + grace);
+            if deadline <= now {
                 outages.insert(name.clone(), Outage { cause: Cause::Replication, reason });
             }
-            deadlines.insert(name, deadline);
+            deadlines.insert(name, Some(deadline));
         }
         Outages(outages)
     }
+}
+
+/// Returns for each replicated pipeline why it takes no events, or `None` if it works.
+fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
+    let mut replicated = BTreeMap::new();
+    // Ask first, so that the statuses include every replica that the answer implies.
+    if !cluster.has_reconciled() {
+        replicated.insert(CLUSTER.to_owned(), Some("the server is opening its replicas".to_owned()));
+    }
+    for (name, status) in cluster.statuses() {
+        let reason = status.problem.unwrap_or_else(|| match status.leader {
+            Some(leader) => format!("this replica doesn't follow its leader `{leader}` yet"),
+            None => "no server leads it".to_owned(),
+        });
+        // A leader that accepts events despite a problem has no outage.
+        let is_available = cluster.is_available(&name);
+        replicated.insert(name, (!is_available).then_some(reason));
+    }
+    if replicated.is_empty() {
+        replicated.insert(CLUSTER.to_owned(), cluster.problem());
+    }
+    replicated
 }
 
 #[cfg(test)]
@@ -146,7 +158,8 @@ mod tests {
 
     #[test]
     fn the_first_replicas_of_an_emptied_server_get_no_grace() {
-        let (detector, now) = (Detector::default(), Instant::now());
+        let detector = Detector::default();
+        let now = Instant::now();
         for name in [CLUSTER, "orders"] {
             let replicated = BTreeMap::from([(name.to_owned(), Some("not yet".to_owned()))]);
             assert!(detector.judge(replicated, BTreeMap::new(), now).0.contains_key(name));
@@ -155,7 +168,8 @@ mod tests {
 
     #[test]
     fn a_replicated_pipeline_is_out_at_the_start_and_after_its_grace_but_not_in_a_handover() {
-        let (detector, start) = (Detector::default(), Instant::now());
+        let detector = Detector::default();
+        let start = Instant::now();
         let look = |seconds, problem: Option<&str>, unopened: &[&str]| {
             let replicated = BTreeMap::from([("orders".to_owned(), problem.map(str::to_owned))]);
             let unopened = unopened.iter().map(|name| ((*name).to_owned(), "closed".to_owned())).collect();

@@ -73,6 +73,34 @@ impl Record {
         self.rests_since = None;
     }
 
+    /// Records what a stream and its replica say, and logs what is new.
+    fn add_found(&mut self, name: &str, found: Found) {
+        let details = found.details.unwrap_or_default();
+        let damage = found.damage.or(details.damage).or(self.other_damage.clone());
+        if damage != self.damage
+            && let Some(damage) = &damage
+        {
+            log(format_args!("{}: {damage}", subject(name)));
+        }
+        self.damage = damage;
+        for repair in found.repairs {
+            log(format_args!("{}: {repair}", subject(name)));
+            self.add_repairs(1, repair);
+        }
+        // The count begins again with each change of the definition.
+        let known = std::mem::replace(&mut self.replica_repairs, details.repairs);
+        let added = details.repairs.checked_sub(known).unwrap_or(details.repairs);
+        if added > 0
+            && let Some(repair) = details.last_repair
+        {
+            // A pipeline's replica has logged it already.
+            if name == CLUSTER {
+                log(format_args!("{}: {repair}", subject(name)));
+            }
+            self.add_repairs(added, repair);
+        }
+    }
+
     pub(super) fn status(&self) -> ScrubStatus {
         build!(ScrubStatus {
             checked_at: self.checked_at.map(|time| humantime::format_rfc3339_seconds(time).to_string()),
@@ -112,7 +140,9 @@ impl Scrubs {
     }
 
     fn update(&self, name: &str, change: impl FnOnce(&mut Record)) {
-        lock(&self.records).get_mut(name).map(change);
+        if let Some(record) = lock(&self.records).get_mut(name) {
+            change(record);
+        }
     }
 }
 
@@ -160,25 +190,8 @@ impl Observer {
         records.retain(|name, _| {
             found.contains_key(name) || self.cluster.as_ref().is_some_and(|it| it.has(name))
         });
-        for (name, Found { damage, repairs, details }) in found {
-            let (record, details) = (records.entry(name.clone()).or_default(), details.unwrap_or_default());
-            let damage = damage.or(details.damage).or(record.other_damage.clone());
-            if let Some(damage) = damage.as_ref().filter(|_| damage != record.damage) {
-                log(format_args!("{}: {damage}", subject(&name)));
-            }
-            record.damage = damage;
-            for repair in repairs {
-                log(format_args!("{}: {repair}", subject(&name)));
-                record.add_repairs(1, repair);
-            }
-            // The count begins again with each change of the definition.
-            let known = std::mem::replace(&mut record.replica_repairs, details.repairs);
-            let added = details.repairs.checked_sub(known).unwrap_or(details.repairs);
-            if let Some(repair) = details.last_repair.filter(|_| added > 0) {
-                // A pipeline's replica has logged it already.
-                (name == CLUSTER).then(|| log(format_args!("{}: {repair}", subject(&name))));
-                record.add_repairs(added, repair);
-            }
+        for (name, found) in found {
+            records.entry(name.clone()).or_default().add_found(&name, found);
         }
     }
 
@@ -193,9 +206,13 @@ impl Observer {
                     || record.rests_since.is_none_or(|since| since.elapsed() >= interval.0)
             };
             let due: Vec<_> =
-                lock(&self.scrubs.records).iter().filter(is_due).map(|it| it.0.clone()).collect();
-            if rate.0 > 0 && due.iter().any(|name| self.pass(name, stopped).is_err()) {
-                return;
+                lock(&self.scrubs.records).iter().filter(is_due).map(|(name, _)| name.clone()).collect();
+            if rate.0 > 0 {
+                for name in &due {
+                    if let Err(Stopped) = self.pass(name, stopped) {
+                        return;
+                    }
+                }
             }
             delay = interval.0.clamp(REOPEN_POLL_INTERVAL, POLL_INTERVAL);
         }
@@ -203,9 +220,11 @@ impl Observer {
 
     fn pass(&self, name: &str, stopped: &Receiver<()>) -> Result<(), Stopped> {
         let Some(mut scrub) = self.begin_pass(name) else { return Ok(()) };
-        let (began, began_at) = (Instant::now(), SystemTime::now());
+        let began = Instant::now();
+        let began_at = SystemTime::now();
         let mut comparison = self.cluster.as_deref().map(|cluster| Comparison::new(cluster, name));
-        let (mut uncompared_events, mut difference) = (0, None);
+        let mut uncompared_events = 0;
+        let mut difference = None;
         loop {
             let epoch = comparison.as_ref().and_then(Comparison::epoch);
             let scrubbed = match scrub.step() {
@@ -233,12 +252,17 @@ impl Observer {
         }
         let other_damage = self.check_other_files(name).err();
         self.scrubs.update(name, |record| {
-            // A difference may lie among the events that weren't compared.
-            record.difference = difference.or(record.difference.take().filter(|_| uncompared_events > 0));
-            record.checked_at = if other_damage.is_none() { Some(began_at) } else { record.checked_at };
+            // An earlier difference may lie among the events that weren't compared.
+            if difference.is_some() || uncompared_events == 0 {
+                record.difference = difference;
+            }
+            if other_damage.is_none() {
+                record.checked_at = Some(began_at);
+            }
             record.rests_since = record.difference.is_none().then_some(began);
             record.failures = 0;
-            (record.uncompared_events, record.other_damage) = (uncompared_events, other_damage);
+            record.uncompared_events = uncompared_events;
+            record.other_damage = other_damage;
         });
         Ok(())
     }
@@ -273,7 +297,9 @@ impl Observer {
         if name == CLUSTER {
             return self.cluster.as_ref()?.scrub_list();
         }
-        self.cluster.iter().for_each(|cluster| cluster.scrub(name));
+        if let Some(cluster) = &self.cluster {
+            cluster.scrub(name);
+        }
         Some(Scrub::new(self.pipelines.get(name)?.pipeline.stream()))
     }
 
@@ -313,8 +339,8 @@ mod tests {
 
     #[test]
     fn an_error_that_keeps_ending_the_passes_is_reported() {
-        let (mut record, error) =
-            (Record::default(), Error::from(disruptor_journal::Error::Gone { wanted: 0, first: 1 }));
+        let mut record = Record::default();
+        let error = Error::from(disruptor_journal::Error::Gone { wanted: 0, first: 1 });
         for _ in 0..MAX_FAILED_PASSES {
             record.add_failure(&Error::Fenced);
             assert_eq!(record.other_damage, None);

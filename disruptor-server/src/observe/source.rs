@@ -72,7 +72,8 @@ impl Sample {
 
 impl Source for Hosted {
     fn sample(&self, _: &str) -> Sample {
-        let (status, definition) = (self.pipeline.report(), self.pipeline.spec());
+        let status = self.pipeline.report();
+        let definition = self.pipeline.spec();
         // A service's declared stages come last in the list. They have no supervisor, so pad with `None`.
         let supervised = self.pipeline.supervised().into_iter().map(Some).chain(std::iter::repeat(None));
         let stages = status.stages.iter().zip(supervised).map(|(stage, supervised)| {
@@ -91,7 +92,7 @@ impl Source for Hosted {
                 ..supervised.as_ref().map(Reading::from).unwrap_or_default()
             };
             let log_latencies =
-                status.service.as_ref().and_then(|_| log_latencies(stage, self.pipeline.stream()));
+                if status.service.is_some() { log_latencies(stage, self.pipeline.stream()) } else { None };
             StageSample { reading, supervised, target, log_latencies }
         });
         // Disable the alert for restarts. Each retry counts as a restart, so even a short outage of a stage's

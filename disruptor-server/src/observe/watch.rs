@@ -11,9 +11,8 @@ use disruptor_api::AlertOverrides;
 use disruptor_cluster::replication::Role;
 use disruptor_engine::system::LimitUse;
 
-use super::disk::{self, DiskUse};
+use super::disk::{self, Began, DiskUse};
 use super::history::History;
-use super::source::Source;
 use super::{HISTORY_FILE, Observer, Outages};
 use crate::util::{lock, log};
 
@@ -76,16 +75,28 @@ impl Drop for Watch {
     }
 }
 
+/// The files of a source.
+struct Files {
+    source: String,
+    directory: PathBuf,
+    /// Their size, if the source has been idle since it was last measured.
+    known_bytes: Option<u64>,
+}
+
 impl Observer {
     fn watch(&self, stopped: &Receiver<()>) {
         let start = Instant::now();
-        let (mut recorded, mut saved, mut next_point, mut next_alerts) = (start, start, start, start);
+        let mut recorded = start;
+        let mut saved = start;
+        let mut next_point = start;
+        let mut next_alerts = start;
         let mut outage_interval = OUTAGE_INTERVAL;
         loop {
             let now = Instant::now();
             if now >= next_point {
                 self.record(now - recorded);
-                (recorded, next_alerts) = (now, now);
+                recorded = now;
+                next_alerts = now;
                 next_point = Instant::now() + History::until_next_point(SystemTime::now());
                 self.measure_disk();
                 *lock(&self.limits) = LimitUse::measure();
@@ -124,30 +135,35 @@ impl Observer {
     }
 
     fn measure_disk(&self) {
-        let (now, before) = (Instant::now(), lock(&self.disk).clone());
-        let began = before.began.filter(|(_, with_idle)| now - *with_idle < IDLE_DISK_INTERVAL);
-        let describe = |(name, source): (String, Arc<dyn Source>)| {
-            let is_unchanged = source.idle_since().zip(began).is_some_and(|(since, (last, _))| since < last);
-            let known = before.bytes_by_source.get(&name).copied().filter(|_| is_unchanged);
-            Some((name, known, source.directory()?))
-        };
+        let now = Instant::now();
+        let before = lock(&self.disk).clone();
+        let began = before.began.filter(|began| now - began.complete < IDLE_DISK_INTERVAL);
         // Drop the sources before reading the disk, so that a pipeline that is deleted in the meantime can
         // close.
-        let sources: Vec<_> = self.sources().into_iter().filter_map(describe).collect();
-        let measure = |(name, known, directory): (_, Option<u64>, PathBuf)| {
-            (name, known.unwrap_or_else(|| disk::used_bytes(&directory)))
+        let mut all = Vec::new();
+        for (name, source) in self.sources() {
+            let is_unchanged =
+                source.idle_since().zip(began).is_some_and(|(since, began)| since < began.last);
+            let known_bytes = if is_unchanged { before.bytes_by_source.get(&name).copied() } else { None };
+            if let Some(directory) = source.directory() {
+                all.push(Files { source: name, directory, known_bytes });
+            }
+        }
+        let measure = |Files { source, directory, known_bytes }| {
+            (source, known_bytes.unwrap_or_else(|| disk::used_bytes(&directory)))
         };
         let measured = DiskUse {
             space: disk::space(self.pipelines.directory()),
-            bytes_by_source: sources.into_iter().map(measure).collect(),
-            began: Some((now, began.map_or(now, |(_, with_idle)| with_idle))),
+            bytes_by_source: all.into_iter().map(measure).collect(),
+            began: Some(Began { last: now, complete: began.map_or(now, |began| began.complete) }),
         };
         *lock(&self.disk) = measured;
     }
 
     /// Saves the history, so that a restart doesn't lose it.
     pub(crate) fn save_history(&self) {
-        let (path, bytes) = (self.pipelines.directory().join(HISTORY_FILE), lock(&self.history).encode());
+        let path = self.pipelines.directory().join(HISTORY_FILE);
+        let bytes = lock(&self.history).encode();
         if let Err(error) = disruptor_engine::files::replace(&path, &bytes) {
             log(format_args!("can't save the history in {}: {error}", path.display()));
         }
@@ -156,8 +172,8 @@ impl Observer {
     /// Replicates to the standbys the settlements of dead letters that an earlier version recorded on this
     /// server.
     fn share_settled(&self) {
-        let statuses = self.cluster.iter().flat_map(|cluster| cluster.statuses());
-        let led = statuses.filter(|(_, status)| status.role == Role::Leader);
+        let Some(cluster) = &self.cluster else { return };
+        let led = cluster.statuses().into_iter().filter(|(_, status)| status.role == Role::Leader);
         for hosted in led.filter_map(|(name, _)| self.pipelines.get(&name)) {
             // On failure the file is kept, and the next round retries.
             let _ = hosted.settled.share_file();

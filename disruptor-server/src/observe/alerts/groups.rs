@@ -6,7 +6,7 @@ use disruptor_api::{AlertKind, AlertLevel, GroupStatus};
 use disruptor_engine::health::{Reading, Tracker};
 use disruptor_engine::{AlertLimits, AlertReason};
 
-use super::rules::Finding;
+use super::finding::{Finding, level};
 
 /// How much longer than its `ack_wait` a group may go without finishing an event. Workers come and go, so
 /// these times are longer than those of stages.
@@ -39,40 +39,39 @@ pub(super) fn judge(
     }
     let violation = *tracker.violations(limits).first()?;
     let events = |count: u64| if count == 1 { "1 event".to_owned() } else { format!("{count} events") };
-    let (behind, held) = (events(*lag), events(*pending));
-    let (kind, text, help) = match violation.reason {
-        AlertReason::Behind => (
+    let behind = events(*lag);
+    let held = events(*pending);
+    let found = |kind, text, help: &str| Finding::new(level(violation.is_critical), kind, text, help);
+    let finding = match violation.reason {
+        AlertReason::Behind => found(
             AlertKind::Backlog,
             format!("The group {name} is {behind} behind"),
             "Add workers, or pull larger batches. Events with the same key go to one worker at a time.",
         ),
-        AlertReason::Errors => (
+        AlertReason::Errors => found(
             AlertKind::Failing,
             format!("The group {name} has to deliver many events again"),
             "Check the workers' logs. If the workers are slow, raise `ack_wait`, or pull smaller batches.",
         ),
-        _ if *pending == 0 && group.blocked => (
+        _ if *pending == 0 && group.blocked => found(
             AlertKind::NoProgress,
             format!("The group {name} is blocked by events that wait for a retry, and is {behind} behind"),
             "Acknowledge or reject the events that workers have returned, beginning at the group's \
              `position`. Or raise `max_pending`, so that other events can pass.",
         ),
-        _ if *pending == 0 => (
+        _ if *pending == 0 => found(
             AlertKind::NoProgress,
             format!("No worker is pulling from the group {name}, which is {behind} behind"),
             "Start a worker, or delete the group. Retention keeps every event that the group hasn't finished.",
         ),
-        _ => (
+        _ => found(
             AlertKind::NoProgress,
             format!("The workers of the group {name} have {held}, but acknowledge none"),
             "Check whether the workers are stuck or keep crashing.",
         ),
     };
-    let level = if violation.is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
     let since = violation.duration.and_then(|duration| now.checked_sub(duration));
-    let mut finding = Finding::new(level, kind, text, help).with_events(*lag);
-    finding.since = since;
-    Some(finding)
+    Some(finding.with_events(*lag).with_since(since))
 }
 
 #[cfg(test)]
@@ -87,7 +86,9 @@ mod tests {
         let at = |second| build!(GroupStatus { ack_wait: TimeSpan(Duration::from_secs(30)), ..at(second) });
         let start = Instant::now();
         let mut tracker = Tracker::new(reading(&at(0)), start);
-        (1..=seconds).for_each(|it| tracker.record(reading(&at(it)), start + Duration::from_secs(it)));
+        for second in 1..=seconds {
+            tracker.record(reading(&at(second)), start + Duration::from_secs(second));
+        }
         judge(&at(seconds), &tracker, &limits(&at(seconds)), SystemTime::now())
     }
 

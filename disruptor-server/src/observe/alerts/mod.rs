@@ -1,5 +1,9 @@
 //! Computes alerts. An alert reports a problem, when it began, and how to fix it.
+//!
+//! A rule is a function in `rules`, `stages`, `groups` or `services` that returns a `Finding`.
+//! `Alerts::find` calls the rules about the server, and `Alerts::find_in_pipeline` those about one pipeline.
 
+mod finding;
 mod groups;
 mod rules;
 mod services;
@@ -11,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_api::{Alert, AlertKind, AlertOverrides, PipelineState, ServicePhase, build};
 use disruptor_engine::AlertLimits;
-use disruptor_engine::health::Tracker;
+use disruptor_engine::health::{Reading, Tracker};
 use disruptor_engine::system::LimitUse;
 
 use super::disk::Space;
@@ -19,7 +23,7 @@ use super::outages::{CLUSTER, Outages};
 use super::scrub::Record;
 use super::source::Sample;
 use crate::letters::OpenLetters;
-use rules::Finding;
+use finding::{Finding, Identity};
 use stages::Stage;
 
 /// How long skipped events are reported. This is longer than the interval of a typical monitoring check.
@@ -47,17 +51,26 @@ pub(super) struct Observed {
     pub(super) scrubs: BTreeMap<String, Record>,
 }
 
-/// What identifies an alert: its kind, pipeline, stage and key.
-type Identity = (AlertKind, Option<String>, Option<String>, Option<String>);
+/// A stage, group or input.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Subject {
+    pipeline: String,
+    name: String,
+}
+
+impl Subject {
+    fn new(pipeline: &str, name: &str) -> Self {
+        Self { pipeline: pipeline.to_owned(), name: name.to_owned() }
+    }
+}
 
 /// Tracks when each condition began.
 #[derive(Debug, Default)]
 pub(super) struct Alerts {
     first_seen: HashMap<Identity, SystemTime>,
-    /// One tracker for each stage that should be running on this server, keyed by pipeline and stage.
-    trackers: HashMap<(String, String), Tracker>,
-    /// By kind, pipeline, and input or stage.
-    losses: HashMap<(AlertKind, String, String), Losses>,
+    /// One tracker for each stage that should be running on this server.
+    trackers: HashMap<Subject, Tracker>,
+    losses: HashMap<(AlertKind, Subject), Losses>,
 }
 
 /// A counter of skipped events. Unlike dead letters, skipped events can't be settled.
@@ -82,47 +95,74 @@ impl Losses {
 impl Alerts {
     /// Processes a new observation, and returns the alerts, most severe first.
     pub(super) fn update(&mut self, observed: &Observed, instant: Instant, now: SystemTime) -> Vec<Alert> {
-        let (mut trackers, losses) = (std::mem::take(&mut self.trackers), std::mem::take(&mut self.losses));
-        for sample @ Sample { status, .. } in &observed.samples {
-            let mut count = |kind, name: &str, total, before| {
-                let key = (kind, status.name.clone(), name.to_owned());
-                let known =
-                    losses.get(&key).copied().unwrap_or(Losses { total: before, ..Losses::default() });
-                self.losses.insert(key, known.update(total, instant));
-            };
-            status.inputs.iter().for_each(|input| count(AlertKind::Input, &input.name, input.skipped, 0));
-            for stage in &status.stages {
-                // The count of expired events survives restarts. Use its first observed value as the
-                // baseline, so that old losses don't raise a new alert.
-                count(AlertKind::Expired, &stage.name, stage.counts.expired, stage.counts.expired);
-                if !status.source.is_served() {
-                    count(AlertKind::DeadLetters, &stage.name, stage.failed, 0);
-                }
-            }
-            for group in status.groups.iter().filter(|_| !observed.standbys.contains(&status.name)) {
-                count(AlertKind::Expired, &group.stage_name(), group.expired, group.expired);
-                let (key, reading) = ((status.name.clone(), group.stage_name()), groups::reading(group));
-                let mut tracker = trackers.remove(&key).unwrap_or_else(|| Tracker::new(reading, instant));
-                tracker.record(reading, instant);
-                self.trackers.insert(key, tracker);
-            }
-            // One alert covers all stages of a service that is recovering or has failed.
-            let is_down = status.service.as_ref().is_some_and(|service| service.phase != ServicePhase::Live);
-            if is_down || status.state == PipelineState::Stopped || observed.standbys.contains(&status.name) {
-                continue;
-            }
-            for (stage, details) in sample.stages() {
-                let key = (status.name.clone(), stage.name.clone());
-                let mut tracker =
-                    trackers.remove(&key).unwrap_or_else(|| Tracker::new(details.reading, instant));
-                tracker.record(details.reading, instant);
-                self.trackers.insert(key, tracker);
+        // Whatever this observation lacks is forgotten.
+        let mut trackers = std::mem::take(&mut self.trackers);
+        let losses = std::mem::take(&mut self.losses);
+        for sample in &observed.samples {
+            let is_standby = observed.standbys.contains(&sample.status.name);
+            self.count_losses(sample, is_standby, &losses, instant);
+            if !is_standby {
+                self.track(sample, &mut trackers, instant);
             }
         }
         let found = self.find(observed, &AlertOverrides::default(), now);
         let first_seen = |it: &Finding| (it.identity(), self.since(it, now));
         self.first_seen = found.iter().map(first_seen).collect();
         self.to_alerts(found, now)
+    }
+
+    /// Continues a pipeline's counts of skipped events from the `earlier` ones.
+    fn count_losses(
+        &mut self,
+        sample: &Sample,
+        is_standby: bool,
+        earlier: &HashMap<(AlertKind, Subject), Losses>,
+        now: Instant,
+    ) {
+        let status = &sample.status;
+        let mut count = |kind, name: &str, total, baseline| {
+            let key = (kind, Subject::new(&status.name, name));
+            let known = earlier.get(&key).copied().unwrap_or(Losses { total: baseline, ..Losses::default() });
+            self.losses.insert(key, known.update(total, now));
+        };
+        for input in &status.inputs {
+            count(AlertKind::Input, &input.name, input.skipped, 0);
+        }
+        for stage in &status.stages {
+            // The count of expired events survives restarts. Use its first observed value as the baseline, so
+            // that old losses don't raise a new alert.
+            count(AlertKind::Expired, &stage.name, stage.counts.expired, stage.counts.expired);
+            if !status.source.is_served() {
+                count(AlertKind::DeadLetters, &stage.name, stage.failed, 0);
+            }
+        }
+        if !is_standby {
+            for group in &status.groups {
+                count(AlertKind::Expired, &group.stage_name(), group.expired, group.expired);
+            }
+        }
+    }
+
+    /// Gives a reading to the tracker of each group and running stage, which it takes from `earlier`.
+    fn track(&mut self, sample: &Sample, earlier: &mut HashMap<Subject, Tracker>, now: Instant) {
+        let status = &sample.status;
+        let mut record = |name: &str, reading: Reading| {
+            let subject = Subject::new(&status.name, name);
+            let mut tracker = earlier.remove(&subject).unwrap_or_else(|| Tracker::new(reading, now));
+            tracker.record(reading, now);
+            self.trackers.insert(subject, tracker);
+        };
+        for group in &status.groups {
+            record(&group.stage_name(), groups::reading(group));
+        }
+        // One alert covers all stages of a service that is recovering or has failed.
+        let is_down = status.service.as_ref().is_some_and(|service| service.phase != ServicePhase::Live);
+        if is_down || status.state == PipelineState::Stopped {
+            return;
+        }
+        for (stage, details) in sample.stages() {
+            record(&stage.name, details.reading);
+        }
     }
 
     /// Evaluates the last observation with a caller's limits, without affecting other callers.
@@ -148,40 +188,50 @@ impl Alerts {
         found.extend(observed.warnings.iter().map(|(name, text)| rules::warning(name.as_deref(), text)));
         found.extend(observed.moved_aside.iter().map(|(name, path)| rules::moved_aside(path).of(name)));
         found.extend(observed.letters.iter().map(|(name, letters)| rules::dead(letters).of(name)));
-        for sample @ Sample { status, .. } in &observed.samples {
-            let limits = with_overrides(sample.limits, overrides);
-            let mut own = Vec::from_iter(rules::state(status).into_iter().chain(rules::service(status)));
-            own.extend(
-                status.service.iter().flat_map(|it| services::judge(&status.name, it, overrides, now)),
-            );
-            let lost = |kind, name: &str| {
-                self.losses.get(&(kind, status.name.clone(), name.to_owned())).map_or(0, |it| it.recent)
+        for sample in &observed.samples {
+            let own = self.find_in_pipeline(sample, overrides, now);
+            found.extend(own.into_iter().map(|finding| finding.of(&sample.status.name)));
+        }
+        found
+    }
+
+    fn find_in_pipeline(&self, sample: &Sample, overrides: &AlertOverrides, now: SystemTime) -> Vec<Finding> {
+        let status = &sample.status;
+        let subject = |name: &str| Subject::new(&status.name, name);
+        let lost = |kind, name: &str| self.losses.get(&(kind, subject(name))).map_or(0, |it| it.recent);
+        let mut found = Vec::new();
+        found.extend(rules::state(status));
+        found.extend(rules::service(status));
+        if let Some(service) = &status.service {
+            found.extend(services::judge(&status.name, service, overrides, now));
+        }
+        for input in &status.inputs {
+            found.extend(rules::input(input, lost(AlertKind::Input, &input.name)));
+        }
+        let limits = with_overrides(sample.limits, overrides);
+        for (stage, details) in sample.stages() {
+            found.extend(rules::expired(&stage.name, lost(AlertKind::Expired, &stage.name)));
+            // A stuck effect already has a more precise alert.
+            let is_stuck = |it: &Finding| {
+                it.alert.kind == AlertKind::Stuck && it.alert.stage.as_ref() == Some(&stage.name)
             };
-            own.extend(
-                status.inputs.iter().filter_map(|it| rules::input(it, lost(AlertKind::Input, &it.name))),
-            );
-            for (stage, details) in sample.stages() {
-                own.extend(rules::expired(&stage.name, lost(AlertKind::Expired, &stage.name)));
-                // A stuck effect already has a more precise alert.
-                let is_stuck = |it: &Finding| {
-                    it.alert.kind == AlertKind::Stuck && it.alert.stage.as_ref() == Some(&stage.name)
-                };
-                if let Some(tracker) = self.trackers.get(&(status.name.clone(), stage.name.clone()))
-                    && !(status.service.is_some() && own.iter().any(is_stuck))
-                {
-                    let dead = lost(AlertKind::DeadLetters, &stage.name);
-                    let stage = Stage { source: status.source, status: stage, details, tracker, dead };
-                    own.extend(stage.judge(&limits, now));
-                }
+            if let Some(tracker) = self.trackers.get(&subject(&stage.name))
+                && !(status.service.is_some() && found.iter().any(is_stuck))
+            {
+                let dead = lost(AlertKind::DeadLetters, &stage.name);
+                let stage = Stage { source: status.source, status: stage, details, tracker, dead };
+                found.extend(stage.judge(&limits, now));
             }
-            for group in &status.groups {
-                let (stage, limits) = (group.stage_name(), with_overrides(groups::limits(group), overrides));
-                own.extend(rules::expired(&stage, lost(AlertKind::Expired, &stage)));
-                let tracker = self.trackers.get(&(status.name.clone(), stage.clone()));
-                let finding = tracker.and_then(|tracker| groups::judge(group, tracker, &limits, now));
-                own.extend(finding.map(|finding| finding.in_stage(&stage)));
+        }
+        for group in &status.groups {
+            let stage = group.stage_name();
+            let limits = with_overrides(groups::limits(group), overrides);
+            found.extend(rules::expired(&stage, lost(AlertKind::Expired, &stage)));
+            if let Some(tracker) = self.trackers.get(&subject(&stage))
+                && let Some(finding) = groups::judge(group, tracker, &limits, now)
+            {
+                found.push(finding.in_stage(&stage));
             }
-            found.extend(own.into_iter().map(|finding| finding.of(&status.name)));
         }
         found
     }
@@ -220,7 +270,6 @@ mod tests {
     use std::time::UNIX_EPOCH;
 
     use disruptor_api::{AlertLevel, InputStatus, PipelineStatus, StageStatus};
-    use disruptor_engine::health::Reading;
 
     use super::*;
     use crate::observe::outages::{Cause, Outage};
@@ -249,7 +298,9 @@ mod tests {
 
     fn observed(reading: Reading) -> Observed {
         let Reading { position, lag, waiting, .. } = reading;
-        let (name, kind, last_error) = ("notify".into(), "http".into(), Some("refused".into()));
+        let name = "notify".into();
+        let kind = "http".into();
+        let last_error = Some("refused".into());
         let stages = vec![build!(StageStatus { name, kind, position, lag, waiting, last_error })];
         let mut sample = Sample::new(build!(PipelineStatus { name: "orders".into(), stages }));
         sample.stages.push(StageSample { reading, ..StageSample::default() });
@@ -264,10 +315,12 @@ mod tests {
 
     #[test]
     fn a_stage_that_does_not_move_is_reported_until_it_does() {
-        let (mut rig, stalled) = (Rig::new(), observed(reading(41, 3)));
+        let mut rig = Rig::new();
+        let stalled = observed(reading(41, 3));
         assert_eq!(rig.update(&stalled, 0), []);
         assert_eq!(rig.update(&stalled, 9), []);
-        let (warning, critical) = (rig.update(&stalled, 10), rig.update(&stalled, 60));
+        let warning = rig.update(&stalled, 10);
+        let critical = rig.update(&stalled, 60);
         let since = "2027-01-15T08:00:00Z";
         assert_eq!(only(&warning), (AlertKind::NoProgress, AlertLevel::Warning, since));
         assert_eq!(only(&critical), (AlertKind::NoProgress, AlertLevel::Critical, since));
@@ -277,7 +330,8 @@ mod tests {
 
     #[test]
     fn overrides_change_the_level_for_their_caller_and_never_hide_a_stall() {
-        let (mut rig, stalled) = (Rig::new(), observed(reading(41, 3)));
+        let mut rig = Rig::new();
+        let stalled = observed(reading(41, 3));
         let stuck = |seconds| build!(AlertOverrides { stuck: Some(seconds) });
         rig.update(&stalled, 0);
         assert_eq!(rig.update(&stalled, 4), []);
@@ -325,7 +379,8 @@ mod tests {
 
     #[test]
     fn events_that_expire_are_reported_but_not_those_of_an_earlier_run() {
-        let (mut rig, mut observed) = (Rig::new(), observed(reading(100, 0)));
+        let mut rig = Rig::new();
+        let mut observed = observed(reading(100, 0));
         observed.samples[0].status.stages[0].counts.expired = 40;
         assert_eq!(rig.update(&observed, 0), []);
         observed.samples[0].status.stages[0].counts.expired = 47;
@@ -335,7 +390,8 @@ mod tests {
 
     #[test]
     fn each_replica_that_was_moved_aside_and_each_warning_has_an_alert_of_its_own() {
-        let (mut rig, mut observed) = (Rig::new(), Observed::default());
+        let mut rig = Rig::new();
+        let mut observed = Observed::default();
         observed.moved_aside.push(("orders".to_owned(), "aside/1".into()));
         rig.update(&observed, 0);
         observed.moved_aside.push(("orders".to_owned(), "aside/2".into()));

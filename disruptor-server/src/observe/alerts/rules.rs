@@ -4,12 +4,10 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use disruptor_api::AlertLevel::{Critical, Warning};
-use disruptor_api::{
-    Alert, AlertKind, AlertLevel, InputState, InputStatus, PipelineState, PipelineStatus, ServicePhase, build,
-};
+use disruptor_api::{AlertKind, InputState, InputStatus, PipelineState, PipelineStatus, ServicePhase};
 use disruptor_engine::system::LimitUse;
 
-use super::Identity;
+use super::finding::{Finding, capitalize};
 use crate::letters::OpenLetters;
 use crate::observe::disk::Space;
 use crate::observe::outages::{CLUSTER, Cause, Outage};
@@ -18,85 +16,53 @@ use crate::observe::scrub::Record;
 /// An alert quotes only the beginning of a dead letter's reason.
 const MAX_REASON_CHARACTERS: usize = 500;
 
-/// A problem that a rule has found. It becomes an alert once it has a start time.
-pub(super) struct Finding {
-    pub(super) alert: Alert,
-    /// When the condition began, if the rule knows. The default is when it was first seen.
-    pub(super) since: Option<SystemTime>,
-    /// Distinguishes different findings about the same subject.
-    key: Option<String>,
-}
-
-impl Finding {
-    pub(super) fn new(level: AlertLevel, kind: AlertKind, text: String, help: impl Into<String>) -> Self {
-        Self { alert: build!(Alert { level, kind, text, help: help.into() }), since: None, key: None }
-    }
-
-    pub(super) fn of(mut self, pipeline: &str) -> Self {
-        self.alert.pipeline = Some(pipeline.to_owned());
-        self
-    }
-
-    pub(super) fn in_stage(mut self, stage: &str) -> Self {
-        self.alert.stage = Some(stage.to_owned());
-        self
-    }
-
-    pub(super) fn with_events(mut self, events: u64) -> Self {
-        self.alert.events = Some(events);
-        self
-    }
-
-    pub(super) fn with_key(self, key: &str) -> Self {
-        Self { key: Some(key.to_owned()), ..self }
-    }
-
-    pub(super) fn identity(&self) -> Identity {
-        (self.alert.kind, self.alert.pipeline.clone(), self.alert.stage.clone(), self.key.clone())
-    }
-}
-
 /// The disk counts as nearly full if less than 5 % is free, unless at least 10 GiB are free.
 pub(super) fn disk(space: Space) -> Option<Finding> {
     let enough = (space.size / 20).min(10 << 30);
+    if space.free >= enough {
+        return None;
+    }
     let level = if space.free < enough / 10 { Critical } else { Warning };
     let free = space.free as f64 / f64::from(1 << 30);
     let text = format!("Only {free:.1} GiB are free on the data directory's disk");
     let help = "Free some space, or set retention for large pipelines. While the disk is full, the server \
                 rejects events.";
-    (space.free < enough).then(|| Finding::new(level, AlertKind::Disk, text, help))
+    Some(Finding::new(level, AlertKind::Disk, text, help))
 }
 
 /// A limit of the OS counts as nearly reached at 90 %.
 pub(super) fn system_limit(&LimitUse { limit, used, max, .. }: &LimitUse) -> Option<Finding> {
+    if used < max - max / 10 {
+        return None;
+    }
     let level = if used >= max { Critical } else { Warning };
     let text = format!("The server uses {used} of the {max} {} that the OS allows", limit.name());
     let help = format!("At the limit, connections and pipelines fail: {}.", limit.advice());
-    let finding = Finding::new(level, AlertKind::SystemLimit, text, help);
-    (used >= max - max / 10).then(|| Finding { key: Some(limit.name().to_owned()), ..finding })
+    Some(Finding::new(level, AlertKind::SystemLimit, text, help).with_key(limit.name()))
 }
 
 pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Finding> {
-    let (kind, text, help) = match cause {
+    let critical =
+        |kind, text: &str, help: &str| Finding::new(Critical, kind, format!("{text}: {reason}"), help);
+    let finding = match cause {
         // The rule `service` reports this outage in more detail.
         Cause::Service => return None,
-        Cause::Unopened => (
+        Cause::Unopened => critical(
             AlertKind::Unavailable,
             "The pipeline can't be opened",
             "Fix the cause, then reload the configuration (SIGHUP) to open the pipeline.",
         ),
-        Cause::Journal => (
+        Cause::Journal => critical(
             AlertKind::Unavailable,
             "The pipeline accepts no events",
             "Check whether the disk is full or broken. The pipeline resumes once the disk works.",
         ),
-        Cause::Replication => (
+        Cause::Replication => critical(
             if name == CLUSTER { AlertKind::Cluster } else { AlertKind::Replication },
             "Replication doesn't work on this server",
             "Check that the other servers are running, and NATS if you use it. Replication then resumes by itself.",
         ),
     };
-    let finding = Finding::new(Critical, kind, format!("{text}: {reason}"), help);
     Some(if name == CLUSTER { finding } else { finding.of(name) })
 }
 
@@ -127,20 +93,20 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
         finding.alert.event = failure.sequence.and_then(|sequence| sequence.try_into().ok());
         return Some(finding);
     }
-    let (level, kind, text, help) = match (service.phase, &service.snapshot_problem) {
-        (ServicePhase::Recovering, _) => (
+    let finding = match (service.phase, &service.snapshot_problem) {
+        (ServicePhase::Recovering, _) => Finding::new(
             Warning,
             AlertKind::Recovering,
             capitalize(status.problem.as_deref()?),
             "The service answers calls when the replay ends. More frequent snapshots shorten a recovery.",
         ),
-        (ServicePhase::Detached, _) => (
+        (ServicePhase::Detached, _) => Finding::new(
             Critical,
             AlertKind::Unavailable,
             capitalize(status.problem.as_deref()?),
             "Check the alerts of both pipelines.",
         ),
-        (_, Some(problem)) => (
+        (_, Some(problem)) => Finding::new(
             Warning,
             AlertKind::Snapshot,
             format!("The service has a problem with a snapshot: {problem}"),
@@ -149,32 +115,26 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
         ),
         _ => return None,
     };
-    Some(Finding::new(level, kind, text, help))
-}
-
-pub(super) fn capitalize(text: &str) -> String {
-    let mut text = text.to_owned();
-    text.get_mut(..1).into_iter().for_each(str::make_ascii_uppercase);
-    text
+    Some(finding)
 }
 
 /// Reports a stopped source, or an embedded source that accepts no events. A served pipeline that accepts no
 /// events is reported as an outage instead.
 pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
-    let (level, kind, text, help) = match (status.state, status.source.is_served()) {
-        (PipelineState::Stopped, true) => (
+    let finding = match (status.state, status.source.is_served()) {
+        (PipelineState::Stopped, true) => Finding::new(
             Warning,
             AlertKind::Stopped,
             "The pipeline's stages were stopped. New events are still accepted, and queue up".to_owned(),
             format!("Start them when you are ready: disruptor pipeline start {}", status.name),
         ),
-        (PipelineState::Stopped, false) => (
+        (PipelineState::Stopped, false) => Finding::new(
             Warning,
             AlertKind::Stopped,
             "The pipeline has exited, and accepts no events".to_owned(),
             "Only the program that embeds the server can start it again.".to_owned(),
         ),
-        (PipelineState::Unavailable, false) => (
+        (PipelineState::Unavailable, false) => Finding::new(
             Critical,
             AlertKind::Unavailable,
             format!("The pipeline accepts no events: {}", status.problem.as_deref()?),
@@ -182,7 +142,7 @@ pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
         ),
         _ => return None,
     };
-    Some(Finding::new(level, kind, text, help))
+    Some(finding)
 }
 
 pub(super) fn cluster(reason: &str) -> Finding {
@@ -198,8 +158,8 @@ pub(super) fn cluster(reason: &str) -> Finding {
 pub(super) fn warning(pipeline: Option<&str>, text: &str) -> Finding {
     let kind = if pipeline.is_some() { AlertKind::Replication } else { AlertKind::Cluster };
     let help = "Fix the cause before a second failure occurs.";
-    let mut finding = Finding::new(Warning, kind, text.to_owned(), help);
-    (finding.alert.pipeline, finding.key) = (pipeline.map(str::to_owned), Some(text.to_owned()));
+    let mut finding = Finding::new(Warning, kind, text.to_owned(), help).with_key(text);
+    finding.alert.pipeline = pipeline.map(str::to_owned);
     finding
 }
 
@@ -211,7 +171,7 @@ pub(super) fn moved_aside(path: &Path) -> Finding {
     );
     let help = "The replica may have events that the pipeline lacks. Read them with `disruptor journal`. \
                 Remove the directory when you no longer need it.";
-    Finding { key: Some(text.clone()), ..Finding::new(Warning, AlertKind::Replication, text, help) }
+    Finding::new(Warning, AlertKind::Replication, text.clone(), help).with_key(&text)
 }
 
 pub(super) fn servers(down: &[(String, SystemTime)]) -> Option<Finding> {
@@ -219,43 +179,46 @@ pub(super) fn servers(down: &[(String, SystemTime)]) -> Option<Finding> {
     let names: Vec<_> = down.iter().map(|(name, _)| name.as_str()).collect();
     let text = format!("These servers of the cluster are down: {}", names.join(", "));
     let help = "Restart these servers; they catch up by themselves. Other servers now lead their pipelines.";
-    Some(Finding { since: Some(since), ..Finding::new(Warning, AlertKind::ServerDown, text, help) })
+    Some(Finding::new(Warning, AlertKind::ServerDown, text, help).with_since(Some(since)))
 }
 
 pub(super) fn input(input: &InputStatus, skipped: u64) -> Option<Finding> {
     let reason = input.last_error.as_deref().unwrap_or("its source can't be read");
-    let (level, what, help) = match input.state() {
-        InputState::Waiting => (
+    let found = |level, what: String, help: &str| {
+        Finding::new(level, AlertKind::Input, format!("The input {} {what}", input.name), help)
+    };
+    let mut finding = match input.state() {
+        InputState::Waiting => found(
             Critical,
             format!("is blocked: {reason}"),
             "Fix the cause. The input then resumes where it stopped.",
         ),
         InputState::Failed => {
-            (Critical, format!("has stopped: {reason}"), "Correct the cause, and restart the server.")
+            found(Critical, format!("has stopped: {reason}"), "Correct the cause, and restart the server.")
         }
-        _ if !input.problems.is_empty() => (
+        _ if !input.problems.is_empty() => found(
             Warning,
             format!("can't read {} of its files: {}", input.problems.len(), input.problems[0]),
             "The other files are still read. The pipeline's status lists each file's error.",
         ),
-        _ if skipped > 0 => (
+        _ if skipped > 0 => found(
             Warning,
             format!("has skipped {skipped} of its lines, rows or files: {reason}"),
             "The skipped data wasn't published. Fix the source, and publish that data by hand.",
         ),
         _ => return None,
     };
-    let mut finding = Finding::new(level, AlertKind::Input, format!("The input {} {what}", input.name), help);
     finding.alert.events = (skipped > 0).then_some(skipped);
     Some(finding.in_stage(&input.name))
 }
 
 pub(super) fn expired(stage: &str, events: u64) -> Option<Finding> {
-    (events > 0).then(|| {
-        let text = format!("Retention removed {events} of {stage}'s pending events");
-        let help = "This stage will never get these events. Increase retention, or speed up the stage.";
-        Finding::new(Warning, AlertKind::Expired, text, help).in_stage(stage).with_events(events)
-    })
+    if events == 0 {
+        return None;
+    }
+    let text = format!("Retention removed {events} of {stage}'s pending events");
+    let help = "This stage will never get these events. Increase retention, or speed up the stage.";
+    Some(Finding::new(Warning, AlertKind::Expired, text, help).in_stage(stage).with_events(events))
 }
 
 pub(super) fn dead(letters: &OpenLetters) -> Finding {
@@ -266,8 +229,7 @@ pub(super) fn dead(letters: &OpenLetters) -> Finding {
         _ => format!("{count} events failed, most recently in {stage}: {reason}"),
     };
     let help = "Fix the cause or correct the events' data, then resend the events.";
-    let finding = Finding::new(Warning, AlertKind::DeadLetters, text, help).with_events(*count);
-    Finding { since: Some(*since), ..finding }
+    Finding::new(Warning, AlertKind::DeadLetters, text, help).with_events(*count).with_since(Some(*since))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use disruptor_api::{
     AlertKind, AlertLevel, AlertOverrides, ServiceChannel, ServiceEffect, ServiceStatus, ServiceWarning,
 };
 
-use super::rules::{Finding, capitalize};
+use super::finding::{self, Finding, capitalize};
 
 /// How long an effect may have work without making progress.
 const MAX_STALL_SECONDS: f64 = 30.0;
@@ -22,18 +22,22 @@ pub(super) fn judge(
     now: SystemTime,
 ) -> Vec<Finding> {
     let critical_seconds = overrides.stuck.unwrap_or(CRITICAL_STALL_SECONDS);
+    let mut found = Vec::new();
     // The effects of a failed service don't run, and the failure has its own alert.
-    let effects = service.effects.iter().filter(|_| service.failure.is_none());
-    let stuck = effects.filter(|effect| effect.stalled >= MAX_STALL_SECONDS);
-    let stuck = stuck.map(|effect| stuck_effect(name, effect, effect.stalled >= critical_seconds, now));
-    let channels = service.channels.iter().filter_map(|it| channel(name, it, critical_seconds, now));
-    stuck.chain(channels).chain(service.warnings.iter().map(warning)).collect()
+    if service.failure.is_none() {
+        for effect in service.effects.iter().filter(|effect| effect.stalled >= MAX_STALL_SECONDS) {
+            found.push(stuck_effect(name, effect, effect.stalled >= critical_seconds, now));
+        }
+    }
+    found.extend(service.channels.iter().filter_map(|it| channel(name, it, critical_seconds, now)));
+    found.extend(service.warnings.iter().map(warning));
+    found
 }
 
 fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: SystemTime) -> Option<Finding> {
     let ServiceChannel { target, backlog, stalled, .. } = channel;
     let problem = channel.problem.as_ref()?;
-    let mut finding = if channel.state == "halted" {
+    let finding = if channel.state == "halted" {
         let text = format!("The channel to {target} has halted: {problem}");
         let help = format!(
             "Restore both services from the same backup. Or make their states agree yourself, and run `disruptor \
@@ -42,7 +46,7 @@ fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: Sys
         Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help)
     } else if channel.full || *backlog > 0 && *stalled >= MAX_STALL_SECONDS {
         let is_critical = channel.full || *stalled >= critical_seconds;
-        let level = if is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
+        let level = finding::level(is_critical);
         let effect = if channel.full { ", so the service refuses calls" } else { "" };
         let text = format!("Messages wait for {target}{effect}: {problem}");
         let help = format!("Check the service {target}. No message is lost.");
@@ -50,13 +54,16 @@ fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: Sys
     } else {
         return None;
     };
-    finding.since = Duration::try_from_secs_f64(*stalled).ok().and_then(|stalled| now.checked_sub(stalled));
-    Some(finding.with_events(*backlog).with_key(target))
+    Some(finding.with_since(before(now, *stalled)).with_events(*backlog).with_key(target))
+}
+
+fn before(now: SystemTime, seconds: f64) -> Option<SystemTime> {
+    now.checked_sub(Duration::try_from_secs_f64(seconds).ok()?)
 }
 
 fn stuck_effect(name: &str, effect: &ServiceEffect, is_critical: bool, now: SystemTime) -> Finding {
     let ServiceEffect { stage, next, stalled, .. } = effect;
-    let level = if is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
+    let level = finding::level(is_critical);
     let text = format!("The effect {stage} is stuck at sequence {next}");
     let help = format!(
         "Check the system that the effect calls, and give the effect a timeout. No call is lost, but new \
@@ -64,8 +71,7 @@ fn stuck_effect(name: &str, effect: &ServiceEffect, is_critical: bool, now: Syst
     );
     let mut finding = Finding::new(level, AlertKind::Stuck, text, help).in_stage(stage);
     finding.alert.event = u64::try_from(*next).ok();
-    finding.since = Duration::try_from_secs_f64(*stalled).ok().and_then(|stalled| now.checked_sub(stalled));
-    finding
+    finding.with_since(before(now, *stalled))
 }
 
 fn warning(ServiceWarning { stage, reason, count, .. }: &ServiceWarning) -> Finding {
@@ -110,7 +116,9 @@ mod tests {
     #[test]
     fn a_channel_raises_an_alert_when_it_halts_fills_or_stays_stuck() {
         let level = |state: &str, backlog, full, stalled| {
-            let (target, state, problem) = ("wallet".to_owned(), state.to_owned(), Some("why".to_owned()));
+            let target = "wallet".to_owned();
+            let state = state.to_owned();
+            let problem = Some("why".to_owned());
             let channel = build!(ServiceChannel { target, state, backlog, full, stalled, problem });
             let alert = alerts(&build!(ServiceStatus { channels: vec![channel] })).pop()?;
             assert!(alert.text.contains("wallet") && alert.text.ends_with("why"), "{}", alert.text);

@@ -7,7 +7,7 @@ use disruptor_api::{AlertKind, AlertLevel, SourceKind, StageStatus};
 use disruptor_engine::health::{Tracker, Trend, Violation};
 use disruptor_engine::{AgentState, AlertLimits, AlertReason};
 
-use super::rules::Finding;
+use super::finding::{Finding, level};
 use crate::observe::source::StageSample;
 
 /// What the server knows about a stage.
@@ -31,22 +31,26 @@ impl Stage<'_> {
         let StageStatus { name, position, waiting, .. } = self.status;
         // Name the event at which the work is stuck. For an agent, that is its current event. For a server's
         // stage, it is the position, because the stage may be retrying a whole batch.
-        let event = self.details.reading.current.filter(|_| !self.source.is_served()).unwrap_or(*position);
-        let (kind, text, help) = match violation.reason {
-            AlertReason::Halted => (
+        let event = match self.details.reading.current {
+            Some(current) if !self.source.is_served() => current,
+            _ => *position,
+        };
+        let found = |kind, text, help: String| Finding::new(level(violation.is_critical), kind, text, help);
+        let mut finding = match violation.reason {
+            AlertReason::Halted => found(
                 AlertKind::Halted,
                 format!("{name} has halted: {}", self.halted().unwrap_or_default()),
                 "No events are skipped while it is halted.".to_owned(),
             ),
             AlertReason::Stuck => {
-                (AlertKind::Stuck, format!("{name} is still busy with event {event}"), self.stuck_help())
+                found(AlertKind::Stuck, format!("{name} is still busy with event {event}"), self.stuck_help())
             }
-            AlertReason::Stalled if self.status.last_error.is_some() => (
+            AlertReason::Stalled if self.status.last_error.is_some() => found(
                 AlertKind::NoProgress,
                 format!("{name} can't get past event {event}{}", self.error()),
                 format!("{} The stage retries, and no event is lost.", self.fix_hint()),
             ),
-            AlertReason::Stalled => (
+            AlertReason::Stalled => found(
                 AlertKind::NoProgress,
                 format!("{name} makes no progress at event {event}, although {waiting} events are waiting"),
                 self.stuck_help(),
@@ -54,17 +58,15 @@ impl Stage<'_> {
             AlertReason::Behind => return self.backlog(),
             AlertReason::Slow => {
                 let latency = self.details.reading.latency.unwrap_or_default();
-                (AlertKind::Slow, format!("{name} gets events {latency:.1?} late"), self.slow_help())
+                found(AlertKind::Slow, format!("{name} gets events {latency:.1?} late"), self.slow_help())
             }
             // The remaining reasons are too many restarts and too many errors.
-            _ => (
+            _ => found(
                 AlertKind::Failing,
                 format!("{name} keeps failing{}", self.error()),
                 format!("{} Events that keep failing may become dead letters.", self.fix_hint()),
             ),
         };
-        let level = if violation.is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
-        let mut finding = Finding::new(level, kind, text, help);
         finding.alert.event = violation.duration.map(|_| event);
         finding.since = violation.duration.and_then(|duration| now.checked_sub(duration));
         finding
@@ -94,10 +96,13 @@ impl Stage<'_> {
 
     /// Reports an embedded source's state and dead letters. For a served pipeline, other rules report these.
     fn embedded(&self) -> Option<Finding> {
-        let (name, dead) = (&self.status.name, self.dead);
+        if self.source.is_served() {
+            return None;
+        }
+        let name = &self.status.name;
+        let dead = self.dead;
         let warning = |kind, text, help: &str| Finding::new(AlertLevel::Warning, kind, text, help);
         Some(match self.details.supervised.as_ref().map(|agent| agent.state) {
-            _ if self.source.is_served() => return None,
             Some(AgentState::Paused) => {
                 let help = "Messages queue up until the program resumes the agent.";
                 warning(AlertKind::Stopped, format!("{name} is paused"), help)
@@ -129,21 +134,21 @@ impl Stage<'_> {
     }
 
     fn stuck_help(&self) -> String {
-        match (&self.details.target, self.status.kind.as_str()) {
-            (Some(target), _) => {
-                return format!(
-                    "Check whether {target} is slow. A shorter `timeout` aborts slow requests sooner."
-                );
-            }
+        if let Some(target) = &self.details.target {
+            return format!(
+                "Check whether {target} is slow. A shorter `timeout` aborts slow requests sooner."
+            );
+        }
+        match self.status.kind.as_str() {
             _ if !self.source.is_served() => {
                 "Check what the stage's thread is blocked on. The thread is named after the stage."
             }
-            (_, "journal") => "Check whether the data directory's disk is full, slow or unmounted.",
-            (_, "replicate") => {
+            "journal" => "Check whether the data directory's disk is full, slow or unmounted.",
+            "replicate" => {
                 "Check that a majority of the replicas, and NATS if you use it, are running and reachable."
             }
-            (_, "file") => "Check whether the stage's disk is full, slow or unmounted.",
-            (_, "filter" | "map") => "The filter is very slow on this event: simplify the filter.",
+            "file" => "Check whether the stage's disk is full, slow or unmounted.",
+            "filter" | "map" => "The filter is very slow on this event: simplify the filter.",
             _ => "Check what blocks the stage. If it stays stuck, restart the server: no event is lost.",
         }
         .to_owned()

@@ -20,16 +20,16 @@ use disruptor_engine::supervise::LatencyHistogram;
 use super::source::Sample;
 use series::{Point, Series, rounded};
 
-/// The time between two points of the last hour, in seconds.
-const STEP: u64 = 10;
+/// The time between two points of the last hour.
+const STEP_SECONDS: u64 = 10;
 /// The number of points of the last five minutes, which are the last points of the hourly series.
-const FIVE_MINUTES: u64 = 30;
+const FIVE_MINUTE_POINTS: u64 = 30;
 /// The number of points of the last hour.
-const HOUR: u64 = 360;
+const HOUR_POINTS: u64 = 360;
 /// The number of points from the hourly series that are merged into one point of the daily series.
-const MERGED: u64 = 12;
+const MERGED_POINTS: u64 = 12;
 /// The number of points of the last day.
-const DAY: u64 = 720;
+const DAY_POINTS: u64 = 720;
 
 /// The points of all pipelines.
 #[derive(Debug, Default)]
@@ -55,30 +55,39 @@ struct Tracks {
 struct Track {
     hour: Series,
     day: Series,
-    /// The events and failures at the last sample.
-    last: Option<(u64, u64)>,
+    /// The counters at the last sample.
+    last: Option<Counters>,
     /// The latency histogram at the last sample.
     latencies: Option<LatencyHistogram>,
 }
 
+#[derive(Clone, Copy, Debug, Default)]
+struct Counters {
+    events: u64,
+    failures: u64,
+}
+
 impl Track {
     fn put(&mut self, step: u64, point: Option<Point>) {
-        self.hour.put(step, point, HOUR);
-        let merged = step / MERGED;
+        self.hour.put(step, point, HOUR_POINTS);
+        let merged = step / MERGED_POINTS;
         if merged != self.day.end() {
-            let end = merged * MERGED;
-            self.day.put(merged, Point::merge(self.hour.window(end + 1 - MERGED..=end)), DAY);
+            let end = merged * MERGED_POINTS;
+            self.day.put(merged, Point::merge(self.hour.window(end + 1 - MERGED_POINTS..=end)), DAY_POINTS);
         }
     }
 
-    /// Adds a point for what has changed since the last sample.
-    fn look(&mut self, step: u64, seconds: f64, events: u64, failures: u64, point: Point, is_first: bool) {
-        let last = self.last.or((!is_first).then_some((0, 0)));
-        self.last = Some((events, failures));
-        let point = last.map(|(before, failed)| Point {
-            rate: rounded(events.saturating_sub(before) as f64 / seconds),
+    /// Adds a point for what has changed since the last sample. A track without one counts from zero, unless
+    /// `is_first` makes this sample its baseline.
+    fn look(&mut self, step: u64, seconds: f64, now: Counters, point: Point, is_first: bool) {
+        let last = match self.last.replace(now) {
+            None if !is_first => Some(Counters::default()),
+            last => last,
+        };
+        let point = last.map(|last| Point {
+            rate: rounded(now.events.saturating_sub(last.events) as f64 / seconds),
             // If the counter has decreased, the stage was restarted and has counted from 0 again.
-            failed: failures.checked_sub(failed).unwrap_or(failures) as f32,
+            failed: now.failures.checked_sub(last.failures).unwrap_or(now.failures) as f32,
             ..point
         });
         self.put(step, point);
@@ -89,20 +98,21 @@ impl History {
     /// Returns the step to which a time belongs. Samples may be slightly late, or early if the clock was
     /// adjusted.
     fn step(time: SystemTime) -> u64 {
-        (time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + STEP / 2) / STEP
+        (time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + STEP_SECONDS / 2) / STEP_SECONDS
     }
 
     /// Returns the time until the next point is due.
     pub(super) fn until_next_point(now: SystemTime) -> Duration {
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        Duration::from_secs((now.as_secs() / STEP + 1) * STEP) - now
+        Duration::from_secs((now.as_secs() / STEP_SECONDS + 1) * STEP_SECONDS) - now
     }
 
     /// Adds a point for each source, and drops the sources that no longer exist. `elapsed` is the time since
     /// the last call.
     pub(super) fn record(&mut self, now: SystemTime, elapsed: Duration, samples: &[Sample]) {
         // The first interval after a start is shorter than a step, but its point stands for a whole step.
-        let (step, seconds) = (Self::step(now), elapsed.as_secs_f64().max(STEP as f64));
+        let step = Self::step(now);
+        let seconds = elapsed.as_secs_f64().max(STEP_SECONDS as f64);
         let is_first = !std::mem::replace(&mut self.has_looked, true);
         self.now = step;
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
@@ -112,7 +122,13 @@ impl History {
             // source may have run for a long time already, so its first sample only sets the baseline.
             let is_first = is_first || !status.source.is_served();
             let tracks = self.pipelines.entry(status.name.clone()).or_default();
-            tracks.published.look(step, seconds, status.events, 0, Point::default(), is_first);
+            tracks.published.look(
+                step,
+                seconds,
+                Counters { events: status.events, failures: 0 },
+                Point::default(),
+                is_first,
+            );
             let groups: BTreeMap<_, _> = status.groups.iter().map(|it| (it.stage_name(), it)).collect();
             let is_stage = |name: &String| status.stages.iter().any(|stage| stage.name == *name);
             tracks.stages.retain(|name, _| groups.contains_key(name) || is_stage(name));
@@ -120,7 +136,8 @@ impl History {
                 let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
                 // A group's counts survive restarts and failovers, so its first sample is only a baseline.
                 let track = tracks.stages.entry(name).or_default();
-                track.look(step, seconds, group.acknowledged, group.dead, point, true);
+                let counters = Counters { events: group.acknowledged, failures: group.dead };
+                track.look(step, seconds, counters, point, true);
             }
             for (stage, details) in sample.stages() {
                 let track = tracks.stages.entry(stage.name.clone()).or_default();
@@ -128,9 +145,11 @@ impl History {
                 if let Some(histogram) = details.histogram().filter(|histogram| histogram.count() > 0) {
                     let before = track.latencies.replace(histogram.clone()).unwrap_or_default();
                     let Latency { p50, p99, .. } = histogram.since(&before).summary().unwrap_or_default();
-                    (point.p50, point.p99) = (rounded(p50.as_secs_f64()), rounded(p99.as_secs_f64()));
+                    point.p50 = rounded(p50.as_secs_f64());
+                    point.p99 = rounded(p99.as_secs_f64());
                 }
-                track.look(step, seconds, stage.position, stage.failed, point, is_first);
+                let counters = Counters { events: stage.position, failures: stage.failed };
+                track.look(step, seconds, counters, point, is_first);
             }
         }
     }
@@ -158,7 +177,8 @@ mod tests {
     fn history(looks: u64) -> History {
         let mut history = History::default();
         for look in 0..looks {
-            let (now, elapsed) = (time_of(1_800_000_000 + look * STEP), Duration::from_secs(STEP));
+            let now = time_of(1_800_000_000 + look * STEP_SECONDS);
+            let elapsed = Duration::from_secs(STEP_SECONDS);
             history.record(now, elapsed, &[sample(look * 1_000, look * 900, look / 100)]);
         }
         history
@@ -168,9 +188,9 @@ mod tests {
     fn points_have_rates_and_the_first_look_has_none() {
         let history = history(5);
         let report = history.pipeline("orders", Span::Hour, None);
-        assert_eq!(report.published.len(), HOUR as usize);
+        assert_eq!(report.published.len(), HOUR_POINTS as usize);
         assert_eq!(
-            report.published[HOUR as usize - 5..],
+            report.published[HOUR_POINTS as usize - 5..],
             [None, Some(100.), Some(100.), Some(100.), Some(100.)]
         );
         let notify = &report.stages[0];
@@ -183,9 +203,9 @@ mod tests {
     fn a_day_has_the_mean_rate_the_largest_backlog_and_all_failures() {
         let history = history(8_640);
         let report = history.pipeline("orders", Span::Day, None);
-        assert_eq!((report.step, report.published.len()), (120, DAY as usize));
+        assert_eq!((report.step, report.published.len()), (120, DAY_POINTS as usize));
         let notify = &report.stages[0];
-        assert_eq!(notify.handled[DAY as usize / 2], Some(90.0));
+        assert_eq!(notify.handled[DAY_POINTS as usize / 2], Some(90.0));
         assert!(notify.backlog.iter().flatten().is_sorted());
         let failures: f32 = notify.failed.iter().flatten().sum();
         assert!((84.0..=86.0).contains(&failures), "{failures}");
@@ -223,7 +243,11 @@ mod tests {
         let mut record = |look: u64, groups| {
             let mut sample = sample(0, 0, 0);
             sample.status.groups = groups;
-            history.record(time_of(1_800_000_000 + look * STEP), Duration::from_secs(STEP), &[sample]);
+            history.record(
+                time_of(1_800_000_000 + look * STEP_SECONDS),
+                Duration::from_secs(STEP_SECONDS),
+                &[sample],
+            );
             history.pipeline("orders", Span::FiveMinutes, None).stages
         };
         let billing = |acknowledged, dead| {
@@ -239,9 +263,9 @@ mod tests {
     #[test]
     fn a_pipeline_that_is_gone_is_forgotten() {
         let mut history = history(3);
-        history.record(time_of(1_800_000_030), Duration::from_secs(STEP), &[]);
+        history.record(time_of(1_800_000_030), Duration::from_secs(STEP_SECONDS), &[]);
         assert_eq!(history.all(Span::Hour, None).pipelines, []);
         let empty = history.pipeline("orders", Span::Hour, None);
-        assert_eq!((empty.published, empty.stages), (vec![None; HOUR as usize], vec![]));
+        assert_eq!((empty.published, empty.stages), (vec![None; HOUR_POINTS as usize], vec![]));
     }
 }

@@ -3,7 +3,9 @@
 use disruptor_api::{PipelineHistory, PipelineSummary, ServerHistory, Span, StageHistory, build};
 
 use super::series::{Point, Series};
-use super::{DAY, FIVE_MINUTES, HOUR, History, MERGED, STEP, Track, Tracks, time_of};
+use super::{
+    DAY_POINTS, FIVE_MINUTE_POINTS, HOUR_POINTS, History, MERGED_POINTS, STEP_SECONDS, Track, Tracks, time_of,
+};
 
 /// The steps in a response.
 #[derive(Clone, Copy, Debug)]
@@ -20,9 +22,9 @@ struct Frame {
 impl Frame {
     fn new(history: &History, span: Span, points: Option<u64>) -> Self {
         let (all, end) = match span {
-            Span::Day => (DAY, history.now / MERGED),
-            Span::FiveMinutes => (FIVE_MINUTES, history.now),
-            _ => (HOUR, history.now),
+            Span::Day => (DAY_POINTS, history.now / MERGED_POINTS),
+            Span::FiveMinutes => (FIVE_MINUTE_POINTS, history.now),
+            _ => (HOUR_POINTS, history.now),
         };
         let merged = all.div_ceil(points.unwrap_or(all).clamp(1, all));
         let count = all / merged;
@@ -30,7 +32,7 @@ impl Frame {
     }
 
     fn step(&self) -> u64 {
-        self.merged * if self.span == Span::Day { MERGED * STEP } else { STEP }
+        self.merged * if self.span == Span::Day { MERGED_POINTS * STEP_SECONDS } else { STEP_SECONDS }
     }
 
     fn start(&self) -> String {
@@ -58,7 +60,8 @@ fn latencies(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<Opt
 impl History {
     /// Returns the history of a pipeline, with at most `points` points.
     pub(crate) fn pipeline(&self, name: &str, span: Span, points: Option<u64>) -> PipelineHistory {
-        let (frame, empty) = (Frame::new(self, span, points), Tracks::default());
+        let frame = Frame::new(self, span, points);
+        let empty = Tracks::default();
         // A new pipeline has no points until the next sample.
         let tracks = self.pipelines.get(name).unwrap_or(&empty);
         let stage = |(name, track): (&String, &Track)| {

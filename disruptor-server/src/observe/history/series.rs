@@ -23,7 +23,8 @@ impl Point {
     /// Merges consecutive points into one, with their mean rate, maximum backlog and latencies, and total
     /// failures. Returns `None` if there is no data for the whole period.
     pub(super) fn merge(points: impl Iterator<Item = Option<Self>>) -> Option<Self> {
-        let (mut merged, mut count) = (Self::default(), 0.0);
+        let mut merged = Self::default();
+        let mut count = 0.0;
         for point in points.flatten() {
             merged.rate += point.rate;
             merged.backlog = merged.backlog.max(point.backlog);
@@ -107,7 +108,9 @@ impl Series {
     }
 
     fn cut_end(&mut self, mut count: u64) {
-        while let Some(last) = self.runs.back_mut().filter(|_| count > 0) {
+        while count > 0
+            && let Some(last) = self.runs.back_mut()
+        {
             let cut = count.min(last.length);
             last.length -= cut;
             self.length -= cut;
@@ -121,7 +124,8 @@ impl Series {
     /// Returns the points of these steps.
     pub(super) fn window(&self, steps: RangeInclusive<u64>) -> impl Iterator<Item = Option<Point>> {
         let begin = self.end + 1 - self.length;
-        let (first, count) = (*steps.start(), (steps.end() + 1).saturating_sub(*steps.start()));
+        let first = *steps.start();
+        let count = (steps.end() + 1).saturating_sub(*steps.start());
         let before = begin.saturating_sub(first);
         let known = self.runs.iter().flat_map(|run| repeat_n(run.point, run.length as usize));
         let known = known.skip(first.saturating_sub(begin) as usize);
@@ -160,7 +164,9 @@ mod tests {
     #[test]
     fn equal_points_take_the_room_of_one() {
         let mut series = Series::default();
-        (1..1_000).for_each(|step| series.put(step, point(7), 360));
+        for step in 1..1_000 {
+            series.put(step, point(7), 360);
+        }
         assert_eq!((series.runs.len(), series.length), (1, 360));
     }
 
@@ -169,7 +175,9 @@ mod tests {
         /// ahead.
         #[test]
         fn a_series_is_the_same_as_a_plain_list(steps in prop::collection::vec((-3_i64..6, 0_u8..3), 1..60)) {
-            let (mut series, mut plain, mut now) = (Series::default(), vec![None; 1_000], 500_usize);
+            let mut series = Series::default();
+            let mut plain = vec![None; 1_000];
+            let mut now = 500_usize;
             for (ahead, rate) in steps {
                 now = now.saturating_add_signed(ahead as isize);
                 series.put(now as u64, point(rate), 20);

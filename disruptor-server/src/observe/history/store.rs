@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::series::{Point, Run, Series};
-use super::{DAY, HOUR, History, Track};
+use super::{DAY_POINTS, HOUR_POINTS, History, Track};
 
 #[derive(Serialize, Deserialize)]
 struct Line {
@@ -30,8 +30,9 @@ impl Steps {
     fn new(series: &Series) -> Self {
         let run = |run: &Run| {
             let mut numbers = vec![run.length as f32];
-            let values = |point: Point| [point.rate, point.backlog, point.p50, point.p99, point.failed];
-            numbers.extend(run.point.into_iter().flat_map(values));
+            if let Some(Point { rate, backlog, p50, p99, failed }) = run.point {
+                numbers.extend([rate, backlog, p50, p99, failed]);
+            }
             numbers
         };
         Self { end: series.end(), runs: series.runs().map(run).collect() }
@@ -60,7 +61,11 @@ impl History {
         };
         for line in BufReader::new(file).lines() {
             let Ok(line) = serde_json::from_str::<Line>(&line?) else { continue };
-            let track = Track { hour: line.hour.read(HOUR), day: line.day.read(DAY), ..Track::default() };
+            let track = Track {
+                hour: line.hour.read(HOUR_POINTS),
+                day: line.day.read(DAY_POINTS),
+                ..Track::default()
+            };
             history.now = history.now.max(track.hour.end());
             let tracks = history.pipelines.entry(line.pipeline).or_default();
             match line.stage {
@@ -78,7 +83,8 @@ impl History {
             let published = std::iter::once((None, &tracks.published));
             let stages = tracks.stages.iter().map(|(name, track)| (Some(name.clone()), track));
             for (stage, track) in published.chain(stages) {
-                let (hour, day) = (Steps::new(&track.hour), Steps::new(&track.day));
+                let hour = Steps::new(&track.hour);
+                let day = Steps::new(&track.day);
                 let line = Line { pipeline: pipeline.clone(), stage, hour, day };
                 serde_json::to_writer(&mut file, &line).expect("it has only strings and numbers");
                 file.push(b'\n');
