@@ -125,7 +125,7 @@ impl Cluster {
                 0o600,
             )
         };
-        write().map_err(|error| super::requests::failed(&directory, &error))?;
+        write().map_err(|error| super::list::requests::failed(&directory, &error))?;
         let backend = Backend::start(raft)?;
         // No replica may run on NATS once one runs on Raft. The next round reopens them, even after an error.
         let stopping: Vec<_> = thread::scope(|scope| {

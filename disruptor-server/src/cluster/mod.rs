@@ -19,25 +19,16 @@
 //! | `alerts` | fetches the alerts of the pipelines that other servers lead |
 //! | `balance` | spreads the leaders |
 
-mod acceptance;
-mod alerts;
-mod announce;
 mod backend;
-mod backfill;
 mod balance;
-mod bootstrap;
-mod channels;
 mod compare;
 mod disk;
 mod host;
-mod outputs;
-mod outputs_gap;
+mod leaders_alerts;
+mod list;
 mod probe;
-mod reconcile;
 mod relay;
-mod requests;
 mod service;
-mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -51,7 +42,7 @@ use disruptor_cluster::membership::Membership;
 use disruptor_cluster::replication::{self, Details, Replication, Role, Status};
 
 pub(crate) use compare::{Comparison, Verdict};
-pub(crate) use outputs::export_groups;
+pub(crate) use service::export_groups;
 
 use crate::pipelines::{
     Created, Hosted, Pipelines, Refusal, Replicated, is_replica, moved_aside_from, unfinished_restores,
@@ -59,8 +50,8 @@ use crate::pipelines::{
 use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::{lock, log};
 use balance::{Balancer, Steadiness};
-use bootstrap::Bootstrap;
 use disk::{Record, Tombstones};
+use list::bootstrap::Bootstrap;
 use probe::DiskProbe;
 use service::Keeper;
 
@@ -100,7 +91,7 @@ pub(crate) struct Cluster {
     fingerprints: BTreeSet<String>,
     disk: Arc<DiskProbe>,
     /// The observer provides them. It is created after the cluster.
-    own_alerts: OnceLock<alerts::OwnAlerts>,
+    own_alerts: OnceLock<leaders_alerts::OwnAlerts>,
     /// Every publish request takes this lock, so never block while holding it.
     replicas: Mutex<BTreeMap<String, Replica>>,
     tombstones: Mutex<Tombstones>,
@@ -212,7 +203,7 @@ impl Cluster {
             state: Mutex::new(state),
         });
         cluster.pipelines.join(Arc::<Self>::downgrade(&cluster));
-        let connected = cluster.pipelines.kinds().services.connect(Some(channels::relay(&cluster)));
+        let connected = cluster.pipelines.kinds().services.connect(Some(service::channels::relay(&cluster)));
         connected.expect("the server has checked its services");
         cluster.pipelines.kinds().relay_through(Box::new(Arc::downgrade(&cluster)));
         relay::serve(&cluster).map_err(|error| failed(&error))?;

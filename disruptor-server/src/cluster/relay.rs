@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use disruptor_engine::Sequence;
 
-use super::{Cluster, alerts, announce, backfill, bootstrap, channels, compare, outputs_gap};
+use super::list::{announce, bootstrap};
+use super::service::{backfill, channels, outputs_gap};
+use super::{Cluster, compare, leaders_alerts};
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
@@ -31,7 +33,7 @@ pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Err
         (Some(cluster), [outputs_gap::FORMAT, rest @ ..]) => cluster.share_stored_outputs(rest),
         (Some(cluster), [bootstrap::FORMAT, name @ ..]) => cluster.tell_peer(name),
         (Some(cluster), [announce::FORMAT, name @ ..]) => cluster.act_on_change(name),
-        (Some(cluster), [alerts::FORMAT, rest @ ..]) => cluster.share_alerts(rest),
+        (Some(cluster), [leaders_alerts::FORMAT, rest @ ..]) => cluster.share_alerts(rest),
         (Some(cluster), [channels::FORMAT, rest @ ..]) => cluster.receive_messages(rest),
         (Some(cluster), _) => encode(&cluster.publish_relayed(request), Vec::new()),
         (None, [FORMAT, ..]) => encode(&Response::Err(("it stops".to_owned(), false)), Vec::new()),

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use disruptor_service::__private::Relay;
 
-use super::Cluster;
-use super::relay::encode;
+use crate::cluster::Cluster;
+use crate::cluster::relay::encode;
 
 /// The first byte of a request, and of its response. In the request, the receiver's name follows, encoded with
 /// postcard. The rest of both belongs to the services.
-pub(super) const FORMAT: u8 = 8;
+pub(in crate::cluster) const FORMAT: u8 = 8;
 
 /// Longer than a receiver waits for its log, so that its reason arrives.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-pub(super) fn relay(cluster: &Arc<Cluster>) -> Relay {
+pub(in crate::cluster) fn relay(cluster: &Arc<Cluster>) -> Relay {
     let cluster = Arc::downgrade(cluster);
     Arc::new(move |service, request| {
         let cluster = cluster.upgrade().ok_or("the server is stopping")?;
@@ -40,7 +40,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn receive_messages(&self, request: &[u8]) -> Vec<u8> {
+    pub(in crate::cluster) fn receive_messages(&self, request: &[u8]) -> Vec<u8> {
         let Ok((service, request)) = postcard::take_from_bytes::<&str>(request) else { return Vec::new() };
         match self.pipelines.kinds().services.get(service) {
             Some(host) => [vec![FORMAT], host.backend.receive(request)].concat(),

@@ -11,7 +11,7 @@ use std::{fs, io};
 use disruptor_engine::{BoxError, Reader, Sequence, Stream, files};
 use disruptor_service::{Error, FailureKind};
 
-use super::Cluster;
+use crate::cluster::Cluster;
 use crate::services::{Action, ServiceHost, outputs_name};
 use crate::util::log;
 
@@ -69,7 +69,7 @@ impl Cluster {
 }
 
 /// Records that new outputs reflect every acceptance so far.
-pub(super) fn mark_current(journal: &Stream, outputs: &Path) -> Result<(), BoxError> {
+pub(in crate::cluster) fn mark_current(journal: &Stream, outputs: &Path) -> Result<(), BoxError> {
     if let Some(noted) = journal.note(NOTE)? {
         files::replace(&outputs.join(FILE), &noted)?;
     }
@@ -77,7 +77,7 @@ pub(super) fn mark_current(journal: &Stream, outputs: &Path) -> Result<(), BoxEr
 }
 
 /// Whether another replica's divergence was accepted after these outputs had begun. No server may copy them then.
-pub(super) fn is_outdated(log: &Path, outputs: &Path) -> Result<bool, BoxError> {
+pub(in crate::cluster) fn is_outdated(log: &Path, outputs: &Path) -> Result<bool, BoxError> {
     let Some(noted) = Reader::note(log, NOTE)? else { return Ok(false) };
     let recorded = match fs::read(outputs.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

@@ -11,9 +11,9 @@ use disruptor_cluster::{Content, Error, Listing, Slot};
 use disruptor_engine::Reader;
 
 use super::bootstrap::Creator;
-use super::disk::{Record, unmark};
 use super::reconcile;
-use super::{Cluster, POLL_INTERVAL, Replica, describe};
+use crate::cluster::disk::{Record, unmark};
+use crate::cluster::{Cluster, POLL_INTERVAL, Replica, describe};
 use crate::inputs::share_positions;
 use crate::pipeline::{Pipeline, write_definition};
 use crate::pipelines::{Created, Hosted, Refusal};
@@ -63,7 +63,7 @@ impl Cluster {
 
     /// Declares a pipeline unless the name is taken. Returns the pipeline that now has the name, and whether
     /// it is new. The caller holds the change lock.
-    pub(super) fn declare(
+    pub(in crate::cluster) fn declare(
         &self,
         definition: &Definition,
         creator: Creator,
@@ -220,7 +220,7 @@ impl Cluster {
     }
 
     /// Returns why a local pipeline that isn't open can't be converted.
-    pub(super) fn not_open(&self, name: &str) -> Refusal {
+    pub(in crate::cluster) fn not_open(&self, name: &str) -> Refusal {
         match self.pipelines.failure(name) {
             Some(problems) => Refusal::Later(Problem::new(format!("it isn't open: {}", describe(&problems)))),
             None => Refusal::deleted_meanwhile(),
@@ -294,10 +294,10 @@ impl Cluster {
     }
 }
 
-pub(super) fn stored(definition: &Definition) -> Result<String, Refusal> {
+pub(in crate::cluster) fn stored(definition: &Definition) -> Result<String, Refusal> {
     crate::stages::to_stored(definition).map_err(|error| vec![Problem::new(error.to_string())].into())
 }
 
-pub(super) fn failed(directory: &std::path::Path, error: &std::io::Error) -> Refusal {
+pub(in crate::cluster) fn failed(directory: &std::path::Path, error: &std::io::Error) -> Refusal {
     Refusal::Failed(Problem::new(format!("cannot write to {}: {error}", directory.display())))
 }

@@ -13,9 +13,10 @@ use disruptor_engine::replica::Mirror;
 use disruptor_engine::{BoxError, Sequence, Stream, files};
 use disruptor_service::{FailureKind, Phase, first_output};
 
+use super::acceptance;
 use super::backfill::{Backfill, Filled};
-use super::outputs::{self, StageProgress};
-use super::{Cluster, POLL_INTERVAL, acceptance, describe};
+use super::stage_progress::{self, StageProgress};
+use crate::cluster::{Cluster, POLL_INTERVAL, describe};
 use crate::pipeline::{DAMAGE_HELP, read_definition};
 use crate::pipelines::Hosted;
 use crate::services::{LogState, OutputsState, ServiceHost, outputs_name};
@@ -45,7 +46,7 @@ const DIVERGED: &str = "diverged";
 /// aside.
 const ORIGIN: &str = "origin";
 
-pub(super) struct Keeper {
+pub(in crate::cluster) struct Keeper {
     host: Arc<ServiceHost>,
     open: Open,
     /// The definition of the outputs pipeline while its stream is being replaced.
@@ -100,11 +101,11 @@ impl Open {
 }
 
 impl Keeper {
-    pub(super) fn new(host: Arc<ServiceHost>) -> Self {
+    pub(in crate::cluster) fn new(host: Arc<ServiceHost>) -> Self {
         Self { host, open: Open::default(), closed: None, logged: None, asked_for_donor: None }
     }
 
-    pub(super) fn turn(&mut self, cluster: &Cluster) {
+    pub(in crate::cluster) fn turn(&mut self, cluster: &Cluster) {
         let error = self.check(cluster).err().map(|error| error.to_string());
         if let Some(error) = error.as_ref().filter(|_| error != self.logged) {
             log(format_args!("service `{}`: {error}", self.host.name));
@@ -200,7 +201,7 @@ impl Keeper {
             if leads && !takes_over {
                 let notes = mirror.saved_notes();
                 self.open.progress.export(journal, stream)?;
-                outputs::export_groups(journal, &outputs.pipeline)?;
+                stage_progress::export_groups(journal, &outputs.pipeline)?;
                 self.open.exported_notes = notes;
             } else {
                 self.open.progress.import(journal, stream, &outputs.pipeline.stage_names())?;
@@ -424,7 +425,7 @@ fn is_same_origin(recorded: &[u8], expected: &str) -> bool {
 }
 
 /// Whether the files of these outputs belong to the log with this id, and aren't known to be wrong.
-pub(super) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
+pub(in crate::cluster) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
     let (Ok(recorded), Ok(expected)) = (fs::read(outputs.join(ORIGIN)), origin_of(log)) else { return false };
     let is_wrong = outputs.join(DIVERGED).exists() || acceptance::is_outdated(log, outputs).unwrap_or(true);
     copy_id(log) == Some(id) && is_same_origin(&recorded, &expected) && !is_wrong

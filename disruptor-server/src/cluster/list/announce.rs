@@ -4,16 +4,16 @@
 use std::thread;
 use std::time::Duration;
 
-use super::Cluster;
+use crate::cluster::Cluster;
 
 /// The first byte of a request. The pipeline's name follows, and the response is empty.
-pub(super) const FORMAT: u8 = 6;
+pub(in crate::cluster) const FORMAT: u8 = 6;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// The caller must not hold the change lock, because two servers may announce changes to each other.
-    pub(super) fn announce(&self, name: &str) {
+    pub(in crate::cluster) fn announce(&self, name: &str) {
         // On NATS, nothing tells a server that is paused from one that is busy.
         if !self.is_raft() {
             return;
@@ -29,7 +29,7 @@ impl Cluster {
         });
     }
 
-    pub(super) fn act_on_change(&self, name: &[u8]) -> Vec<u8> {
+    pub(in crate::cluster) fn act_on_change(&self, name: &[u8]) -> Vec<u8> {
         if let Ok(name) = str::from_utf8(name) {
             let _one_at_a_time = self.pipelines.lock_changes();
             // The next round tries again, and reports the cause.

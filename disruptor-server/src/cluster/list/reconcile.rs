@@ -12,11 +12,11 @@ use disruptor_engine::config::{ConfigError, Document};
 use disruptor_engine::replica::Mirror;
 
 use super::bootstrap::Creator;
-use super::disk::{Record, is_local};
-use super::host::Program;
 use super::requests::stored;
 use super::step::{Facts, Step};
-use super::{Cluster, INTERVAL, POLL_INTERVAL, Replica, describe};
+use crate::cluster::disk::{Record, is_local};
+use crate::cluster::host::Program;
+use crate::cluster::{Cluster, INTERVAL, POLL_INTERVAL, Replica, describe};
 use crate::pipelines::{Refusal, unfinished_restores};
 use crate::util::{lock, log};
 
@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     /// Reconciles the whole list with this server. An error in one pipeline doesn't hold up the others.
-    pub(super) fn reconcile(&self) -> Result<(), Refusal> {
+    pub(in crate::cluster) fn reconcile(&self) -> Result<(), Refusal> {
         self.save_records();
         let list = self.read_list(None)?;
         let mut names: BTreeSet<_> = lock(&self.replicas).keys().cloned().collect();
@@ -113,7 +113,7 @@ impl Cluster {
 
     /// Reconciles the list and this server for one pipeline name, and returns the name's slot in the list.
     /// The caller holds the change lock.
-    pub(super) fn settle(&self, name: &str) -> Result<Slot, Refusal> {
+    pub(in crate::cluster) fn settle(&self, name: &str) -> Result<Slot, Refusal> {
         for _ in 0..MAX_ATTEMPTS {
             self.ensure_running()?;
             let list = self.read_list(Some(name))?;
@@ -192,12 +192,12 @@ impl Cluster {
     }
 
     /// Whether this server has a local pipeline with this name.
-    pub(super) fn has_local(&self, name: &str) -> bool {
+    pub(in crate::cluster) fn has_local(&self, name: &str) -> bool {
         !self.has(name) && is_local(&self.pipelines.directory().join(name))
     }
 
     /// Returns what this server knows about a replica now.
-    pub(super) fn record(&self, name: &str) -> Option<Record> {
+    pub(in crate::cluster) fn record(&self, name: &str) -> Option<Record> {
         let hosted = self.pipelines.get(name);
         let mut replicas = lock(&self.replicas);
         let replica = replicas.get_mut(name)?;
@@ -206,7 +206,7 @@ impl Cluster {
     }
 
     /// Writes the records that have changed.
-    pub(super) fn save_records(&self) {
+    pub(in crate::cluster) fn save_records(&self) {
         let _one_at_a_time = self.pipelines.lock_changes();
         let names: Vec<_> = lock(&self.replicas).keys().cloned().collect();
         names.iter().for_each(|name| self.save_record(name));
@@ -243,7 +243,7 @@ impl Cluster {
 
     /// Replicates a pipeline with this record. The caller holds the change lock, and has moved aside any
     /// replica with another id.
-    pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
+    pub(in crate::cluster) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
         let mut has_led = false;
         if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {
             // The stream's options may have changed, so it is opened again.
@@ -326,7 +326,7 @@ impl Cluster {
 
     /// Stops replicating a pipeline, and waits until nothing uses its directory. If this server is the
     /// leader, `limit` is the timeout for the handover.
-    pub(super) fn halt(&self, name: &str, limit: Duration) -> Result<(), Refusal> {
+    pub(in crate::cluster) fn halt(&self, name: &str, limit: Duration) -> Result<(), Refusal> {
         self.end_replication(name, limit, Replication::stop)
     }
 
@@ -352,7 +352,7 @@ impl Cluster {
 
     /// Deletes the pipeline with this id. This is the only function that removes a replica. The caller holds
     /// the change lock.
-    pub(super) fn erase(&self, name: &str, id: u64) -> Result<(), Refusal> {
+    pub(in crate::cluster) fn erase(&self, name: &str, id: u64) -> Result<(), Refusal> {
         self.backend().put_tombstone(name, id)?;
         lock(&self.tombstones).add([(name.to_owned(), id)]);
         if self.record(name).is_some_and(|own| own.listing.id == id) {
@@ -386,7 +386,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn forget(&self, name: &str) {
+    pub(in crate::cluster) fn forget(&self, name: &str) {
         let mut replicas = lock(&self.replicas);
         replicas.remove(name);
         // Unregister while holding the lock. `register` holds the same lock, so it can't announce this
@@ -396,7 +396,7 @@ impl Cluster {
 
     /// Removes the logs that don't belong to any pipeline. An unused log would otherwise keep its storage
     /// reserved in NATS.
-    pub(super) fn remove_unused_logs(&self) -> Result<(), Refusal> {
+    pub(in crate::cluster) fn remove_unused_logs(&self) -> Result<(), Refusal> {
         let unused = lock(&self.state).unused_logs.clone();
         for (name, id) in unused {
             let _one_at_a_time = self.pipelines.lock_changes();
@@ -412,7 +412,7 @@ impl Cluster {
     }
 
     /// Declares the configured pipelines that don't exist in the cluster yet.
-    pub(super) fn declare_wanted(&self) -> Result<(), Refusal> {
+    pub(in crate::cluster) fn declare_wanted(&self) -> Result<(), Refusal> {
         let (wanted, mut result) = (lock(&self.state).wanted.clone(), Ok(()));
         for definition in wanted {
             let name = &definition.name;
@@ -461,7 +461,7 @@ impl Cluster {
     }
 
     /// Replicates the pipelines whose restore has failed or was interrupted.
-    pub(super) fn finish_restores(&self) -> Result<(), Refusal> {
+    pub(in crate::cluster) fn finish_restores(&self) -> Result<(), Refusal> {
         self.find_hidden_restores();
         let (restored, mut result) = (lock(&self.state).restored.clone(), Ok(()));
         for definition in restored {
@@ -487,7 +487,7 @@ fn postponed(name: &str, refusal: Refusal) -> Refusal {
     Refusal::Later(Problem::new(format!("pipeline `{name}`: {}", describe(&refusal.problems()))))
 }
 
-pub(super) fn definition(listing: &Listing) -> Result<Definition, Vec<Problem>> {
+pub(in crate::cluster) fn definition(listing: &Listing) -> Result<Definition, Vec<Problem>> {
     Document::parse("", listing.definition.as_bytes()).map_err(ConfigError::into_syntax_problems)?.read()
 }
 

@@ -14,8 +14,8 @@ use std::time::Duration;
 use disruptor_api::{Definition, Problem};
 use disruptor_cluster::membership::Member;
 
-use super::Cluster;
-use super::disk::Record;
+use crate::cluster::Cluster;
+use crate::cluster::disk::Record;
 use crate::pipelines::Refusal;
 use crate::util::lock;
 
@@ -24,19 +24,19 @@ const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 
 /// The first byte of a request that asks whether a server has a pipeline. The name follows. The response is one
 /// byte, which is 1 if it has.
-pub(super) const FORMAT: u8 = 3;
+pub(in crate::cluster) const FORMAT: u8 = 3;
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Who wants a pipeline.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Creator {
+pub(in crate::cluster) enum Creator {
     Configuration,
     Operator,
 }
 
 #[derive(Clone, Copy, Default)]
-pub(super) struct Bootstrap {
+pub(in crate::cluster) struct Bootstrap {
     /// The highest number of servers that this server has heard from at the same time, including itself.
     heard: usize,
     /// A majority of the servers that the seeds name, including this server. `None` until the seeds have been
@@ -47,7 +47,7 @@ pub(super) struct Bootstrap {
 impl Cluster {
     /// Counts the servers that have announced their replicas, and returns the highest count so far. This may
     /// block on DNS.
-    pub(super) fn count_servers(&self) -> usize {
+    pub(in crate::cluster) fn count_servers(&self) -> usize {
         // A member's version arrives with the first chunk of its pipeline list.
         let has_announced = |it: &&Member| {
             let is_settled = !it.since.elapsed().is_ok_and(|known| known < ANNOUNCEMENT_DELAY);
@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// Refuses to create a pipeline until this server has heard from enough servers.
-    pub(super) fn ensure_bootstrapped(
+    pub(in crate::cluster) fn ensure_bootstrapped(
         &self,
         definition: &Definition,
         creator: Creator,
@@ -147,7 +147,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn tell_peer(&self, name: &[u8]) -> Vec<u8> {
+    pub(in crate::cluster) fn tell_peer(&self, name: &[u8]) -> Vec<u8> {
         let Some(name) = str::from_utf8(name).ok().filter(|name| !name.contains(['/', '.'])) else {
             return vec![0];
         };

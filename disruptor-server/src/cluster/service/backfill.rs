@@ -13,13 +13,13 @@ use disruptor_engine::{BoxError, Sequence, Stream};
 use disruptor_service::{first_output, first_output_for};
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
 use super::acceptance::is_outdated;
-use super::relay::encode;
+use crate::cluster::Cluster;
+use crate::cluster::relay::encode;
 use crate::services::{OutputsState, outputs_name};
 
 /// The first byte of a message. It differs from that of the relay's requests, which share the subject.
-pub(super) const FORMAT: u8 = 2;
+pub(in crate::cluster) const FORMAT: u8 = 2;
 
 /// How long to wait for a server to say which outputs it has, and for it to send some.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -56,7 +56,7 @@ struct Offer {
 }
 
 /// The result of a step.
-pub(super) enum Filled {
+pub(in crate::cluster) enum Filled {
     /// The service can compute all further outputs.
     Done,
     More,
@@ -67,7 +67,7 @@ pub(super) enum Filled {
 }
 
 /// The copying of outputs into a stream that was empty.
-pub(super) struct Backfill {
+pub(in crate::cluster) struct Backfill {
     /// The first output that this replica can compute from its log.
     computable: Sequence,
     source: Option<String>,
@@ -75,12 +75,12 @@ pub(super) struct Backfill {
 
 impl Backfill {
     /// Returns `None` if the service has to replay all its outputs anyway.
-    pub(super) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
+    pub(in crate::cluster) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
         let has_snapshot = first_output_for(log, Sequence::MAX)? > 0;
         Ok(has_snapshot.then_some(Self { computable: first_output(log)?, source: None }))
     }
 
-    pub(super) fn step(
+    pub(in crate::cluster) fn step(
         &mut self,
         cluster: &Cluster,
         service: &str,
@@ -121,13 +121,17 @@ impl Backfill {
 
 impl Cluster {
     /// Whether another server has all these outputs, and earlier ones too.
-    pub(super) fn has_older_outputs(&self, service: &str, outputs: &Stream) -> Result<bool, BoxError> {
+    pub(in crate::cluster) fn has_older_outputs(
+        &self,
+        service: &str,
+        outputs: &Stream,
+    ) -> Result<bool, BoxError> {
         let (first, next) = (outputs.first_sequence()?, outputs.committed());
         Ok(first > 0
             && self.offers(service, false).0.iter().any(|(_, it)| it.first < first && it.next >= next))
     }
 
-    pub(super) fn has_other_outputs(&self, service: &str) -> bool {
+    pub(in crate::cluster) fn has_other_outputs(&self, service: &str) -> bool {
         !self.offers(service, false).0.is_empty()
     }
 
@@ -175,7 +179,7 @@ impl Cluster {
     }
 
     /// Responds to another server's request, which is given without its format byte.
-    pub(super) fn share_outputs(&self, request: &[u8]) -> Vec<u8> {
+    pub(in crate::cluster) fn share_outputs(&self, request: &[u8]) -> Vec<u8> {
         let response = postcard::from_bytes(request).map_or(Some(Response::Nothing), |it| self.offer(&it));
         encode(&response.unwrap_or(Response::Later), vec![FORMAT])
     }

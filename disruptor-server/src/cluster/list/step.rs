@@ -5,28 +5,28 @@ use std::collections::BTreeSet;
 
 use disruptor_cluster::{Content, Listing};
 
-use super::disk::Record;
+use crate::cluster::disk::Record;
 
 /// What is known about one name.
 #[derive(Clone, Copy)]
-pub(super) struct Facts<'a> {
+pub(in crate::cluster) struct Facts<'a> {
     /// This server's replica.
-    pub(super) own: Option<&'a Record>,
+    pub(in crate::cluster) own: Option<&'a Record>,
     /// The list's entry, when it was stored, and whether an earlier release wrote it.
-    pub(super) listed: &'a Content,
-    pub(super) written_micros: u64,
-    pub(super) is_legacy: bool,
+    pub(in crate::cluster) listed: &'a Content,
+    pub(in crate::cluster) written_micros: u64,
+    pub(in crate::cluster) is_legacy: bool,
     /// When the list was created.
-    pub(super) created_micros: u64,
+    pub(in crate::cluster) created_micros: u64,
     /// The fingerprints of this server's secrets.
-    pub(super) fingerprints: &'a BTreeSet<String>,
+    pub(in crate::cluster) fingerprints: &'a BTreeSet<String>,
     /// Whether an id has a tombstone.
-    pub(super) is_deleted: &'a dyn Fn(u64) -> bool,
+    pub(in crate::cluster) is_deleted: &'a dyn Fn(u64) -> bool,
 }
 
 /// The next action for a pipeline name.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(in crate::cluster) enum Step {
     Nothing,
     /// Replicate this pipeline.
     Follow(Listing),
@@ -52,7 +52,7 @@ impl Facts<'_> {
         !listed.fingerprints.is_empty() && !known.any(|it| listed.fingerprints.contains(it))
     }
 
-    pub(super) fn step(&self) -> Step {
+    pub(in crate::cluster) fn step(&self) -> Step {
         let Some(own) = self.own else {
             return match self.listed {
                 Content::Declared(listed) if (self.is_deleted)(listed.id) => Step::Delete(listed.id),

@@ -12,13 +12,13 @@ use disruptor_engine::{BoxError, Sequence};
 use disruptor_journal::tools::{Gap, Patch, Salvage};
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
-use super::relay::encode;
-use super::service::may_be_copied;
+use super::keeper::may_be_copied;
+use crate::cluster::Cluster;
+use crate::cluster::relay::encode;
 use crate::services::outputs_name;
 
 /// The first byte of a message. It differs from that of the other requests between servers.
-pub(super) const FORMAT: u8 = 5;
+pub(in crate::cluster) const FORMAT: u8 = 5;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -46,7 +46,7 @@ impl Cluster {
 
     /// Whether the outputs have a gap, and other servers have its first and its last output. `near` is the
     /// damaged file, if that is known.
-    pub(super) fn can_fill_outputs(&self, service: &str, near: &Path) -> bool {
+    pub(in crate::cluster) fn can_fill_outputs(&self, service: &str, near: &Path) -> bool {
         let Some((_, gap)) = self.find_outputs_gap(service, near) else { return false };
         let lost = gap.events();
         let exists = |sequence| !self.salvage_outputs(service, sequence).is_empty();
@@ -54,7 +54,7 @@ impl Cluster {
     }
 
     /// Fills the gap of the closed outputs, and returns what was done.
-    pub(super) fn fill_outputs(&self, service: &str, near: &Path) -> Result<String, BoxError> {
+    pub(in crate::cluster) fn fill_outputs(&self, service: &str, near: &Path) -> Result<String, BoxError> {
         let (salvage, gap) = self.find_outputs_gap(service, near).ok_or("the gap in its outputs has gone")?;
         let lost = gap.events();
         let mut patch = Patch::begin(salvage, gap)?;
@@ -94,7 +94,7 @@ impl Cluster {
     }
 
     /// Responds to another server's request, which is given without its format byte.
-    pub(super) fn share_stored_outputs(&self, request: &[u8]) -> Vec<u8> {
+    pub(in crate::cluster) fn share_stored_outputs(&self, request: &[u8]) -> Vec<u8> {
         let outputs = postcard::from_bytes(request).ok().and_then(|it| self.read_stored_outputs(&it));
         encode(&outputs.unwrap_or_default(), vec![FORMAT])
     }

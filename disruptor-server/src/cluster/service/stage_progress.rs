@@ -47,7 +47,7 @@ fn load_groups(log: &Stream) -> Result<Vec<SavedState>, BoxError> {
 
 /// Tracks the progress that was last copied between an open log and an open outputs stream.
 #[derive(Debug, Default)]
-pub(super) struct StageProgress {
+pub(in crate::cluster) struct StageProgress {
     progress: Vec<StoredProgress>,
     states: Vec<StoredState>,
     /// The save counter of the outputs stream at the last export.
@@ -57,7 +57,7 @@ pub(super) struct StageProgress {
 
 impl StageProgress {
     /// Stores the progress of this server's stages in the log, if it has changed.
-    pub(super) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
+    pub(in crate::cluster) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
         let mirror = Mirror::new(outputs);
         // Read the saved states before the positions, so that no exported state is ahead of its stage's
         // exported position.
@@ -75,7 +75,7 @@ impl StageProgress {
     }
 
     /// Applies the leader's progress to this server's stages, which must not be running.
-    pub(super) fn import(
+    pub(in crate::cluster) fn import(
         &mut self,
         log: &Stream,
         outputs: &Stream,
@@ -103,7 +103,7 @@ impl StageProgress {
     }
 
     /// Returns the first output that one of the leader's stages or groups still has to handle.
-    pub(super) fn needed(&self) -> Option<Sequence> {
+    pub(in crate::cluster) fn needed(&self) -> Option<Sequence> {
         self.progress.iter().map(|(_, _, position, _)| *position).chain(Mirror::needed_by(&self.groups)).min()
     }
 }
