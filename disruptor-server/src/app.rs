@@ -178,18 +178,25 @@ impl App {
 
     /// Ends all open event streams, and makes every connection close after its current request.
     pub(crate) fn stop(&self) {
-        self.pipelines.kinds().services.all().for_each(|service| service.backend.hold_sessions());
+        for service in self.pipelines.kinds().services.all() {
+            service.backend.hold_sessions();
+        }
         self.is_stopping.store(true, Ordering::Relaxed);
         self.stops.send_replace(true);
     }
 
     /// Whether a client's IP address belongs to a server in the cluster.
     pub(crate) fn is_member(&self, client: &Client) -> bool {
-        let is_listed = || {
-            let Some(cluster) = &self.cluster else { return false };
-            let address = client.address.to_canonical();
-            cluster.membership.members().iter().any(|member| member.address.ip().to_canonical() == address)
-        };
-        client.is_member.get().is_some() || is_listed() && *client.is_member.get_or_init(|| true)
+        if client.is_member.get().is_some() {
+            return true;
+        }
+        let Some(cluster) = &self.cluster else { return false };
+        let address = client.address.to_canonical();
+        let members = cluster.membership.members();
+        let is_listed = members.iter().any(|member| member.address.ip().to_canonical() == address);
+        if is_listed {
+            client.is_member.get_or_init(|| true);
+        }
+        is_listed
     }
 }

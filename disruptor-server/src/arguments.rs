@@ -118,8 +118,10 @@ impl Builder {
             log_requests,
             traces,
         } = arguments;
-        (self.address, self.config) = (bind.or(self.address), config.or(self.config));
-        (self.data, self.logs) = (data.unwrap_or(self.data), self.logs || log_requests);
+        self.address = bind.or(self.address);
+        self.config = config.or(self.config);
+        self.data = data.unwrap_or(self.data);
+        self.logs |= log_requests;
         self.cluster_options.peers = peers.or(self.cluster_options.peers);
         self.needs_cluster |= node.is_some() && !cluster;
         if cluster || node.is_some() || self.cluster_options.peers.is_some() {
@@ -140,7 +142,8 @@ impl Builder {
     pub fn announce_and_run(self) -> Result<(), Error> {
         let data = self.data.clone();
         self.run_with(|server| {
-            let (address, data) = (server.address(), data.display());
+            let address = server.address();
+            let data = data.display();
             print(format_args!("listening on {address}, with the data in {data}; Ctrl-C stops the server"));
         })
     }

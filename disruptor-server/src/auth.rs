@@ -119,7 +119,8 @@ impl Grant {
 
     /// Returns what the holder of a ticket that this token has issued for a user may do.
     pub(crate) fn for_user(&self, user: &str, service: &str, expiry: SystemTime) -> Self {
-        let (pipelines, user) = (Some(vec![service.to_owned()]), Some((Caller::user(user), expiry)));
+        let pipelines = Some(vec![service.to_owned()]);
+        let user = Some((Caller::user(user), expiry));
         Self { role: self.role.min(Role::Write), pipelines, issuer: false, user, ..self.clone() }
     }
 

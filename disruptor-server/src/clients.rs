@@ -84,7 +84,8 @@ mod tests {
     #[test]
     fn the_count_of_an_address_outlives_its_connections_and_other_addresses() {
         let clients = Clients::default();
-        let (address, now) = ([127, 0, 0, 1].into(), Instant::now());
+        let address = [127, 0, 0, 1].into();
+        let now = Instant::now();
         assert_eq!(clients.get(address).allow(now, 1, 1), 1);
         assert_eq!(clients.get(address).allow(now, 1, 1), 0);
         let connected = clients.get(address);

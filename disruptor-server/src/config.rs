@@ -1,6 +1,7 @@
 //! The file that configures a server.
 
 mod badbatch;
+mod effective;
 mod unworkable;
 
 use std::collections::BTreeMap;
@@ -11,13 +12,13 @@ use disruptor_engine::config::Document;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::{Value, json};
 
 use crate::pipeline::{Allowed, Pipeline, StageKinds, check_together};
-use crate::settings::{ServerOptions, ServerTable};
+use crate::settings::{ServerOptions, ServerParts, ServerTable};
 use crate::util::log;
 use crate::{ClusterOptions, Error, Settings};
 pub use badbatch::translate_badbatch;
+pub use effective::{ConfigSetting, config_settings};
 
 /// The configuration of `disruptor serve --config FILE`.
 #[derive(Default, Deserialize, JsonSchema)]
@@ -52,114 +53,6 @@ pub fn config_schema() -> String {
     serde_json::to_string_pretty(&schema).expect("it has only texts as keys") + "\n"
 }
 
-/// An effective setting, with its origin.
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct ConfigSetting {
-    /// Its name, such as `server.limits.connections` or `pipelines.orders.size`.
-    pub name: String,
-    /// Its value. Secrets are `***`.
-    pub value: Value,
-    /// Its location, as `FILE:LINE`, or `None` if the value is the default.
-    pub place: Option<String>,
-}
-
-/// Returns every effective setting of a configuration, with its location in the file.
-///
-/// # Errors
-/// Returns [`Error::Config`] with every error in the file.
-pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Error> {
-    let path = path.as_ref();
-    let config = Config::open(path, &mut StageKinds::default())?;
-    let mut document = Document::open(path)?;
-    translate_badbatch(&mut document)?;
-    let written: Value = document.get()?;
-    let mut server = json!(config.server);
-    if server["bind"].is_null() {
-        server["bind"] = crate::settings::ADDRESS.into();
-    }
-    for (key, value) in json!(config.options).as_object().into_iter().flatten() {
-        server[key] = value.clone();
-    }
-    server["memory"] = json!(crate::memory::limit(config.options.memory));
-    server["idle_timeout"] = json!(disruptor_api::TimeSpan(config.options.idle_timeout()));
-    if let Some(cluster) = &config.server.cluster {
-        server["cluster"] = cluster.to_shown();
-        for (key, value) in json!(config.cluster_options).as_object().into_iter().flatten() {
-            server["cluster"][key] = value.clone();
-        }
-    }
-    server["tokens"] = json!(config.options.grants);
-    for token in server["tokens"].as_array_mut().into_iter().flatten() {
-        token["sha256"] = "***".into();
-    }
-    let mut defaults = json!({
-        "size": 8192, "producers": "multi", "wait_strategy": "blocking", "retention": "all",
-        "max_event": "1 MiB",
-    });
-    for (key, value) in written["defaults"].as_object().into_iter().flatten() {
-        defaults[key] = value.clone();
-    }
-    let mut all = vec![];
-    let mut add = |name: &str, pointer: &str, value: &Value, has_defaults: bool| {
-        leaves(name, pointer, value, &written, &mut |name, pointer, value| {
-            let is_written = written.pointer(pointer).is_some();
-            let place = document.place_all(vec![Problem::default().at(pointer)]).remove(0);
-            let place = place.file.zip(place.line).map(|(file, line)| format!("{file}:{line}"));
-            if is_written || has_defaults && !value.is_null() {
-                let place = place.filter(|_| is_written);
-                all.push(ConfigSetting { name: name.to_owned(), value: without_passwords(value), place });
-            }
-        });
-    };
-    add("server", "/server", &server, true);
-    add("allow", "/allow", &written["allow"], false);
-    add("defaults", "/defaults", &defaults, true);
-    for (index, pipeline) in config.pipelines.iter().enumerate() {
-        let name = format!("pipelines.{}", pipeline.name);
-        add(&name, &format!("/pipelines/{index}"), &json!(pipeline), false);
-    }
-    Ok(all)
-}
-
-/// Masks the credentials in URLs: `nats://***@host`.
-fn without_passwords(value: &Value) -> Value {
-    match value {
-        Value::Array(all) => all.iter().map(without_passwords).collect(),
-        Value::String(text) => {
-            let Some((scheme, rest)) = text.split_once("://") else { return value.clone() };
-            let host = &rest[..rest.find('/').unwrap_or(rest.len())];
-            let Some(at) = host.rfind('@') else { return value.clone() };
-            format!("{scheme}://***{}", &rest[at..]).into()
-        }
-        other => other.clone(),
-    }
-}
-
-/// Calls a function with the name, the JSON pointer and the value of each setting.
-fn leaves(
-    name: &str,
-    pointer: &str,
-    value: &Value,
-    written: &Value,
-    call: &mut impl FnMut(&str, &str, &Value),
-) {
-    match value {
-        Value::Object(inside) if !inside.is_empty() => {
-            for (key, value) in inside {
-                // A renamed key is listed under the name that the file uses.
-                let is_written = |key: &&str| written.pointer(&format!("{pointer}/{key}")).is_some();
-                let key = key.as_str();
-                let key =
-                    renamed::new_name(key).filter(|new| is_written(new) && !is_written(&key)).unwrap_or(key);
-                let escaped = key.replace('~', "~0").replace('/', "~1");
-                leaves(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), value, written, call);
-            }
-        }
-        _ => call(name, pointer, value),
-    }
-}
-
 impl Config {
     /// Reads and validates a file, and applies its allowlist to `kinds`.
     pub(crate) fn open(path: &Path, kinds: &mut StageKinds) -> Result<Self, Error> {
@@ -192,7 +85,7 @@ impl Config {
             log(format_args!("warning: {warning}"));
         }
         let file: ConfigFile = document.get()?;
-        let (server, options, cluster_options) = file.server.split();
+        let ServerParts { server, options, cluster_options } = file.server.split();
         let mut config = Self { server, options, cluster_options, pipelines: Vec::new() };
         if has_badbatch_defaults {
             let Defaults { size, producers, wait_strategy, .. } = file.defaults;
@@ -229,6 +122,9 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
+    use super::effective::without_passwords;
     use super::*;
 
     fn open(text: &str) -> Result<Config, String> {

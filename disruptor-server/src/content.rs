@@ -61,7 +61,7 @@ fn is_cloud_event(data: &[u8]) -> bool {
 pub(crate) fn content_type<'a>(event: &Event<'a>) -> Option<&'a str> {
     let declared = event.attribute(Attributes::CONTENT_TYPE)?;
     if declared == CLOUD_EVENT && !is_cloud_event(event.payload()) {
-        event.is_json().then_some(JSON)
+        if event.is_json() { Some(JSON) } else { None }
     } else if !event.is_json() {
         Some(declared)
     } else if !declares_json(declared) {

@@ -39,7 +39,7 @@ impl Turns {
         // Acquire: pairs with the Release in `Turn::drop`, so that the events of the last publisher come
         // first.
         let was_taken = is_taken.swap(true, Ordering::Acquire);
-        (!was_taken).then(|| Turn(Some(Arc::clone(is_taken))))
+        if was_taken { None } else { Some(Turn(Some(Arc::clone(is_taken)))) }
     }
 }
 

@@ -61,8 +61,30 @@ impl EventId {
     }
 }
 
-/// The event that a line names: its sequence, and its time if the line has one.
-type Subject = (Sequence, Option<u64>);
+/// The event that a line names. A note's lines are sorted by these fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Subject {
+    sequence: Sequence,
+    /// `None` in the line of an earlier version.
+    time: Option<u64>,
+}
+
+/// A dead letter that isn't settled.
+#[derive(Debug)]
+struct OpenLetter {
+    scope: String,
+    /// The time of its event.
+    time: u64,
+    number: Sequence,
+}
+
+/// A summary, with the numbers of the oldest and the newest letter that it describes.
+#[derive(Debug)]
+struct Summary {
+    oldest: Sequence,
+    newest: Sequence,
+    letters: OpenLetters,
+}
 
 /// File systems round modification times down by at most this much.
 const FILE_TIME_PRECISION: Duration = Duration::from_secs(2);
@@ -108,12 +130,12 @@ pub(crate) struct Known {
     notes: Vec<Note>,
     /// The time of the first event that failed with each sequence.
     first_times: BTreeMap<Sequence, u64>,
-    /// The scope, the event's time and the number of each letter that isn't settled, by the event's sequence.
-    open: BTreeMap<Sequence, Vec<(String, u64, Sequence)>>,
+    /// The letters that aren't settled, by their event's sequence.
+    open: BTreeMap<Sequence, Vec<OpenLetter>>,
     /// The numbers of the letters in `open`.
     open_numbers: BTreeSet<Sequence>,
-    /// The last summary, with the numbers of the oldest and the newest letter that it describes.
-    summary: Option<((Sequence, Sequence), OpenLetters)>,
+    /// The last summary.
+    summary: Option<Summary>,
     /// The number of the first dead letter that hasn't been read yet.
     next: Sequence,
     memory: Option<Reservation>,
@@ -139,8 +161,11 @@ fn note_name(index: usize) -> String {
     format!("settled-{index}")
 }
 
-fn write_line(text: &mut String, scope: &str, (event, time): Subject, settlement: Settlement) {
-    text.extend(time.map(|time| format!("@{time}\n")));
+fn write_line(text: &mut String, scope: &str, subject: Subject, settlement: Settlement) {
+    let Subject { sequence: event, time } = subject;
+    if let Some(time) = time {
+        let _ = writeln!(text, "@{time}");
+    }
     let _ = match settlement {
         Settlement::Sent(sequence) => writeln!(text, "{scope} {event} {sequence}"),
         Settlement::Dismissed => writeln!(text, "{scope} {event} -"),
@@ -153,9 +178,9 @@ impl Note {
         if std::mem::take(&mut self.has_unsaved) {
             let mut text = String::new();
             for (scope, events) in &self.letters {
-                events
-                    .iter()
-                    .for_each(|(event, settlement)| write_line(&mut text, scope, *event, *settlement));
+                for (subject, settlement) in events {
+                    write_line(&mut text, scope, *subject, *settlement);
+                }
             }
             self.stored = text.into_bytes();
         } else {
@@ -173,7 +198,8 @@ impl Known {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(known),
             file => file?,
         };
-        let (mut text, changed) = (String::new(), file.metadata()?.modified()? + FILE_TIME_PRECISION);
+        let mut text = String::new();
+        let changed = file.metadata()?.modified()? + FILE_TIME_PRECISION;
         file.read_to_string(&mut text)?;
         // A crash may have truncated a line. That line's dead letter then counts as open, but resending it
         // doesn't publish a duplicate.
@@ -185,8 +211,14 @@ impl Known {
         let add = |letter: &DeadLetter<'_>| {
             // If a dead letter is newer than the file, the replica was replaced after the file was written,
             // and the file's numbers don't apply.
-            if let Some(settlement) = by_number.get(&letter.number).filter(|_| letter.time <= changed) {
-                known.add(letter.consumer, (letter.event.sequence, None), *settlement);
+            if let Some(settlement) = by_number.get(&letter.number)
+                && letter.time <= changed
+            {
+                known.add(
+                    letter.consumer,
+                    Subject { sequence: letter.event.sequence, time: None },
+                    *settlement,
+                );
                 known.notes[note_index(letter.event.sequence)].has_unsaved = true;
             }
         };
@@ -215,12 +247,15 @@ impl Known {
     fn find_in(&self, scope: &str, letter: &DeadLetter<'_>) -> Option<Settlement> {
         let EventId { sequence, time } = EventId::of(letter);
         let events = self.notes[note_index(sequence)].letters.get(scope)?;
-        let without_time =
-            || events.get(&(sequence, None)).filter(|_| self.first_times.get(&sequence) == Some(&time));
-        events.get(&(sequence, Some(time))).or_else(without_time).copied()
+        if let Some(settlement) = events.get(&Subject { sequence, time: Some(time) }) {
+            return Some(*settlement);
+        }
+        let is_first = self.first_times.get(&sequence) == Some(&time);
+        if is_first { events.get(&Subject { sequence, time: None }).copied() } else { None }
     }
 
-    fn add(&mut self, scope: &str, subject @ (event, time): Subject, settlement: Settlement) {
+    fn add(&mut self, scope: &str, subject: Subject, settlement: Settlement) {
+        let Subject { sequence: event, time } = subject;
         let events = self.notes[note_index(event)].letters.entry(scope.to_owned()).or_default();
         // A dismissed dead letter can still be resent, but a resent dead letter can't be dismissed.
         if settlement != Settlement::Dismissed || !events.contains_key(&subject) {
@@ -229,10 +264,8 @@ impl Known {
         let time = time.or(self.first_times.get(&event).copied());
         let covers = |own: &str| scope == ALL_STAGES || scope == own || own.split('/').next() == Some(scope);
         if let Some(open) = self.open.get_mut(&event) {
-            for (.., number) in
-                open.extract_if(.., |(own, own_time, _)| covers(own) && time == Some(*own_time))
-            {
-                self.open_numbers.remove(&number);
+            for letter in open.extract_if(.., |letter| covers(&letter.scope) && time == Some(letter.time)) {
+                self.open_numbers.remove(&letter.number);
             }
             if open.is_empty() {
                 self.open.remove(&event);
@@ -253,13 +286,15 @@ impl Known {
             let mut time = None;
             for line in String::from_utf8_lossy(new).lines() {
                 if let [scope, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]
-                    && let (Ok(event), Some(settlement)) = (event.parse(), Settlement::parse(settlement))
+                    && let Ok(sequence) = event.parse()
+                    && let Some(settlement) = Settlement::parse(settlement)
                 {
-                    self.add(scope, (event, time), settlement);
+                    self.add(scope, Subject { sequence, time }, settlement);
                 }
                 time = line.strip_prefix('@').and_then(|time| time.parse().ok());
             }
-            (self.notes[index].stored, self.notes[index].version) = (stored, version);
+            self.notes[index].stored = stored;
+            self.notes[index].version = version;
         }
         if self.next == letters.len() as Sequence {
             return Ok(());
@@ -269,7 +304,8 @@ impl Known {
             let EventId { sequence, time } = EventId::of(letter);
             self.first_times.entry(sequence).or_insert(time);
             if self.find(letter).is_none() {
-                self.open.entry(sequence).or_default().push((scope(letter), time, letter.number));
+                let open = OpenLetter { scope: scope(letter), time, number: letter.number };
+                self.open.entry(sequence).or_default().push(open);
                 self.open_numbers.insert(letter.number);
             }
         });
@@ -281,7 +317,7 @@ impl Known {
 /// dead letters costs memory and a thread.
 pub(crate) fn dead_letters(stream: &Stream) -> Result<Option<DeadLetters>, Error> {
     let exists = stream.directory().join("dead").is_dir();
-    exists.then(|| stream.dead_letters()).transpose()
+    if exists { stream.dead_letters().map(Some) } else { Ok(None) }
 }
 
 impl Settled {
@@ -299,7 +335,8 @@ impl Settled {
         };
         known.refresh(&self.stream, letters)?;
         // The stages and groups stop adding dead letters once this has exhausted the budget.
-        let (all, open) = (known.next as usize, known.open_numbers.len());
+        let all = known.next as usize;
+        let open = known.open_numbers.len();
         let memory = known.memory.get_or_insert_with(|| self.stream.memory().empty(Use::Outcomes));
         memory.resize(open * OPEN_LETTER_BYTES + (all - open) * SETTLED_LETTER_BYTES);
         Ok(guard)
@@ -318,11 +355,13 @@ impl Settled {
         settlement: Settlement,
     ) -> io::Result<()> {
         let mut guard = self.current(letters)?;
-        let (known, index) = (guard.as_mut().expect("it was just read"), note_index(event.sequence));
-        let (mut lines, event) = (String::new(), (event.sequence, Some(event.time)));
+        let known = guard.as_mut().expect("it was just read");
+        let index = note_index(event.sequence);
+        let subject = Subject { sequence: event.sequence, time: Some(event.time) };
+        let mut lines = String::new();
         for scope in scopes {
-            known.add(scope, event, settlement);
-            write_line(&mut lines, scope, event, settlement);
+            known.add(scope, subject, settlement);
+            write_line(&mut lines, scope, subject, settlement);
         }
         // If saving fails, drop the cached settlements, so that the next call reloads them from the stream.
         known.notes[index].save(&self.stream, index, &lines).inspect_err(|_| *guard = None)
@@ -331,11 +370,17 @@ impl Settled {
     /// Copies the settlements from an earlier version's file into the notes. Only a leader can write notes.
     pub(crate) fn share_file(&self) -> io::Result<()> {
         let Some(letters) = dead_letters(&self.stream).map_err(io::Error::other)? else { return Ok(()) };
-        let mut known = self.current(&letters)?;
-        let notes = known.iter_mut().flat_map(|known| &mut known.notes).enumerate();
-        let mut unsaved = notes.filter(|(_, note)| note.has_unsaved);
-        let saved = unsaved.try_for_each(|(index, note)| note.save(&self.stream, index, ""));
-        saved.inspect_err(|_| *known = None)
+        let mut guard = self.current(&letters)?;
+        let known = guard.as_mut().expect("it was just read");
+        for (index, note) in known.notes.iter_mut().enumerate() {
+            if note.has_unsaved
+                && let Err(error) = note.save(&self.stream, index, "")
+            {
+                *guard = None;
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the unsettled dead letters, or `None` if there are none or they can't be read.
@@ -343,14 +388,17 @@ impl Settled {
         let letters = dead_letters(&self.stream).ok()??;
         let mut guard = self.current(&letters).ok()?;
         let known = guard.as_mut()?;
-        let (count, open) = (known.open_numbers.len() as u64, &known.open_numbers);
-        let (oldest, newest) = (*open.first()?, *open.last()?);
-        if known.summary.as_ref().is_none_or(|(numbers, _)| *numbers != (oldest, newest)) {
+        let count = known.open_numbers.len() as u64;
+        let open = &known.open_numbers;
+        let oldest = *open.first()?;
+        let newest = *open.last()?;
+        if known.summary.as_ref().is_none_or(|summary| summary.oldest != oldest || summary.newest != newest) {
             let since = letters.get(oldest, |letter| letter.time).ok()??;
             let last = letters.get(newest, |letter| (letter.consumer.to_owned(), letter.reason.to_owned()));
-            known.summary = Some(((oldest, newest), OpenLetters { count, since, last: last.ok()?? }));
+            let letters = OpenLetters { count, since, last: last.ok()?? };
+            known.summary = Some(Summary { oldest, newest, letters });
         }
-        known.summary.as_ref().map(|(_, summary)| OpenLetters { count, ..summary.clone() })
+        known.summary.as_ref().map(|summary| OpenLetters { count, ..summary.letters.clone() })
     }
 }
 
@@ -407,7 +455,8 @@ mod tests {
         let scratch = tempfile::tempdir().expect("a directory");
         let (stream, letters) = stream_with_letters(scratch.path());
         stream.save_note(&note_name(4), b"* 4 -\n").expect("saved");
-        let (directory, note) = (stream.directory().to_owned(), stream.note(&note_name(4)).expect("read"));
+        let directory = stream.directory().to_owned();
+        let note = stream.note(&note_name(4)).expect("read");
         drop((stream, letters));
         disruptor_engine::replica::cut(&directory, &disruptor_engine::Options::new(), 4).expect("cut");
         let stream = Stream::open(directory).expect("opened");

@@ -82,7 +82,8 @@ impl Writer {
         } else {
             let time = event.time();
             if time != self.time {
-                (self.time, self.time_text) = (time, time_text(time));
+                self.time = time;
+                self.time_text = time_text(time);
             }
             put(into, &[b"{\"sequence\":", sequence, b",\"time\":\"", self.time_text.as_bytes(), b"\""]);
             if event.has_fields() {
@@ -103,7 +104,9 @@ impl Writer {
                 // In server-sent events, a carriage return ends a line. In JSON, a carriage return can only
                 // be whitespace.
                 if memchr::memchr(b'\r', &into[begin..]).is_some() {
-                    into[begin..].iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b' ');
+                    for byte in into[begin..].iter_mut().filter(|byte| **byte == b'\r') {
+                        *byte = b' ';
+                    }
                 }
                 into.extend_from_slice(b"\n\n");
             }
@@ -113,7 +116,9 @@ impl Writer {
 }
 
 fn put(into: &mut BytesMut, parts: &[&[u8]]) {
-    parts.iter().for_each(|part| into.extend_from_slice(part));
+    for part in parts {
+        into.extend_from_slice(part);
+    }
 }
 
 fn time_text(time: SystemTime) -> String {
@@ -147,7 +152,8 @@ fn write_fields(event: &Event<'_>, into: &mut BytesMut) {
         into.extend_from_slice(if index == 0 { b",\"attributes\":{" } else { b"," });
         write_text(name, into);
         into.extend_from_slice(b":");
-        write_text(media.filter(|_| name == Attributes::CONTENT_TYPE).unwrap_or(value), into);
+        let shown = if name == Attributes::CONTENT_TYPE { media.unwrap_or(value) } else { value };
+        write_text(shown, into);
     }
     into.extend_from_slice(b"}");
 }

@@ -56,8 +56,7 @@ impl Local {
             let mut definition = definitions.remove(next);
             definition.retention.get_or_insert(Retention::Size(DEFAULT_KEEP_BYTES));
             let place = data.join(&definition.name);
-            let created = Pipeline::new(&place, definition, &kinds);
-            pipelines.push(created?);
+            pipelines.push(Pipeline::new(&place, definition, &kinds)?);
         }
         pipelines.sort_by_key(|pipeline| Some(&pipeline.spec().name) != first.as_ref());
         Ok(Self { pipelines, is_interrupted, quiet_at: None })
@@ -78,7 +77,8 @@ impl Local {
 
     /// Whether all inputs have ended, and all events have passed through all stages. Call this repeatedly.
     pub fn has_ended(&mut self) -> bool {
-        let (mut is_quiet, mut events) = (true, 0);
+        let mut is_quiet = true;
+        let mut events = 0;
         for pipeline in &self.pipelines {
             let status = pipeline.report();
             let has_ended = |state| matches!(state, InputState::Ended | InputState::Failed);
@@ -89,7 +89,7 @@ impl Local {
         // Require two consecutive idle checks with the same number of events. During a single check, one
         // pipeline may publish to another pipeline that was already found idle.
         let was_quiet = self.quiet_at == Some(events);
-        self.quiet_at = is_quiet.then_some(events);
+        self.quiet_at = if is_quiet { Some(events) } else { None };
         is_quiet && was_quiet
     }
 }
@@ -100,7 +100,8 @@ fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
     let flag = Arc::clone(&is_interrupted);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let context = runtime.enter();
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     drop(context);
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         runtime.block_on(async {
@@ -128,8 +129,7 @@ pub fn try_file(file: &Path, directory: &Path) -> Result<Vec<(String, Vec<Exampl
     let config = Config::open_any(file, &mut kinds)?;
     let mut results = Vec::new();
     for definition in &config.pipelines {
-        let tried = run_examples(definition, &kinds, &directory.join(&definition.name));
-        let tried = tried?;
+        let tried = run_examples(definition, &kinds, &directory.join(&definition.name))?;
         results.push((definition.name.clone(), tried));
     }
     Ok(results)

@@ -142,8 +142,15 @@ pub(crate) struct ServerTable {
     services: BTreeMap<String, ServiceOptions>,
 }
 
+/// The three types into which the `server` table is split.
+pub(crate) struct ServerParts {
+    pub(crate) server: Settings,
+    pub(crate) options: ServerOptions,
+    pub(crate) cluster_options: ClusterOptions,
+}
+
 impl ServerTable {
-    pub(crate) fn split(self) -> (Settings, ServerOptions, ClusterOptions) {
+    pub(crate) fn split(self) -> ServerParts {
         let Self {
             bind,
             threads,
@@ -160,10 +167,9 @@ impl ServerTable {
         } = self;
         let (cluster, cluster_options) = cluster.map(ClusterTable::split).unzip();
         let tokens = grants.iter().map(Grant::token).collect();
-        let settings = Settings { bind, threads, tokens, tls, origins, limits, cluster };
-        (
-            settings,
-            ServerOptions {
+        ServerParts {
+            server: Settings { bind, threads, tokens, tls, origins, limits, cluster },
+            options: ServerOptions {
                 memory,
                 idle_timeout,
                 scrub,
@@ -172,8 +178,8 @@ impl ServerTable {
                 grants,
                 defaults: Defaults::default(),
             },
-            cluster_options.unwrap_or_default(),
-        )
+            cluster_options: cluster_options.unwrap_or_default(),
+        }
     }
 }
 

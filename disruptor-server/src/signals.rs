@@ -48,10 +48,11 @@ impl Signals {
     pub(crate) fn listen(limit: Duration, HangUps(mut hang_up): HangUps) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let context = runtime.enter();
-        let (mut interrupt, mut terminate) =
-            (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
         drop(context);
-        let ((sender, requests), (_alive, dropped)) = (mpsc::channel(), oneshot::channel());
+        let (sender, requests) = mpsc::channel();
+        let (_alive, dropped) = oneshot::channel();
         let watch = async move {
             loop {
                 tokio::select! {

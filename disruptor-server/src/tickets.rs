@@ -33,6 +33,13 @@ pub(crate) enum Rejection {
     Expired,
 }
 
+/// A ticket whose signature is right.
+struct Authentic {
+    /// What its holder may do.
+    grant: Arc<Grant>,
+    expiry: SystemTime,
+}
+
 /// The keys that sign and verify tickets.
 pub(crate) struct TicketKeys {
     /// The first key signs. The list is empty until the secret has been read from `file`.
@@ -60,7 +67,7 @@ fn token_id(grant: &Grant) -> String {
 }
 
 /// Only a user's text begins with a letter, and its `user` has no dot. So no two tickets have the same text.
-fn signed_text(expiry: u64, grant: &Grant, (pipeline, user): (&str, Option<&str>)) -> String {
+fn signed_text(expiry: u64, grant: &Grant, pipeline: &str, user: Option<&str>) -> String {
     let user = user.map_or_else(String::new, |user| format!("user.{user}."));
     format!("{user}{expiry}.{}.{pipeline}", grant.sha256)
 }
@@ -112,7 +119,7 @@ impl TicketKeys {
         expiry_seconds: u64,
     ) -> io::Result<String> {
         let user = user.map(|user| URL_SAFE_NO_PAD.encode(user));
-        let text = signed_text(expiry_seconds, grant, (pipeline, user.as_deref()));
+        let text = signed_text(expiry_seconds, grant, pipeline, user.as_deref());
         let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&self.keys(true)?[0], text.as_bytes()));
         let user = user.map_or_else(String::new, |user| format!(".{user}"));
         Ok(format!("{expiry_seconds}.{}.{signature}{user}", token_id(grant)))
@@ -126,23 +133,30 @@ impl TicketKeys {
         pipeline: &str,
         now: SystemTime,
     ) -> Result<Arc<Grant>, Rejection> {
-        let parse = || {
-            let mut parts = ticket.splitn(4, '.');
-            let (expiry, id, signature, user) =
-                (parts.next()?.parse().ok()?, parts.next()?, parts.next()?, parts.next());
-            let (signature, keys) = (URL_SAFE_NO_PAD.decode(signature).ok()?, self.keys(false).ok()?);
-            let grant = grants.iter().filter(|grant| token_id(grant) == id).find(|grant| {
-                let text = signed_text(expiry, grant, (pipeline, user));
-                keys.iter().any(|key| hmac::verify(key, text.as_bytes(), &signature).is_ok())
-            })?;
-            let expiry = UNIX_EPOCH.checked_add(Duration::from_secs(expiry))?;
-            let Some(user) = user else { return Some((Arc::clone(grant), expiry)) };
-            let user = String::from_utf8(URL_SAFE_NO_PAD.decode(user).ok()?).ok()?;
-            (grant.is_issuer() && grant.covers(pipeline))
-                .then(|| (Arc::new(grant.for_user(&user, pipeline, expiry)), expiry))
-        };
-        let (grant, expiry) = parse().ok_or(Rejection::Invalid)?;
+        let Authentic { grant, expiry } =
+            self.authenticate(ticket, grants, pipeline).ok_or(Rejection::Invalid)?;
         if now < expiry { Ok(grant) } else { Err(Rejection::Expired) }
+    }
+
+    /// Returns `None` unless one of these tokens has issued the ticket for this pipeline, and still may.
+    fn authenticate(&self, ticket: &str, grants: &[Arc<Grant>], pipeline: &str) -> Option<Authentic> {
+        let mut parts = ticket.splitn(4, '.');
+        let expiry_seconds = parts.next()?.parse().ok()?;
+        let id = parts.next()?;
+        let signature = URL_SAFE_NO_PAD.decode(parts.next()?).ok()?;
+        let user = parts.next();
+        let keys = self.keys(false).ok()?;
+        let grant = grants.iter().filter(|grant| token_id(grant) == id).find(|grant| {
+            let text = signed_text(expiry_seconds, grant, pipeline, user);
+            keys.iter().any(|key| hmac::verify(key, text.as_bytes(), &signature).is_ok())
+        })?;
+        let expiry = UNIX_EPOCH.checked_add(Duration::from_secs(expiry_seconds))?;
+        let Some(user) = user else { return Some(Authentic { grant: Arc::clone(grant), expiry }) };
+        let user = String::from_utf8(URL_SAFE_NO_PAD.decode(user).ok()?).ok()?;
+        if !grant.is_issuer() || !grant.covers(pipeline) {
+            return None;
+        }
+        Some(Authentic { grant: Arc::new(grant.for_user(&user, pipeline, expiry)), expiry })
     }
 }
 
@@ -161,7 +175,8 @@ mod tests {
     }
 
     fn check_ticket(user: Option<&str>) {
-        let (keys, grants) = (TicketKeys::new(Some(&"a secret".into()), None, Path::new("")), grants());
+        let keys = TicketKeys::new(Some(&"a secret".into()), None, Path::new(""));
+        let grants = grants();
         let ticket = keys.issue(&grants[0], ("orders", user), 1_000).expect("a ticket");
         let verify = |ticket: &str, pipeline, seconds| {
             keys.verify(ticket, &grants, pipeline, UNIX_EPOCH + Duration::from_secs(seconds)).err()
@@ -178,7 +193,9 @@ mod tests {
 
     #[test]
     fn a_cluster_signs_with_its_first_secret_and_verifies_with_all() {
-        let (old, new, grants) = (Secret::from("old"), Secret::from("new"), grants());
+        let old = Secret::from("old");
+        let new = Secret::from("new");
+        let grants = grants();
         let keys = |secrets: &[Secret]| TicketKeys::new(None, Some(secrets), Path::new(""));
         let ticket =
             keys(&[old.clone(), new.clone()]).issue(&grants[0], ("orders", None), 1).expect("a ticket");

@@ -44,6 +44,21 @@ fn exporter_variable(name: &str) -> Option<String> {
         .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
 }
 
+/// Describes this process to the collector.
+fn resource() -> Resource {
+    let name = |name| KeyValue::new("service.name", name);
+    // The SDK doesn't percent-decode the values of `OTEL_RESOURCE_ATTRIBUTES`. Add decoded copies, which
+    // override the SDK's values.
+    let decode = |(key, value): (&Key, &Value)| {
+        KeyValue::new(key.clone(), percent_decode_str(&value.as_str()).decode_utf8_lossy().into_owned())
+    };
+    Resource::builder()
+        .with_attribute(name("disruptor".to_owned()))
+        .with_attributes(EnvResourceDetector::new().detect().iter().map(decode))
+        .with_attributes(variable("OTEL_SERVICE_NAME").map(name))
+        .build()
+}
+
 /// Sends spans until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Traces(SdkTracerProvider);
@@ -83,19 +98,8 @@ impl Traces {
             .with_endpoint(endpoint)
             .build()
             .map_err(|error| failed(&error))?;
-        let name = |name| KeyValue::new("service.name", name);
-        // The SDK doesn't percent-decode the values of `OTEL_RESOURCE_ATTRIBUTES`. Add decoded copies, which
-        // override the SDK's values.
-        let decode = |(key, value): (&Key, &Value)| {
-            KeyValue::new(key.clone(), percent_decode_str(&value.as_str()).decode_utf8_lossy().into_owned())
-        };
-        let resource = Resource::builder()
-            .with_attribute(name("disruptor".to_owned()))
-            .with_attributes(EnvResourceDetector::new().detect().iter().map(decode))
-            .with_attributes(variable("OTEL_SERVICE_NAME").map(name))
-            .build();
         let provider =
-            SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
+            SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource()).build();
         let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("disruptor"));
         let subscriber =
             tracing_subscriber::registry().with(tracing_subscriber::filter::LevelFilter::INFO).with(spans);

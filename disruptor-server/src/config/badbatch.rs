@@ -15,26 +15,39 @@ const CLUSTER: &str = "/server/cluster";
 /// The keys that turn clustering on.
 const SWITCHES: [&str; 2] = ["/server/cluster_mode", "/cluster/enabled"];
 
-/// Each key with its equivalent. If two keys have the same equivalent, the first one counts.
-const ALIASES: [(&str, &str, Convert); 14] = [
-    ("/server/bind_addr", "/server/bind", SAME),
-    ("/server/host", "/server/bind", SAME),
-    ("/server/cluster_bind_addr", "/server/cluster/bind", SAME),
-    ("/server/seed_nodes", "/server/cluster/seeds", SAME),
-    ("/cluster/node_id", "/server/cluster/node", SAME),
-    ("/cluster/bind_addr", "/server/cluster/bind", SAME),
-    ("/cluster/advertise_addr", "/server/cluster/advertise", SAME),
-    ("/cluster/seed_nodes", "/server/cluster/seeds", SAME),
-    ("/cluster/gossip_interval_ms", "/server/cluster/gossip_interval", |it| {
+/// A key of BadBatch, and the key that means the same here.
+struct Alias {
+    key: &'static str,
+    equivalent: &'static str,
+    convert: Convert,
+}
+
+impl Alias {
+    const fn new(key: &'static str, equivalent: &'static str, convert: Convert) -> Self {
+        Self { key, equivalent, convert }
+    }
+}
+
+/// If two keys have the same equivalent, the first one counts.
+const ALIASES: [Alias; 14] = [
+    Alias::new("/server/bind_addr", "/server/bind", SAME),
+    Alias::new("/server/host", "/server/bind", SAME),
+    Alias::new("/server/cluster_bind_addr", "/server/cluster/bind", SAME),
+    Alias::new("/server/seed_nodes", "/server/cluster/seeds", SAME),
+    Alias::new("/cluster/node_id", "/server/cluster/node", SAME),
+    Alias::new("/cluster/bind_addr", "/server/cluster/bind", SAME),
+    Alias::new("/cluster/advertise_addr", "/server/cluster/advertise", SAME),
+    Alias::new("/cluster/seed_nodes", "/server/cluster/seeds", SAME),
+    Alias::new("/cluster/gossip_interval_ms", "/server/cluster/gossip_interval", |it| {
         Some(format!("{} ms", it.as_u64()?).into())
     }),
-    ("/cluster/probe_interval_secs", "/server/cluster/probe_interval", |it| {
+    Alias::new("/cluster/probe_interval_secs", "/server/cluster/probe_interval", |it| {
         Some(format!("{} s", it.as_u64()?).into())
     }),
-    ("/cluster/encryption_key", "/server/cluster/secrets", |it| Some(json!([it.as_str()?]))),
-    ("/defaults/buffer_size", "/defaults/size", SAME),
-    ("/defaults/producer_type", "/defaults/producers", CHOICE),
-    ("/defaults/wait_strategy", "/defaults/wait_strategy", CHOICE),
+    Alias::new("/cluster/encryption_key", "/server/cluster/secrets", |it| Some(json!([it.as_str()?]))),
+    Alias::new("/defaults/buffer_size", "/defaults/size", SAME),
+    Alias::new("/defaults/producer_type", "/defaults/producers", CHOICE),
+    Alias::new("/defaults/wait_strategy", "/defaults/wait_strategy", CHOICE),
 ];
 
 /// Each key that has no equivalent, with the reason.
@@ -67,79 +80,119 @@ pub fn translate_badbatch(document: &mut Document) -> Result<Vec<Problem>, Confi
     let original = document.clone();
     // Reading the configuration reports any errors with more detail.
     let Ok(written) = original.get::<Value>() else { return Ok(Vec::new()) };
-    let (mut warnings, mut errors) = (Vec::new(), Vec::new());
-    let mut ignore = |key: &str, reason: &str| {
-        warnings.push(Problem::new(format!("{} has no effect: {reason}", name(key))).at(key));
-    };
-    for (key, reason) in WITHOUT_EQUIVALENT.into_iter().filter(|it| written.pointer(it.0).is_some()) {
-        ignore(key, reason);
-        document.remove(key);
-    }
-    join_host_and_port(document, &written)?;
-    for key in SWITCHES {
-        match written.pointer(key) {
-            Some(Value::Bool(true)) => {
-                document.replace(key, "{}")?;
-                document.rename(key, CLUSTER);
-            }
-            Some(Value::Bool(false)) if written.pointer(CLUSTER).is_some() => {
-                ignore(key, "`server.cluster` is set");
-            }
-            None | Some(Value::Bool(false)) => {}
-            Some(_) => errors.push(Problem::new(format!("{} must be true or false", name(key))).at(key)),
-        }
-        document.remove(key);
-    }
-    let mut current: Value = document.get()?;
-    let is_clustered = current.pointer(CLUSTER).is_some_and(Value::is_object);
-    for (key, equivalent, convert) in ALIASES {
-        let Some(value) = current.pointer(key).cloned() else { continue };
-        // BadBatch writes unset keys as `null` or as an empty list.
-        if value.is_null() || value == json!([]) {
-            document.remove(key);
-            continue;
-        }
-        if equivalent.starts_with(CLUSTER) && !is_clustered {
-            ignore(key, "`server.cluster_mode` isn't true");
-            document.remove(key);
-            continue;
-        }
-        let converted = convert(&value);
-        if let Some(converted) = &converted {
-            document.replace(key, &converted.to_string())?;
-        }
-        if !document.rename(key, equivalent)
-            && current.pointer(equivalent) != converted.or(Some(value)).as_ref()
-        {
-            ignore(key, &format!("{} is set by another key", name(equivalent)));
-        }
-        current = document.get()?;
-    }
-    if let Some(Value::Object(rest)) = document.get::<Value>()?.get("cluster") {
-        errors.extend(rest.keys().map(|key| {
-            Problem::new(format!("there is no key `cluster.{}`", key.escape_debug()))
-                .at(format!("/cluster/{key}"))
-                .help("the settings of a cluster are in `server.cluster`")
-        }));
-    }
-    if written.get("cluster").is_some_and(|it| it.is_object() || it.is_null()) {
-        document.remove("/cluster");
-    }
+    let mut translation =
+        Translation { document, written: &written, warnings: Vec::new(), errors: Vec::new() };
+    translation.remove_keys_without_equivalent();
+    join_host_and_port(translation.document, &written)?;
+    translation.apply_switches()?;
+    translation.rename_aliases()?;
+    translation.remove_cluster_table()?;
+    let Translation { warnings, errors, .. } = translation;
     if errors.is_empty() {
         return Ok(original.place_all(warnings));
     }
     Err(original.locate_all(errors.into_iter().map(Into::into).collect()))
 }
 
+/// A document while its keys are being replaced.
+struct Translation<'a> {
+    document: &'a mut Document,
+    /// The document as the user wrote it.
+    written: &'a Value,
+    warnings: Vec<Problem>,
+    errors: Vec<Problem>,
+}
+
+impl Translation<'_> {
+    fn ignore(&mut self, key: &str, reason: &str) {
+        self.warnings.push(Problem::new(format!("{} has no effect: {reason}", name(key))).at(key));
+    }
+
+    fn remove_keys_without_equivalent(&mut self) {
+        for (key, reason) in WITHOUT_EQUIVALENT {
+            if self.written.pointer(key).is_some() {
+                self.ignore(key, reason);
+                self.document.remove(key);
+            }
+        }
+    }
+
+    /// Turns a switch that is on into an empty `server.cluster`.
+    fn apply_switches(&mut self) -> Result<(), ConfigError> {
+        for key in SWITCHES {
+            match self.written.pointer(key) {
+                Some(Value::Bool(true)) => {
+                    self.document.replace(key, "{}")?;
+                    self.document.rename(key, CLUSTER);
+                }
+                Some(Value::Bool(false)) if self.written.pointer(CLUSTER).is_some() => {
+                    self.ignore(key, "`server.cluster` is set");
+                }
+                None | Some(Value::Bool(false)) => {}
+                Some(_) => {
+                    self.errors.push(Problem::new(format!("{} must be true or false", name(key))).at(key))
+                }
+            }
+            self.document.remove(key);
+        }
+        Ok(())
+    }
+
+    fn rename_aliases(&mut self) -> Result<(), ConfigError> {
+        let mut current: Value = self.document.get()?;
+        let is_clustered = current.pointer(CLUSTER).is_some_and(Value::is_object);
+        for Alias { key, equivalent, convert } in ALIASES {
+            let Some(value) = current.pointer(key).cloned() else { continue };
+            // BadBatch writes unset keys as `null` or as an empty list.
+            if value.is_null() || value == json!([]) {
+                self.document.remove(key);
+                continue;
+            }
+            if equivalent.starts_with(CLUSTER) && !is_clustered {
+                self.ignore(key, "`server.cluster_mode` isn't true");
+                self.document.remove(key);
+                continue;
+            }
+            let converted = convert(&value);
+            if let Some(converted) = &converted {
+                self.document.replace(key, &converted.to_string())?;
+            }
+            let is_renamed = self.document.rename(key, equivalent);
+            if !is_renamed && current.pointer(equivalent) != Some(&converted.unwrap_or(value)) {
+                self.ignore(key, &format!("{} is set by another key", name(equivalent)));
+            }
+            current = self.document.get()?;
+        }
+        Ok(())
+    }
+
+    /// Removes BadBatch's table `cluster`. Any key that is still in it is unknown.
+    fn remove_cluster_table(&mut self) -> Result<(), ConfigError> {
+        if let Some(Value::Object(rest)) = self.document.get::<Value>()?.get("cluster") {
+            for key in rest.keys() {
+                let problem = Problem::new(format!("there is no key `cluster.{}`", key.escape_debug()));
+                let help = "the settings of a cluster are in `server.cluster`";
+                self.errors.push(problem.at(format!("/cluster/{key}")).help(help));
+            }
+        }
+        if self.written.get("cluster").is_some_and(|it| it.is_object() || it.is_null()) {
+            self.document.remove("/cluster");
+        }
+        Ok(())
+    }
+}
+
 /// Turns `server.host` into a whole address. `server.port` alone stands for a port on the loopback address.
 fn join_host_and_port(document: &mut Document, written: &Value) -> Result<(), ConfigError> {
-    let (host, port) = (&written["server"]["host"], &written["server"]["port"]);
+    let host = &written["server"]["host"];
+    let port = &written["server"]["port"];
     let has_right_types = (host.is_null() || host.is_string()) && (port.is_null() || port.is_u64());
     if !has_right_types {
         return Ok(());
     }
     document.rename("/server/port", "/server/host");
-    let (host, port) = (host.as_str().unwrap_or("127.0.0.1"), port.as_u64().unwrap_or(8080));
+    let host = host.as_str().unwrap_or("127.0.0.1");
+    let port = port.as_u64().unwrap_or(8080);
     let is_ipv6 = host.parse::<std::net::Ipv6Addr>().is_ok();
     let address = if is_ipv6 { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     document.replace("/server/host", &json!(address).to_string())

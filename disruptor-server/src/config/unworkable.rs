@@ -23,7 +23,8 @@ impl Listener {
     }
 
     fn overlaps(&self, other: &Self) -> bool {
-        let (own, other) = (self.address, other.address);
+        let own = self.address;
+        let other = other.address;
         let covers_all =
             own.is_ipv4() == other.is_ipv4() && (own.ip().is_unspecified() || other.ip().is_unspecified());
         own.port() == other.port() && (own.ip() == other.ip() || covers_all)

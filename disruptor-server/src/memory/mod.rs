@@ -53,7 +53,8 @@ pub(crate) fn attach(
     account: Account,
     existing: Option<&str>,
 ) -> Result<Options, Problem> {
-    let (needed, share) = (options.running_bytes(), account.share(Use::Pipelines));
+    let needed = options.running_bytes();
+    let share = account.share(Use::Pipelines);
     if needed <= share {
         return Ok(options.memory(account));
     }

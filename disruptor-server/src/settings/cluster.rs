@@ -269,8 +269,13 @@ impl ClusterSettings {
 
     /// Returns the fingerprints of the secrets. Having no secret has a fingerprint, too.
     pub(crate) fn fingerprints(&self) -> Result<BTreeSet<String>, membership::Error> {
-        let of = |secret: &Secret| Ok(membership::Secret::new(secret.reveal())?.fingerprint());
-        self.secrets.iter().map(of).chain(self.secrets.is_empty().then(|| Ok("none".to_owned()))).collect()
+        if self.secrets.is_empty() {
+            return Ok(BTreeSet::from(["none".to_owned()]));
+        }
+        self.secrets
+            .iter()
+            .map(|secret| Ok(membership::Secret::new(secret.reveal())?.fingerprint()))
+            .collect()
     }
 
     /// Returns the settings for Raft, for a server that clients reach at `url`.
@@ -284,8 +289,9 @@ impl ClusterSettings {
         let mut raft = RaftSettings::new(self.node(), peers.clone(), directory);
         raft.cluster = self.name.clone().unwrap_or(raft.cluster);
         raft.lease = self.lease.map_or(raft.lease, |lease| lease.0);
-        (raft.bind, raft.url) = (self.bind.filter(|it| it.port() != 0), url.to_owned());
-        raft.bootstrap_expect = options.bootstrap_expect.filter(|_| options.peers.is_some());
+        raft.bind = self.bind.filter(|it| it.port() != 0);
+        raft.url = url.to_owned();
+        raft.bootstrap_expect = if options.peers.is_some() { options.bootstrap_expect } else { None };
         raft.secrets =
             self.secrets.iter().map(|it| membership::Secret::new(it.reveal())).collect::<Result<_, _>>()?;
         Ok(raft)
@@ -293,7 +299,8 @@ impl ClusterSettings {
 
     /// Makes gossip use the addresses that Raft uses. `own` is this server's address in the peers.
     pub(crate) fn gossip_with_peers(&mut self, raft: &RaftSettings, own: SocketAddr) {
-        (self.bind, self.advertise) = (raft.bind.or(Some(own)), self.advertise.or(Some(own)));
+        self.bind = raft.bind.or(Some(own));
+        self.advertise = self.advertise.or(Some(own));
         let others = raft.peers.iter().filter(|(name, _)| **name != raft.node);
         self.seeds.extend(others.map(|(_, address)| address.clone()));
         self.seeds.sort();

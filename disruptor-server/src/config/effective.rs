@@ -1,0 +1,133 @@
+//! Lists the settings that are in effect under a configuration, each with its place in the file.
+
+use std::path::Path;
+
+use disruptor_api::{Problem, renamed};
+use disruptor_engine::config::Document;
+use serde_json::{Value, json};
+
+use super::Config;
+use super::badbatch::translate_badbatch;
+use crate::Error;
+use crate::pipeline::StageKinds;
+
+/// An effective setting, with its origin.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct ConfigSetting {
+    /// Its name, such as `server.limits.connections` or `pipelines.orders.size`.
+    pub name: String,
+    /// Its value. Secrets are `***`.
+    pub value: Value,
+    /// Its location, as `FILE:LINE`, or `None` if the value is the default.
+    pub place: Option<String>,
+}
+
+/// Returns every effective setting of a configuration, with its location in the file.
+///
+/// # Errors
+/// Returns [`Error::Config`] with every error in the file.
+pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Error> {
+    let path = path.as_ref();
+    let config = Config::open(path, &mut StageKinds::default())?;
+    let mut document = Document::open(path)?;
+    translate_badbatch(&mut document)?;
+    let written: Value = document.get()?;
+    let server = shown_server(&config);
+    let defaults = shown_defaults(&written);
+    let mut all = vec![];
+    let mut add = |name: &str, pointer: &str, value: &Value, has_defaults: bool| {
+        leaves(name, pointer, value, &written, &mut |name, pointer, value| {
+            let is_written = written.pointer(pointer).is_some();
+            let place = document.place_all(vec![Problem::default().at(pointer)]).remove(0);
+            let place = place.file.zip(place.line).map(|(file, line)| format!("{file}:{line}"));
+            if is_written || has_defaults && !value.is_null() {
+                let place = if is_written { place } else { None };
+                all.push(ConfigSetting { name: name.to_owned(), value: without_passwords(value), place });
+            }
+        });
+    };
+    add("server", "/server", &server, true);
+    add("allow", "/allow", &written["allow"], false);
+    add("defaults", "/defaults", &defaults, true);
+    for (index, pipeline) in config.pipelines.iter().enumerate() {
+        let name = format!("pipelines.{}", pipeline.name);
+        add(&name, &format!("/pipelines/{index}"), &json!(pipeline), false);
+    }
+    Ok(all)
+}
+
+/// Returns the `server` table with its defaults, and without its secrets.
+fn shown_server(config: &Config) -> Value {
+    let mut server = json!(config.server);
+    if server["bind"].is_null() {
+        server["bind"] = crate::settings::ADDRESS.into();
+    }
+    add_keys(&mut server, &json!(config.options));
+    server["memory"] = json!(crate::memory::limit(config.options.memory));
+    server["idle_timeout"] = json!(disruptor_api::TimeSpan(config.options.idle_timeout()));
+    if let Some(cluster) = &config.server.cluster {
+        server["cluster"] = cluster.to_shown();
+        add_keys(&mut server["cluster"], &json!(config.cluster_options));
+    }
+    server["tokens"] = json!(config.options.grants);
+    for token in server["tokens"].as_array_mut().into_iter().flatten() {
+        token["sha256"] = "***".into();
+    }
+    server
+}
+
+/// Returns the `defaults` table, with the built-in value of each key that the file doesn't set.
+fn shown_defaults(written: &Value) -> Value {
+    let mut defaults = json!({
+        "size": 8192, "producers": "multi", "wait_strategy": "blocking", "retention": "all",
+        "max_event": "1 MiB",
+    });
+    add_keys(&mut defaults, &written["defaults"]);
+    defaults
+}
+
+/// Copies the keys of `more` to a table. They replace those that the table has.
+fn add_keys(table: &mut Value, more: &Value) {
+    for (key, value) in more.as_object().into_iter().flatten() {
+        table[key] = value.clone();
+    }
+}
+
+/// Masks the credentials in URLs: `nats://***@host`.
+pub(super) fn without_passwords(value: &Value) -> Value {
+    match value {
+        Value::Array(all) => all.iter().map(without_passwords).collect(),
+        Value::String(text) => {
+            let Some((scheme, rest)) = text.split_once("://") else { return value.clone() };
+            let host = &rest[..rest.find('/').unwrap_or(rest.len())];
+            let Some(at) = host.rfind('@') else { return value.clone() };
+            format!("{scheme}://***{}", &rest[at..]).into()
+        }
+        other => other.clone(),
+    }
+}
+
+/// Calls a function with the name, the JSON pointer and the value of each setting.
+fn leaves(
+    name: &str,
+    pointer: &str,
+    value: &Value,
+    written: &Value,
+    call: &mut impl FnMut(&str, &str, &Value),
+) {
+    match value {
+        Value::Object(inside) if !inside.is_empty() => {
+            for (key, value) in inside {
+                // A renamed key is listed under the name that the file uses.
+                let is_written = |key: &&str| written.pointer(&format!("{pointer}/{key}")).is_some();
+                let key = key.as_str();
+                let key =
+                    renamed::new_name(key).filter(|new| is_written(new) && !is_written(&key)).unwrap_or(key);
+                let escaped = key.replace('~', "~0").replace('/', "~1");
+                leaves(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), value, written, call);
+            }
+        }
+        _ => call(name, pointer, value),
+    }
+}

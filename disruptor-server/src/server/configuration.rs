@@ -1,0 +1,130 @@
+//! Combines a builder with its configuration file, and checks the result.
+
+use std::net::SocketAddr;
+
+use disruptor_api::{Consistency, Definition, Problem, build};
+use disruptor_engine::config::Document;
+
+use crate::auth::{Grant, check_scopes};
+use crate::builder::Builder;
+use crate::config::Config;
+use crate::pipeline::{Pipeline, StageKinds, read_definition};
+use crate::services::{Services, outputs_name};
+use crate::settings::ADDRESS;
+use crate::{Error, tls};
+
+impl Builder {
+    /// Checks the configuration without starting a server, and without looking up any host name.
+    ///
+    /// # Errors
+    /// Returns [`Error::Config`] with every error, its location and a hint.
+    pub fn check(&self) -> Result<(), Error> {
+        let mut builder = self.clone();
+        builder.kinds.services = Services::new(&self.services)?;
+        let (config, _) = read_config(&builder)?;
+        let mut problems = Vec::new();
+        let address = self.address.as_ref().or(config.server.bind.as_ref());
+        problems.extend(address.and_then(|it| check_address(it, &config)).map(|it| it.at("/server/bind")));
+        problems.extend(config.find_unworkable(address.map_or(ADDRESS, String::as_str)));
+        if let Err(error) = tls::acceptor(config.server.tls.as_ref()) {
+            problems.push(Problem::new(error.to_string()).at("/server/tls"));
+        }
+        if let Some(cluster) = &config.server.cluster {
+            let found = cluster.check(&config.cluster_options);
+            problems.extend(found.into_iter().map(|problem| problem.within("/server/cluster")));
+        }
+        match &self.config {
+            _ if problems.is_empty() => Ok(()),
+            Some(path) => Err(Document::open(path)?.place_all(problems).into()),
+            None => Err(problems.into()),
+        }
+    }
+}
+
+/// Reads the configuration, and returns it together with the stage kinds and their permissions.
+pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
+    builder.embedded.check()?;
+    let mut kinds = builder.kinds.clone();
+    let mut config = match &builder.config {
+        Some(path) => Config::open(path, &mut kinds)?,
+        None => Config::default(),
+    };
+    let has_peers = builder.cluster_options.peers.is_some();
+    if builder.needs_cluster && !has_peers && config.server.cluster.is_none() {
+        let problem = Problem::new("`--node` needs a cluster");
+        return Err(
+            vec![problem.help("add `--peers`, or `server.cluster.peers` in the configuration")].into()
+        );
+    }
+    if builder.cluster.is_some() || has_peers {
+        let cluster = builder.cluster.clone().unwrap_or_default();
+        config.server.cluster = Some(cluster.or(config.server.cluster.unwrap_or_default()));
+    }
+    config.cluster_options = builder.cluster_options.clone().or(config.cluster_options);
+    config.server.tokens.extend(builder.tokens.iter().map(Grant::token));
+    config.server.origins.extend(builder.origins.iter().cloned());
+    config.options.grants.extend(builder.tokens.iter().cloned());
+    let problems = check_scopes(&config.options.grants);
+    if !problems.is_empty() {
+        return Err(problems.into_iter().map(|it| it.within("/server/tokens")).collect::<Vec<_>>().into());
+    }
+    config.pipelines.extend(builder.pipelines.iter().cloned());
+    let consistency = if config.cluster_options.peers.is_some() { Some(Consistency::Quorum) } else { None };
+    for name in &builder.streams {
+        if config.pipelines.iter().all(|defined| defined.name != *name) {
+            let definition = build!(Definition { consistency, ..Definition::new(name) });
+            Pipeline::validate(&definition, &kinds)?;
+            config.pipelines.push(definition);
+        }
+    }
+    let is_cluster = config.server.cluster.is_some();
+    kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
+    Ok((config, kinds))
+}
+
+/// Returns why a server would refuse to listen on this address.
+fn check_address(address: &str, config: &Config) -> Option<Problem> {
+    if !address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
+        let text = format!("`{}` isn't an address with a port", address.escape_debug());
+        return Some(Problem::new(text).help(format!("write it like {ADDRESS}")));
+    }
+    let is_reachable = address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_loopback());
+    if is_reachable && config.server.tokens.is_empty() {
+        return Some(Problem::new(Error::Open { address: address.to_owned() }.to_string()));
+    }
+    None
+}
+
+/// Only a start checks `server.services`, because other programs and machines may validate the same file.
+pub(super) fn place_services(builder: &Builder, config: &Config) -> Result<(), Error> {
+    let problems = builder.kinds.services.place(&config.options.services);
+    match &builder.config {
+        Some(path) if !problems.is_empty() => Err(Document::open(path)?.place_all(problems).into()),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses to start if a service's pipeline would use a directory that holds other data. Otherwise the
+/// service would replay unrelated events as calls, or would miss its real log and start with an empty state.
+pub(super) fn check_service_directories(builder: &Builder) -> Result<(), Error> {
+    for service in builder.kinds.services.all().map(|host| &host.name) {
+        for directory in [service, &outputs_name(service)].map(|name| builder.data.join(name)) {
+            let problem = if read_definition(&directory).is_ok_and(|it| it.service.as_ref() != Some(service))
+            {
+                let text = format!("{} holds a pipeline that isn't part of the service", directory.display());
+                Problem::new(text).help("choose another data directory, or delete that pipeline")
+            } else if !Pipeline::exists(&directory) && directory.join("log").is_dir() {
+                let text = format!("{} holds a service that ran without a server", directory.display());
+                let path = directory.display();
+                let outputs = builder.data.join(outputs_name(service));
+                let outputs = outputs.display();
+                Problem::new(text)
+                    .help(format!("move {path}/log to {path}/stream, and {path}/outputs to {outputs}/stream"))
+            } else {
+                continue;
+            };
+            return Err(vec![problem].into());
+        }
+    }
+    Ok(())
+}

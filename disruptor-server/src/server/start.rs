@@ -1,0 +1,212 @@
+//! Starts a server: from its builder to the first response.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use disruptor_api::{Definition, build};
+use disruptor_engine::IdlePolicy;
+use disruptor_engine::memory::Budget;
+use tokio::net::TcpListener;
+use tokio::runtime::{self, Runtime};
+use tokio::sync::oneshot;
+
+use super::configuration::{check_service_directories, place_services, read_config};
+use super::{Running, Server};
+use crate::app::{App, Policy};
+use crate::builder::Builder;
+use crate::cluster::Cluster;
+use crate::config::Config;
+use crate::observe::{Embedded, Observer, Watch};
+use crate::pipeline::StageKinds;
+use crate::pipelines::{Created, Opener, Pipelines, Refusal};
+use crate::services::Services;
+use crate::settings::{ADDRESS, with_scheme};
+use crate::traces::Traces;
+use crate::util::log;
+use crate::{Error, http, memory, tls};
+
+/// The cap on the default number of request threads. The default is half the CPUs, because journals and
+/// stages also have threads, and responses are delayed if all threads compete for the CPUs.
+const MAX_DEFAULT_THREADS: usize = 8;
+
+/// A busy thread runs this many tasks before it resumes those that have given way. tokio's default of 61 would
+/// end a batch of requests after about twenty.
+const TASKS_PER_SOCKET_POLL: u32 = 255;
+
+/// How long the server waits for its services to recover before it serves requests. A short recovery
+/// therefore raises no alert, and a long recovery can be monitored through the API.
+const RECOVERY_WAIT: Duration = Duration::from_secs(1);
+
+/// How long an idle thread for blocking requests is kept alive.
+const SPARE_THREAD_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A server starts to answer requests after at most this delay, even if it is still opening its first
+/// pipelines.
+const MAX_START_DELAY: Duration = Duration::from_millis(500);
+
+impl Server {
+    pub(super) fn start(mut builder: Builder) -> Result<Self, Error> {
+        let (config, kinds) = prepare(&mut builder)?;
+        let address = builder.address.clone().or_else(|| config.server.bind.clone());
+        let address = address.unwrap_or_else(|| ADDRESS.to_owned());
+        let runtime = start_runtime(&config)?;
+        let failed = |error| Error::Bind { address: address.clone(), error };
+        let listener = runtime.block_on(TcpListener::bind(&address)).map_err(failed)?;
+        let local = listener.local_addr().map_err(failed)?;
+        if !local.ip().is_loopback() && config.server.tokens.is_empty() {
+            return Err(Error::Open { address });
+        }
+        let acceptor = tls::acceptor(config.server.tls.as_ref())?;
+        let traces = builder.traces.as_deref().map(Traces::start).transpose()?.flatten();
+        for host in kinds.services.all() {
+            host.backend.expect_start();
+        }
+        let pipelines = Pipelines::open(&builder.data, kinds)
+            .map_err(|error| Error::Data { path: builder.data.clone(), error })?;
+        let pipelines = Arc::new(pipelines);
+        let cluster = join_cluster(&config, &pipelines, local)?;
+        let observer =
+            open_observer(&config, &pipelines, cluster.as_ref(), std::mem::take(&mut builder.embedded));
+        let policy = Policy::new(&config.server, &config.options, &builder.data);
+        let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
+        app.pipelines.expect(&config.pipelines);
+        let (started, has_started) = oneshot::channel();
+        let serve = http::serve(listener, Arc::clone(&app), http::routes(Arc::clone(&app)));
+        let delay =
+            MAX_START_DELAY + if builder.services.is_empty() { Duration::ZERO } else { RECOVERY_WAIT };
+        let connections = runtime.spawn(async move {
+            // Serve requests once the start has finished or the delay has passed. If the start fails, the
+            // channel is closed without a message, and nothing is served.
+            if !matches!(tokio::time::timeout(delay, has_started).await, Ok(Err(_))) {
+                serve.await;
+            }
+        });
+        let own = Arc::clone(&app);
+        let opener = Opener::start(&app.pipelines, move || log_failures(&own));
+        create_pipelines(&app, config)?;
+        if opener.is_none() {
+            log_failures(&app);
+        }
+        builder.kinds.services.wait_for_recovery(RECOVERY_WAIT);
+        let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
+        runtime.spawn(http::groups::maintain(Arc::downgrade(&app.pipelines)));
+        runtime.spawn(memory::return_unused(app.memory.clone()));
+        // The receiver is gone if the server is already answering.
+        let _ = started.send(());
+        let running = Running { opener, watch, runtime, app, connections, builder, traces };
+        Ok(Self { address: local, running: Some(running) })
+    }
+}
+
+/// Reads and checks the configuration, and applies it to the services, the stage kinds and the memory budget.
+fn prepare(builder: &mut Builder) -> Result<(Config, StageKinds), Error> {
+    // Another server may have been started from a clone of this builder. Make sure that the two servers
+    // share no pipelines, services or crash records.
+    builder.kinds = builder.kinds.apart();
+    builder.kinds.set_memory(Budget::new(usize::MAX));
+    builder.kinds.services = Services::new(&builder.services)?;
+    let (config, mut kinds) = read_config(builder)?;
+    builder.kinds.idle = Some(IdlePolicy::new(config.options.idle_timeout()).map_err(Error::Start)?);
+    kinds.idle.clone_from(&builder.kinds.idle);
+    check_service_directories(builder)?;
+    place_services(builder, &config)?;
+    if config.server.cluster.is_some() {
+        kinds.services.set_clustered();
+    }
+    memory::set_limit(kinds.memory(), config.options.memory);
+    Ok((config, kinds))
+}
+
+/// Starts the threads that serve requests.
+fn start_runtime(config: &Config) -> Result<Runtime, Error> {
+    let threads = config.server.threads.unwrap_or_else(|| {
+        thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, MAX_DEFAULT_THREADS)
+    });
+    runtime::Builder::new_multi_thread()
+        .worker_threads(threads.max(1))
+        .thread_name("http")
+        .event_interval(TASKS_PER_SOCKET_POLL)
+        .thread_keep_alive(SPARE_THREAD_TIMEOUT)
+        .enable_all()
+        .build()
+        .map_err(Error::Start)
+}
+
+/// Returns `None` if the server belongs to no cluster. `local` is where the server listens for clients.
+fn join_cluster(
+    config: &Config,
+    pipelines: &Arc<Pipelines>,
+    local: SocketAddr,
+) -> Result<Option<Arc<Cluster>>, Error> {
+    let Some(settings) = &config.server.cluster else { return Ok(None) };
+    pipelines.find_replicas();
+    let scheme = if config.server.tls.is_some() { "https" } else { "http" };
+    let default_url = || config.cluster_options.reachable_address(settings, local);
+    let url = with_scheme(&settings.url.clone().unwrap_or_else(default_url), scheme);
+    Cluster::start(settings, &config.cluster_options, &url, Arc::clone(pipelines)).map(Some)
+}
+
+/// Creates the observer, and lets the other servers of the cluster ask for its alerts.
+fn open_observer(
+    config: &Config,
+    pipelines: &Arc<Pipelines>,
+    cluster: Option<&Arc<Cluster>>,
+    embedded: Embedded,
+) -> Arc<Observer> {
+    let observer = Observer::open(Arc::clone(pipelines), cluster.cloned(), embedded);
+    observer.scrubs.configure(config.options.scrub);
+    let observer = Arc::new(observer);
+    if let Some(cluster) = cluster {
+        let observer = Arc::downgrade(&observer);
+        cluster.share_alerts_of(Box::new(move |limits| Some(observer.upgrade()?.evaluate(limits).alerts)));
+    }
+    observer
+}
+
+/// Creates the configured pipelines that don't exist yet.
+pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
+    for definition in config.pipelines {
+        let name = definition.name.clone();
+        if definition.is_replicated()
+            && let Some(cluster) = &app.cluster
+        {
+            cluster.want(definition);
+            continue;
+        }
+        // If the configuration gives only a name, accept an existing pipeline with any definition.
+        let is_bare = definition
+            == build!(Definition { service: definition.service.clone(), ..Definition::new(&name) });
+        if is_bare && app.pipelines.get(&name).is_some() {
+            continue;
+        }
+        match app.pipelines.create(definition) {
+            Ok(Created::New(_) | Created::Known(_)) => {}
+            Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) if is_bare => {}
+            Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) => {
+                log(format_args!(
+                    "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"
+                ));
+            }
+            // The pipeline exists but can't be opened, perhaps because the disk is full. The other pipelines
+            // still work.
+            Err(_) if app.pipelines.failure(&name).is_some() => {}
+            Err(refusal) => return Err(refusal.problems().into()),
+        }
+    }
+    Ok(())
+}
+
+/// Logs why pipelines can't be opened.
+pub(super) fn log_failures(app: &App) {
+    for (name, problems) in app.pipelines.failures() {
+        if app.cluster.as_ref().is_some_and(|cluster| cluster.status(&name).is_some()) {
+            // The cluster is still opening this replica, so this isn't a failure.
+            continue;
+        }
+        for problem in problems {
+            log(format_args!("pipeline `{name}` can't be opened: {problem}"));
+        }
+    }
+}
