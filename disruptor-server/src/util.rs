@@ -1,8 +1,10 @@
-//! Shared helpers: locks that ignore poisoning, and the log.
+//! Shared helpers: the log, locks that ignore poisoning, and blocking work.
 
-use std::io::Write;
+use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
+
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Writes a line to the log, which is the standard error.
 pub(crate) fn log(line: std::fmt::Arguments<'_>) {
@@ -13,4 +15,18 @@ pub(crate) fn log(line: std::fmt::Arguments<'_>) {
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Calls a function that blocks. On a tokio worker, that worker's other requests continue meanwhile.
+pub(crate) fn run_blocking<T>(call: impl FnOnce() -> T) -> T {
+    let is_request = Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if is_request { tokio::task::block_in_place(call) } else { call() }
+}
+
+/// Takes it for a success if the file to remove or to rename doesn't exist.
+pub(crate) fn if_there(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }

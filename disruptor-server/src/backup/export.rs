@@ -37,8 +37,11 @@ fn encode_bounds(bounds: &Bounds) -> Vec<u8> {
 
 /// Returns the pipelines whose events are caused by this pipeline's events.
 pub(crate) fn targets(definition: &Definition) -> Vec<String> {
-    let outputs = services::is_log(definition).then(|| services::outputs_name(&definition.name));
-    stages::targets(definition).into_keys().chain(outputs).collect()
+    let mut targets: Vec<_> = stages::targets(definition).into_keys().collect();
+    if services::is_log(definition) {
+        targets.push(services::outputs_name(&definition.name));
+    }
+    targets
 }
 
 /// Whether a consumer's data belongs in a backup.
@@ -51,28 +54,38 @@ fn is_copied(consumer: &str, is_replicated: bool) -> bool {
     }
 }
 
+/// Returns the record for a part of a stream's state, if that part belongs in a backup.
+fn encode_part(part: Part, is_replicated: bool) -> Option<Vec<u8>> {
+    match part {
+        Part::State(it) if is_copied(&it.consumer, is_replicated) => {
+            Some(encode(Kind::State, &it.consumer, it.next, &it.bytes))
+        }
+        Part::Progress(it) if is_copied(&it.consumer, is_replicated) => {
+            Some(encode(Kind::Position, &it.consumer, it.position, &it.outcomes))
+        }
+        Part::State(_) | Part::Progress(_) => None,
+        Part::Timer(sequence, stored) => Some(encode(Kind::Timer, "", sequence, &stored)),
+        _ => unreachable!("the server knows every part of its engine's state"),
+    }
+}
+
 fn unreadable(hosted: &Hosted, error: std::io::Error) -> Error {
     Error::Io { action: "back up", path: hosted.pipeline.directory().to_owned(), error }
 }
 
 /// Returns the bounds before the state is read, the definition, and the stream's state.
 pub(crate) fn state(hosted: &Hosted, history: Bounds) -> Result<Records, Error> {
-    let (definition, stream) = (hosted.pipeline.spec(), hosted.pipeline.stream());
+    let definition = hosted.pipeline.spec();
+    let stream = hosted.pipeline.stream();
     hosted.settled.share_file().map_err(|error| unreadable(hosted, error))?;
     let stored = stages::to_stored(definition).map_err(|error| unreadable(hosted, error.into()))?;
     let state = State::of(stream)?;
     let bounds = build!(Bounds { first: state.first_sequence(), next: stream.committed(), ..history });
     let head = [encode_bounds(&bounds), encode(Kind::Definition, "", 0, stored.as_bytes())].concat();
     let is_replicated = definition.is_replicated();
-    let parts = state.filter_map(move |part| {
-        let (kind, name, sequence, data) = match part {
-            Ok(Part::State(it)) => (Kind::State, it.consumer, it.next, it.bytes),
-            Ok(Part::Progress(it)) => (Kind::Position, it.consumer, it.position, it.outcomes),
-            Ok(Part::Timer(sequence, stored)) => (Kind::Timer, String::new(), sequence, stored),
-            Ok(_) => unreachable!("the server knows every part of its engine's state"),
-            Err(error) => return Some(Err(error.into())),
-        };
-        is_copied(&name, is_replicated).then(|| Ok(encode(kind, &name, sequence, &data)))
+    let parts = state.filter_map(move |part| match part {
+        Ok(part) => encode_part(part, is_replicated).map(Ok),
+        Err(error) => Some(Err(error.into())),
     });
     // The last record tells the client that the response is complete.
     Ok(Box::new(iter::once(Ok(head)).chain(parts).chain([Ok(encode_bounds(&bounds))])))
@@ -89,7 +102,8 @@ pub(crate) enum Hold {
 
 /// Returns the positions of the inputs, and then the bounds at which the copy ends.
 pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Records, Error> {
-    let (pipeline, stream) = (&hosted.pipeline, hosted.pipeline.stream());
+    let pipeline = &hosted.pipeline;
+    let stream = hosted.pipeline.stream();
     if let (Some(service), Hold::Begin) = (pipeline.service(), hold) {
         service.backend.hold_channels(stream);
     }
@@ -98,7 +112,8 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
         stored.map_err(|error| unreadable(hosted, error))
     };
     // Each dead letter refers to an earlier event, so the dead letters are counted first.
-    let (dead_letters, mut inputs) = (stream.dead_letter_count()?, read_inputs()?);
+    let dead_letters = stream.dead_letter_count()?;
+    let mut inputs = read_inputs()?;
     let mut next = stream.committed();
     // An input stores a new file before it publishes the file's events. If the copy had these events but
     // didn't know the file, the restored input would publish them again.
@@ -107,10 +122,12 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
         if later == inputs {
             break;
         }
-        (inputs, next) = (later, stream.committed());
+        inputs = later;
+        next = stream.committed();
     }
     let inputs = inputs.into_iter().map(|(name, text)| encode(Kind::Input, &name, 0, &text));
-    let (expired, defined_micros) = (Some(stream.expired_sequence()?), defined_micros(pipeline.directory()));
+    let expired = Some(stream.expired_sequence()?);
+    let defined_micros = defined_micros(pipeline.directory());
     let mut bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..history });
     if let (Some(service), Hold::End(from)) = (pipeline.service(), hold) {
         let has_lasted = service.backend.release_channels(stream, from..next);
@@ -132,30 +149,40 @@ pub(crate) struct Wanted {
 /// Returns bounds, followed by the events within these bounds. The events continue after the client's last
 /// event if the stream has exactly that event. Otherwise they start at the oldest retained event.
 pub(crate) fn events(stream: &Stream, history: Bounds, wanted: Wanted) -> Result<Records, ConsumeError> {
-    let (kind, first, committed) = match wanted.are_dead {
-        true => (Kind::DeadLetters, 0, stream.dead_letter_count()?),
-        false => (Kind::Events, stream.first_sequence()?, stream.committed()),
-    };
+    let kind = if wanted.are_dead { Kind::DeadLetters } else { Kind::Events };
+    let first = if wanted.are_dead { 0 } else { stream.first_sequence()? };
+    let committed = if wanted.are_dead { stream.dead_letter_count()? } else { stream.committed() };
     let next = wanted.to.map_or(committed, |to| to.clamp(first, committed.max(first)));
-    let open = |from| match wanted.are_dead {
-        true => Events::dead_letters(stream, from..next),
-        false => Ok(Events::of(stream, from..next)),
+    let open = |from| {
+        if wanted.are_dead {
+            Events::dead_letters(stream, from..next)
+        } else {
+            Ok(Events::of(stream, from..next))
+        }
     };
-    let (mut batch, mut continued) = (Batch::default(), None);
+    let mut batch = Batch::default();
+    let mut continued = None;
     if let Some((last, checksum)) = wanted.last.filter(|(last, _)| (first..next).contains(last)) {
         let mut events = open(last)?;
         let is_same = events.read(&mut batch, 1)? && crc32c::crc32c(batch.bytes()) == checksum;
-        continued = is_same.then_some((last + 1, events));
+        if is_same {
+            continued = Some((last + 1, events));
+        }
     }
     let continues = continued.is_some();
-    let (first, mut events) = continued.map_or_else(|| open(first).map(|events| (first, events)), Ok)?;
+    let (first, mut events) = match continued {
+        Some(continued) => continued,
+        None => (first, open(first)?),
+    };
     let head = encode_bounds(&build!(Bounds { first, next, continues, ..history }));
     let mut read = move || {
         if !events.read(&mut batch, RECORD_BYTES)? {
             return Ok(None);
         }
         let mut data = Vec::with_capacity(batch.size() + 4 * batch.ends().len());
-        (batch.first()..batch.end()).filter_map(|it| batch.get(it)).for_each(|it| push_item(&mut data, it));
+        for event in (batch.first()..batch.end()).filter_map(|sequence| batch.get(sequence)) {
+            push_item(&mut data, event);
+        }
         Ok(Some(encode(kind, "", batch.first(), &data)))
     };
     Ok(Box::new(iter::once(Ok(head)).chain(iter::from_fn(move || read().transpose()))))

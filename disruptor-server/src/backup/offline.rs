@@ -52,11 +52,9 @@ impl DataDirectory {
     /// be written. In these cases, nothing is changed.
     pub fn restore(&self, pipeline: &str, records: &mut dyn Read) -> Result<Definition, Error> {
         let failed = |error| Error::Data { path: self.path.clone(), error };
-        let refused = |refusal: Refusal| {
-            let texts: Vec<_> = refusal.problems().into_iter().map(|problem| problem.text).collect();
-            failed(io::Error::other(texts.join("; ")))
-        };
-        let (mut unpacker, mut record) = (Unpacker::new(&self.path, pipeline), Vec::new());
+        let refused = |refusal: Refusal| failed(io::Error::other(refusal.into_text()));
+        let mut unpacker = Unpacker::new(&self.path, pipeline);
+        let mut record = Vec::new();
         while Record::read(records, &mut record).map_err(failed)? {
             unpacker.add(&record).map_err(refused)?;
         }

@@ -9,11 +9,11 @@ use disruptor_api::{Definition, Problem};
 use disruptor_engine::backup::{Part, Restore};
 use disruptor_engine::replica::{Progress, SavedState};
 use disruptor_engine::{Error, Sequence, system};
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::inputs;
 use crate::pipeline::{self, STAGES_NOTE, STOPPED, STREAM};
 use crate::pipelines::{RESTORED_NOTE, Refusal, UNFINISHED_RESTORES, restored_note};
+use crate::util::run_blocking;
 
 /// How a pipeline is restored.
 #[derive(Clone, Copy, Debug, Default)]
@@ -110,8 +110,8 @@ impl Unpacker {
             }
             Kind::Events if sequence <= stream.next_sequence() => {
                 // A backup file may begin with events that retention had removed when the backup was taken.
-                let (events, skipped) =
-                    (record.events().map_err(invalid)?, stream.next_sequence() - sequence);
+                let events = record.events().map_err(invalid)?;
+                let skipped = stream.next_sequence() - sequence;
                 if skipped > 0 && stream.next_sequence() > first {
                     return Err(invalid(format_args!("event {sequence} occurs twice")));
                 }
@@ -152,7 +152,7 @@ impl Unpacker {
         };
         let create = || Restore::new(&self.directory.join(STREAM), bounds.first);
         let mut stream = self.stream.take().map_or_else(create, Ok).map_err(failed)?;
-        if (stream.next_sequence(), self.dead_letters) != (bounds.next, bounds.dead_letters) {
+        if stream.next_sequence() != bounds.next || self.dead_letters != bounds.dead_letters {
             return Err(invalid(format_args!(
                 "it should have events up to sequence {} and {} dead letters, but has {} and {}",
                 bounds.next,
@@ -175,14 +175,11 @@ impl Unpacker {
 
 impl Drop for Unpacker {
     fn drop(&mut self) {
-        let mut remove = || {
+        // Removing many segments takes a while, and must not block the other requests on the same thread.
+        run_blocking(|| {
             drop(self.stream.take());
             // If this fails, the server removes the directory at its next start.
             let _ = fs::remove_dir_all(&self.directory);
-        };
-        // Removing many segments takes a while, and must not block the other requests on the same thread.
-        let is_request =
-            Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
-        if is_request { tokio::task::block_in_place(remove) } else { remove() }
+        });
     }
 }

@@ -11,7 +11,7 @@ use disruptor_api::Problem;
 use disruptor_cluster::{Cluster as Backend, Error, RaftSettings, Recovered, RecoveryPlan};
 use disruptor_engine::{Sequence, files};
 
-use super::{Cluster, INTERVAL, relay};
+use super::{Cluster, INTERVAL, dispatch};
 use crate::pipelines::Refusal;
 use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::{lock, log};
@@ -26,8 +26,8 @@ const PEERS_FILE: &str = "peers.json";
 const MAX_RECOVERY_ROUNDS: usize = 3;
 const RECOVERY_ROUND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a starting server waits for its own name. Name servers remember a missing or an old address for up
-/// to half of that.
+/// How long a starting server waits for its own name. Name servers remember a missing or an old address for
+/// up to half of that.
 const OWN_NAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) type Peers = BTreeMap<String, String>;
@@ -56,6 +56,12 @@ pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Op
     }
 }
 
+fn write_peers(directory: &Path, peers: &Peers) -> io::Result<()> {
+    files::create_directories(directory)?;
+    let sealed = files::seal(&serde_json::to_vec_pretty(peers)?);
+    files::replace_with_mode(&directory.join(PEERS_FILE), &sealed, 0o600)
+}
+
 /// Starts the node once its own name resolves, and gives gossip the same addresses.
 pub(super) fn start_raft(
     mut raft: RaftSettings,
@@ -63,7 +69,8 @@ pub(super) fn start_raft(
 ) -> Result<Arc<Backend>, Error> {
     let mut is_logged = false;
     let own = raft.wait_for_address(OWN_NAME_TIMEOUT, |reason| {
-        if !std::mem::replace(&mut is_logged, true) {
+        if !is_logged {
+            is_logged = true;
             log(format_args!("cluster: waiting up to {OWN_NAME_TIMEOUT:?} for this server's name: {reason}"));
         }
     })?;
@@ -93,59 +100,66 @@ impl Cluster {
         if self.is_raft() {
             return Ok(());
         }
-        let refuse = |text: String, help: &str| Refusal::Conflict(Problem::new(text).help(help));
-        let names: Vec<_> = lock(&self.replicas).keys().cloned().collect();
-        let voters: BTreeSet<_> =
-            names.iter().filter_map(|name| self.details(name)).flat_map(|it| it.voters).collect();
-        if let Some(voter) = voters.iter().find(|voter| !peers.contains_key(*voter)) {
-            let text =
-                format!("`{voter}` may have the only copy of some events, but isn't among the servers");
-            return Err(refuse(
-                text,
-                "start it, and check that `disruptor cluster members` shows it as alive",
-            ));
-        }
+        let names = self.replica_names();
+        self.ensure_voters_are_peers(&names, peers)?;
         let directory = self.pipelines.directory().join(DIRECTORY);
-        let invalid = |error: &dyn std::fmt::Display| Refusal::Conflict(Problem::new(error.to_string()));
-        let raft =
-            self.settings.for_raft(&self.options, peers, &self.url, &directory).map_err(|it| invalid(&it))?;
-        let address = raft.bind.unwrap_or(raft.address().map_err(|it| invalid(&it))?);
-        TcpListener::bind(address).map_err(|error| {
-            refuse(format!("cannot listen on {address}: {error}"), "Raft needs the gossip port for TCP, too")
-        })?;
+        let raft = self.check_raft_settings(peers, &directory)?;
         if is_dry_run {
             return Ok(());
         }
         // The file decides: after a crash from here on, the server starts on Raft.
-        let write = || {
-            files::create_directories(&directory)?;
-            files::replace_with_mode(
-                &directory.join(PEERS_FILE),
-                &files::seal(&serde_json::to_vec_pretty(peers)?),
-                0o600,
-            )
-        };
-        write().map_err(|error| super::list::requests::failed(&directory, &error))?;
+        write_peers(&directory, peers).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
         let backend = Backend::start(raft)?;
         // No replica may run on NATS once one runs on Raft. The next round reopens them, even after an error.
-        let stopping: Vec<_> = thread::scope(|scope| {
+        self.halt_together(&names)?;
+        let nats = std::mem::replace(&mut *lock(&self.backend), backend);
+        drop(nats);
+        dispatch::serve(self)?;
+        lock(&self.state).findings.backend.clear();
+        log(format_args!("cluster: this server has moved from NATS to Raft"));
+        for name in &names {
+            if let Some(record) = self.record(name) {
+                self.follow(name, record)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a migration that would leave a voter of one of these pipelines behind.
+    fn ensure_voters_are_peers(&self, names: &[String], peers: &Peers) -> Result<(), Refusal> {
+        let voters: BTreeSet<_> =
+            names.iter().filter_map(|name| self.details(name)).flat_map(|it| it.voters).collect();
+        let Some(voter) = voters.iter().find(|voter| !peers.contains_key(*voter)) else { return Ok(()) };
+        let text = format!("`{voter}` may have the only copy of some events, but isn't among the servers");
+        let help = "start it, and check that `disruptor cluster members` shows it as alive";
+        Err(Refusal::Conflict(Problem::new(text).help(help)))
+    }
+
+    /// Returns the settings for Raft, if they are valid and the port is free.
+    fn check_raft_settings(&self, peers: &Peers, directory: &Path) -> Result<RaftSettings, Refusal> {
+        let invalid = |error: &dyn std::fmt::Display| Refusal::Conflict(Problem::new(error.to_string()));
+        let raft =
+            self.settings.for_raft(&self.options, peers, &self.url, directory).map_err(|it| invalid(&it))?;
+        let address = raft.bind.unwrap_or(raft.address().map_err(|it| invalid(&it))?);
+        if let Err(error) = TcpListener::bind(address) {
+            let problem = Problem::new(format!("cannot listen on {address}: {error}"));
+            return Err(Refusal::Conflict(problem.help("Raft needs the gossip port for TCP, too")));
+        }
+        Ok(raft)
+    }
+
+    /// Halts these replicas at the same time, and returns the first error once all have been tried.
+    fn halt_together(&self, names: &[String]) -> Result<(), Refusal> {
+        let results: Vec<_> = thread::scope(|scope| {
             let halt = |name| scope.spawn(move || self.halt(name, Duration::ZERO));
             let threads: Vec<_> = names.iter().map(String::as_str).map(halt).collect();
             threads.into_iter().filter_map(|thread| thread.join().ok()).collect()
         });
-        stopping.into_iter().collect::<Result<(), _>>()?;
-        let nats = std::mem::replace(&mut *lock(&self.backend), backend);
-        drop(nats);
-        relay::serve(self)?;
-        lock(&self.state).warnings.clear();
-        log(format_args!("cluster: this server has moved from NATS to Raft"));
-        names
-            .iter()
-            .filter_map(|name| Some((name, self.record(name)?)))
-            .try_for_each(|(name, it)| self.follow(name, it))
+        results.into_iter().collect()
     }
 
-    /// Returns false if the cluster knows no such server. One that was replaced has no vote, but is still down.
+    /// Returns false if the cluster knows no such server. One that was replaced has no vote, but is still
+    /// down.
     pub(crate) fn remove_server(&self, node: &str) -> Result<bool, Refusal> {
         let is_down = self.membership.members().named(node).is_some_and(|member| !member.is_active());
         let is_known = self.backend().remove_voter(node)? || is_down;
@@ -188,15 +202,13 @@ impl Cluster {
         Ok(all)
     }
 
-    fn id_of(&self, name: &str) -> Option<u64> {
-        lock(&self.replicas).get(name).map(|replica| replica.record.listing.id)
-    }
-
-    /// Returns until when this server may act as a pipeline's leader, or `None` unless it is replicated by Raft.
-    /// This may wait for the other servers.
+    /// Returns until when this server may act as a pipeline's leader, or `None` unless it is replicated by
+    /// Raft. This may wait for the other servers.
     pub(crate) fn confirm_lead(&self, name: &str) -> Result<Option<Instant>, Error> {
-        let id = self.id_of(name).filter(|_| self.is_raft());
-        id.map(|id| self.backend().confirm_lead(name, id)).transpose()
+        match self.id_of(name) {
+            Some(id) if self.is_raft() => self.backend().confirm_lead(name, id).map(Some),
+            _ => Ok(None),
+        }
     }
 
     /// Returns the last sequence that a linearizable read of a service must wait for, or -1 if the service is

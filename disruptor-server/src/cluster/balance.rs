@@ -29,18 +29,33 @@ const HANDOVER_REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
 const MAX_MOVES: usize = 10;
 
 /// The initial and the maximum backoff before a server takes over the same pipeline again.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+const MIN_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(3600);
+
+/// A time in which a pipeline has been healthy under one leader.
+#[derive(Clone, Copy)]
+struct Calm {
+    epoch: u64,
+    since: Instant,
+}
+
+/// This server's last request for the leadership of a pipeline.
+struct Asked {
+    time: Instant,
+    /// How long the server waits before the next request.
+    delay: Duration,
+    backoff: Backoff,
+}
 
 /// What a server tracks about a pipeline to decide whether its leadership may move.
 #[derive(Default)]
 pub(super) struct Steadiness {
-    /// The current epoch, and the time since which the pipeline has been healthy in that epoch.
-    since: Option<(u64, Instant)>,
+    /// `None` while the pipeline has a problem or no leader.
+    calm: Option<Calm>,
     /// The leader's position at the last check. A busy pipeline always has some lag, so a standby counts as
     /// caught up once it has reached this position.
     goal: Sequence,
-    /// When this server last requested the leadership, and how long it waits before the next request.
-    asked: Option<(Instant, Duration, Backoff)>,
+    asked: Option<Asked>,
     /// When this server last offered to hand over.
     offered: Option<Instant>,
     /// The number of promotions by operators that are in progress.
@@ -57,19 +72,22 @@ impl Steadiness {
         let is_current = status.next >= self.goal;
         self.goal = status.next.saturating_add_unsigned(status.lag);
         if status.problem.is_some() || status.leader.is_none() {
-            self.since = None;
-        } else if self.since.is_none_or(|(epoch, _)| epoch != status.epoch) {
-            self.since = Some((status.epoch, now));
+            self.calm = None;
+        } else if self.calm.is_none_or(|calm| calm.epoch != status.epoch) {
+            self.calm = Some(Calm { epoch: status.epoch, since: now });
         }
-        let may_ask = self.asked.as_ref().is_none_or(|(time, delay, _)| now >= *time + *delay);
-        self.since.is_some_and(|(_, time)| now >= time + MIN_STABLE_TIME)
+        let may_ask = self.asked.as_ref().is_none_or(|asked| now >= asked.time + asked.delay);
+        self.calm.is_some_and(|calm| now >= calm.since + MIN_STABLE_TIME)
             && (status.role == Role::Leader || is_current && may_ask)
     }
 
     fn note_request(&mut self, now: Instant) {
-        let recent = self.asked.take().filter(|(time, ..)| now < *time + 2 * BACKOFF.1);
-        let mut backoff = recent.map_or(Backoff::new(BACKOFF.0, BACKOFF.1), |(.., backoff)| backoff);
-        self.asked = Some((now, backoff.next_delay(), backoff));
+        let mut backoff = match self.asked.take() {
+            Some(recent) if now < recent.time + 2 * MAX_BACKOFF => recent.backoff,
+            _ => Backoff::new(MIN_BACKOFF, MAX_BACKOFF),
+        };
+        let delay = backoff.next_delay();
+        self.asked = Some(Asked { time: now, delay, backoff });
     }
 }
 
@@ -87,22 +105,24 @@ impl Balancer {
 
     pub(super) fn turn(&mut self, cluster: &Cluster) {
         cluster.register();
-        let (members, now) = (cluster.membership.members(), Instant::now());
+        let members = cluster.membership.members();
+        let now = Instant::now();
         let alive = members.iter().filter(|member| member.state == State::Alive);
         let servers: Vec<_> = alive.map(|member| member.name.clone()).collect();
         if servers != self.servers {
-            (self.servers, self.next_round) = (servers, now + MIN_STABLE_TIME);
+            self.servers = servers;
+            self.next_round = now + MIN_STABLE_TIME;
         }
         if now < self.next_round {
             return;
         }
         self.next_round = now + ROUND_INTERVAL;
         let mut moves = plan(&seats(&members));
-        moves.retain(|(_, to)| *to == cluster.node());
+        moves.retain(|planned| planned.to == cluster.node());
         // Make only half of the planned moves. Handovers from the last round may still be in progress, so the
         // full plan could overshoot.
         moves.truncate(moves.len().div_ceil(2).min(MAX_MOVES));
-        for (seat, _) in moves {
+        for Move { seat, .. } in moves {
             let mut replicas = lock(&cluster.replicas);
             let Some(Replica { replication: Some(replication), steadiness, .. }) =
                 replicas.get_mut(seat.name)
@@ -115,7 +135,7 @@ impl Balancer {
                 steadiness.note_request(now);
                 replication.ask_to_lead(HANDOVER_REQUEST_TIMEOUT);
                 drop(replicas);
-                let (name, leader) = (seat.name, seat.leader);
+                let Seat { name, leader, .. } = seat;
                 log(format_args!(
                     "pipeline `{name}`: asking `{leader}` to hand over, to balance the leaders"
                 ));
@@ -191,25 +211,48 @@ fn seats(members: &Members) -> Vec<Seat<'_>> {
     seats
 }
 
-/// Returns the leadership moves that balance the servers, each with the new leader. Moves are added until no
-/// further move improves the balance.
-fn plan<'a>(seats: &[Seat<'a>]) -> Vec<(Seat<'a>, &'a str)> {
+/// A change of leader in the plan.
+struct Move<'a> {
+    seat: Seat<'a>,
+    to: &'a str,
+}
+
+/// A move that the plan could include. All servers must choose the same one, so the order of the fields
+/// matters.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate<'a> {
+    /// How many more pipelines the leader has than the server that would take over.
+    difference: usize,
+    /// The seat's place among those that haven't moved.
+    index: usize,
+    to: &'a str,
+}
+
+/// Returns the moves that balance the servers. Moves are added until no further move improves the balance.
+fn plan<'a>(seats: &[Seat<'a>]) -> Vec<Move<'a>> {
     let mut counts = BTreeMap::<&str, usize>::new();
-    seats.iter().for_each(|seat| *counts.entry(seat.leader).or_default() += 1);
-    let (mut left, mut moves): (Vec<_>, _) = (seats.iter().collect(), Vec::new());
+    for seat in seats {
+        *counts.entry(seat.leader).or_default() += 1;
+    }
+    let mut left: Vec<_> = seats.iter().collect();
+    let mut moves = Vec::new();
     loop {
         let count = |server| counts.get(server).copied().unwrap_or(0);
-        let options = left.iter().enumerate().flat_map(|(index, seat)| {
-            seat.takers.iter().map(move |to| (count(seat.leader).saturating_sub(count(to)), index, *to))
+        let candidates = left.iter().enumerate().flat_map(|(index, seat)| {
+            seat.takers.iter().map(move |to| Candidate {
+                difference: count(seat.leader).saturating_sub(count(to)),
+                index,
+                to,
+            })
         });
         // If two servers differ by only one pipeline, a move would just swap their counts.
-        let Some((_, index, to)) = options.max().filter(|(difference, ..)| *difference > 1) else {
+        let Some(Candidate { index, to, .. }) = candidates.max().filter(|best| best.difference > 1) else {
             return moves;
         };
         let seat = left.remove(index);
         *counts.entry(seat.leader).or_default() -= 1;
         *counts.entry(to).or_default() += 1;
-        moves.push((seat.clone(), to));
+        moves.push(Move { seat: seat.clone(), to });
     }
 }
 
@@ -224,9 +267,10 @@ mod tests {
         let seat = |leader| Seat { name: "", leader, epoch: 1, takers: takers.to_vec() };
         let seats: Vec<_> =
             servers.iter().zip(counts).flat_map(|(it, count)| vec![seat(*it); count]).collect();
-        let (moves, mut counts) = (plan(&seats), counts);
+        let moves = plan(&seats);
+        let mut counts = counts;
         let index = |server| servers.iter().position(|it| *it == server).expect("a server");
-        for (seat, to) in &moves {
+        for Move { seat, to } in &moves {
             counts[index(seat.leader)] -= 1;
             counts[index(to)] += 1;
         }
@@ -250,7 +294,8 @@ mod tests {
 
     #[test]
     fn a_standby_is_willing_once_it_is_calm_current_and_hasnt_just_asked() {
-        let (mut steadiness, start) = (Steadiness::default(), Instant::now());
+        let mut steadiness = Steadiness::default();
+        let start = Instant::now();
         let status = Status { leader: Some("a".to_owned()), ..Status::default() };
         assert!(!steadiness.is_movable(&status, start));
         let now = start + MIN_STABLE_TIME;
@@ -260,8 +305,8 @@ mod tests {
         assert!(steadiness.is_movable(&status, now));
         steadiness.note_request(now);
         steadiness.note_request(now);
-        assert!(!steadiness.is_movable(&status, now + BACKOFF.0));
-        let now = now + 2 * BACKOFF.0;
+        assert!(!steadiness.is_movable(&status, now + MIN_BACKOFF));
+        let now = now + 2 * MIN_BACKOFF;
         assert!(steadiness.is_movable(&status, now));
         assert!(!steadiness.is_movable(&Status { problem: Some("full".to_owned()), ..status.clone() }, now));
         assert!(!steadiness.is_movable(&status, now));

@@ -1,23 +1,17 @@
 //! Compares a replica's events with those of another server, by their checksums.
 //!
-//! Each voter asks the next one by name, so each event is read twice on each server. A request is [`FORMAT`] and
-//! a [`Request`], and a response is [`FORMAT`] and an optional checksum, both encoded with `postcard`. Earlier
-//! releases respond with an error that begins with another byte.
+//! Each voter asks the next one by name, so each event is read twice on each server. A request is
+//! [`wire::CHECKSUM`] and a [`Request`], and a response is that byte and an optional checksum, both encoded
+//! with `postcard`. Earlier releases respond with an error that begins with another byte.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use disruptor_cluster::replication::Details;
-use disruptor_engine::{Scrub, Scrubbed, Sequence};
+use disruptor_engine::{Scrubbed, Sequence};
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
-use super::relay::encode;
-use crate::util::lock;
-
-/// The first byte of a message. It differs from that of the other requests between servers.
-pub(super) const FORMAT: u8 = 4;
+use super::{Cluster, wire};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -58,14 +52,20 @@ impl<'a> Comparison<'a> {
     /// `epoch` is the [epoch](Self::epoch) from before the events were read.
     pub(crate) fn compare(&mut self, own: &Scrubbed, epoch: Option<u64>) -> Verdict {
         let Self { cluster, pipeline, .. } = *self;
-        let id = lock(&cluster.replicas).get(pipeline).map(|it| it.record.listing.id);
-        let Some(id) = id.filter(|_| !own.events.is_empty()) else { return Verdict::Same };
-        let Some(epoch) = epoch.filter(|_| epoch == self.epoch()) else { return Verdict::Unknown };
+        let Some(id) = cluster.id_of(pipeline) else { return Verdict::Same };
+        if own.events.is_empty() {
+            return Verdict::Same;
+        }
+        let Some(epoch) = epoch else { return Verdict::Unknown };
+        if self.epoch() != Some(epoch) {
+            return Verdict::Unknown;
+        }
         let mut others = cluster.details(pipeline).map(|it| it.voters).unwrap_or_default();
         others.retain(|voter| voter != cluster.node());
         others.sort_by_key(|voter| (voter.as_str() < cluster.node(), voter.clone()));
         let request = Request { pipeline, id, epoch, events: own.events.clone() };
-        let (mut equal, mut different) = (vec![cluster.node().to_owned()], Vec::new());
+        let mut equal = vec![cluster.node().to_owned()];
+        let mut different = Vec::new();
         for voter in others {
             match self.ask(&voter, &request) {
                 Some(checksum) if checksum != own.checksum => different.push(voter),
@@ -90,8 +90,8 @@ impl<'a> Comparison<'a> {
         if self.silent.contains(node) || self.cluster.backend().has_lost(node) {
             return None;
         }
-        let response = self.cluster.backend().request(node, encode(request, vec![FORMAT]), TIMEOUT);
-        if let Some([FORMAT, checksum @ ..]) = response.ok().flatten().as_deref() {
+        let response = self.cluster.backend().request(node, wire::message(wire::CHECKSUM, request), TIMEOUT);
+        if let Some([wire::CHECKSUM, checksum @ ..]) = response.ok().flatten().as_deref() {
             return postcard::from_bytes(checksum).ok()?;
         }
         self.silent.insert(node.to_owned());
@@ -101,43 +101,26 @@ impl<'a> Comparison<'a> {
 
 impl Cluster {
     fn settled_epoch(&self, pipeline: &str) -> Option<u64> {
-        self.status(pipeline).filter(|_| self.is_available(pipeline)).map(|status| status.epoch)
+        let status = self.status(pipeline)?;
+        if self.is_available(pipeline) { Some(status.epoch) } else { None }
     }
 
-    /// Responds to another server's request, which is given without its format byte.
+    /// Responds to another server's request, which is given without its first byte.
     pub(super) fn share_checksum(&self, request: &[u8]) -> Vec<u8> {
         let checksum = postcard::from_bytes(request).ok().and_then(|request| self.checksum(&request));
-        encode(&checksum, vec![FORMAT])
+        wire::message(wire::CHECKSUM, &checksum)
     }
 
     fn checksum(&self, Request { pipeline, id, epoch, events }: &Request<'_>) -> Option<u32> {
-        let is_comparable = || {
-            let has_id = lock(&self.replicas).get(*pipeline).is_some_and(|it| it.record.listing.id == *id);
-            has_id && self.settled_epoch(pipeline) == Some(*epoch)
-        };
-        let hosted = self.pipelines.get(pipeline).filter(|_| is_comparable())?;
-        // The stream records any damage itself.
-        hosted.pipeline.stream().checksum(events.clone()).ok()?.filter(|_| is_comparable())
-    }
-
-    /// Makes a replica check the files beside its stream, and has a damaged record written again.
-    pub(crate) fn scrub(&self, pipeline: &str) {
-        self.with_replication(pipeline, |replication| replication.scrub());
-        if super::disk::Record::stored(&self.pipelines.directory().join(pipeline)).is_none() {
-            lock(&self.replicas).get_mut(pipeline).map(|replica| replica.saved.take());
+        let is_comparable =
+            || self.id_of(pipeline) == Some(*id) && self.settled_epoch(pipeline) == Some(*epoch);
+        let hosted = self.pipelines.get(pipeline)?;
+        if !is_comparable() {
+            return None;
         }
-    }
-
-    /// Returns what was repaired in these outputs since the last call.
-    pub(crate) fn take_repairs(&self, pipeline: &str) -> Vec<String> {
-        lock(&self.state).repairs.remove(pipeline).unwrap_or_default()
-    }
-
-    pub(crate) fn scrub_list(&self) -> Option<Scrub> {
-        self.backend().scrub_list()
-    }
-
-    pub(crate) fn list_details(&self) -> Option<Details> {
-        self.backend().list_details()
+        // The stream records any damage itself.
+        let checksum = hosted.pipeline.stream().checksum(events.clone()).ok()??;
+        // The leader may have changed while the events were read.
+        if is_comparable() { Some(checksum) } else { None }
     }
 }

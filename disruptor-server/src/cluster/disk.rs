@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::pipeline::{Pipeline, STREAM, read_definition};
 use crate::pipelines::{RECORD, is_replica};
-use crate::util::log;
+use crate::util::{if_there, log};
 
 /// What marks a stream's directory as a replica, on NATS and on Raft.
 const POSITION_FILE: &str = "replica.json";
@@ -53,10 +53,13 @@ impl Record {
     pub(super) fn read_all(data: &Path) -> io::Result<BTreeMap<String, Self>> {
         let read = |entry: fs::DirEntry| {
             // Skip names with a dot. Such directories were moved aside, are being deleted, or are backups.
-            let name = entry.file_name().into_string().ok().filter(|name| !name.contains('.'))?;
+            let name = entry.file_name().into_string().ok()?;
+            if name.contains('.') {
+                return None;
+            }
             let record = Self::read(&entry.path())?;
             let definition: serde_json::Value = serde_json::from_str(&record.listing.definition).ok()?;
-            (definition["name"] == name).then_some((name, record))
+            if definition["name"] == name { Some((name, record)) } else { None }
         };
         Ok(fs::read_dir(data)?.flatten().filter_map(read).collect())
     }
@@ -102,14 +105,10 @@ fn was_never_led(directory: &Path) -> bool {
 
 /// Removes the files that mark a directory as a replica. The events are kept.
 pub(super) fn unmark(directory: &Path) -> io::Result<()> {
-    let removed = |result: io::Result<()>| match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    };
     // A position without a Raft log would look like damage, so the position goes first.
-    removed(fs::remove_file(directory.join(STREAM).join(POSITION_FILE)))?;
-    removed(fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)))?;
-    removed(fs::remove_file(directory.join(RECORD)))
+    if_there(fs::remove_file(directory.join(STREAM).join(POSITION_FILE)))?;
+    if_there(fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)))?;
+    if_there(fs::remove_file(directory.join(RECORD)))
 }
 
 /// Whether the directory belongs to a local pipeline. A pipeline with an unreadable definition counts as

@@ -37,7 +37,9 @@ impl Host for Program {
     }
 
     fn restored(&mut self) {
-        self.service.iter().for_each(|service| service.advance_log(LogState::Restoring, LogState::Restored));
+        if let Some(service) = &self.service {
+            service.advance_log(LogState::Restoring, LogState::Restored);
+        }
     }
 
     fn lead(&mut self) {
@@ -49,8 +51,8 @@ impl Host for Program {
 
     fn release(&mut self) {
         self.leads = false;
-        if let Some(outputs) =
-            self.service.as_ref().and_then(|it| self.pipelines.get(&outputs_name(&it.name)))
+        if let Some(service) = &self.service
+            && let Some(outputs) = self.pipelines.get(&outputs_name(&service.name))
         {
             outputs.pipeline.stop(Duration::ZERO);
         }

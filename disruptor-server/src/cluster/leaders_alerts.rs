@@ -1,16 +1,17 @@
 //! Fetches the alerts of the pipelines that other servers lead. Only a leader runs stages and inputs, so a
-//! standby's own alerts say nothing about them.
+//! standby's own alerts say nothing about them. No alert about the cluster's state is defined here: see
+//! `warnings`.
+//!
+//! A request is [`wire::ALERTS`] and the caller's limits, and a response is that byte and the alerts, both in
+//! JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use disruptor_api::{Alert, AlertKind, AlertLevel, AlertOverrides, HealthStatus, Overview, build};
 
-use super::Cluster;
+use super::{Cluster, wire};
 use crate::services::outputs_name;
-
-/// The first byte of a request and of its response. The caller's limits and the alerts follow, in JSON.
-pub(super) const FORMAT: u8 = 7;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -25,25 +26,19 @@ impl Cluster {
     pub(super) fn share_alerts(&self, request: &[u8]) -> Vec<u8> {
         let overrides = serde_json::from_slice(request).unwrap_or_default();
         let Some(alerts) = self.own_alerts.get().and_then(|own| own(&overrides)) else { return Vec::new() };
-        [vec![FORMAT], serde_json::to_vec(&alerts).expect("it has only texts as keys")].concat()
+        [vec![wire::ALERTS], serde_json::to_vec(&alerts).expect("it has only texts as keys")].concat()
     }
 
     /// Adds what the leaders report about their pipelines, unless this server has the same alert.
     pub(crate) fn add_leaders_alerts(&self, overview: &mut Overview, overrides: &AlertOverrides) {
-        let mut led = BTreeMap::<String, BTreeSet<String>>::new();
-        for (name, status) in self.statuses() {
-            if let Some(leader) = status.leader.filter(|leader| leader != self.node()) {
-                let pipelines = led.entry(leader).or_default();
-                pipelines.extend(self.has_service(&name).then(|| outputs_name(&name)));
-                pipelines.insert(name);
-            }
-        }
+        let led = self.pipelines_by_other_leader();
         let subject = |alert: &Alert| (alert.kind, alert.pipeline.clone(), alert.stage.clone());
         let known: BTreeSet<_> = overview.alerts.iter().map(subject).collect();
-        let request = [vec![FORMAT], serde_json::to_vec(overrides).expect("it has only numbers")].concat();
+        let request =
+            [vec![wire::ALERTS], serde_json::to_vec(overrides).expect("it has only numbers")].concat();
         for (leader, pipelines) in led {
             let alerts: Vec<Alert> = match self.backend().request(&leader, request.clone(), TIMEOUT) {
-                Ok(Some(response)) if response.first() == Some(&FORMAT) => {
+                Ok(Some(response)) if response.first() == Some(&wire::ALERTS) => {
                     serde_json::from_slice(&response[1..]).unwrap_or_default()
                 }
                 // The leader has just gone, or runs an earlier release.
@@ -63,6 +58,20 @@ impl Cluster {
         }
         overview.alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
         overview.status = HealthStatus::of(&overview.alerts);
+    }
+
+    /// Returns the pipelines that each other server leads. A service's leader also runs its outputs.
+    fn pipelines_by_other_leader(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let mut led = BTreeMap::<String, BTreeSet<String>>::new();
+        for (name, status) in self.statuses() {
+            let Some(leader) = status.leader.filter(|leader| leader != self.node()) else { continue };
+            let pipelines = led.entry(leader).or_default();
+            if self.has_service(&name) {
+                pipelines.insert(outputs_name(&name));
+            }
+            pipelines.insert(name);
+        }
+        led
     }
 }
 

@@ -25,7 +25,9 @@ pub(super) struct DiskProbe(Mutex<Option<Instant>>);
 impl DiskProbe {
     /// Returns a function that probes the disk of this directory, if a probe is due.
     pub(super) fn prober(self: Arc<Self>, directory: &Path) -> impl FnMut() + Send + use<> {
-        let (path, mut file, mut due) = (directory.join(FILE), None, Instant::now() + PROBE_INTERVAL);
+        let path = directory.join(FILE);
+        let mut file = None;
+        let mut due = Instant::now() + PROBE_INTERVAL;
         move || {
             if Instant::now() >= due {
                 // An error is a response, too. The pipelines report a full or broken disk themselves.
@@ -44,7 +46,10 @@ impl DiskProbe {
 
     pub(super) fn problem(&self, now: Instant) -> Option<String> {
         let waited = now.saturating_duration_since((*lock(&self.0))?);
-        (waited >= MAX_SYNC_TIME).then(|| "the disk of the data directory doesn't respond".to_owned())
+        if waited < MAX_SYNC_TIME {
+            return None;
+        }
+        Some("the disk of the data directory doesn't respond".to_owned())
     }
 }
 
@@ -68,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_disk_is_hung_only_while_a_sync_is_overdue() {
-        let (probe, start) = (DiskProbe::default(), Instant::now());
+        let probe = DiskProbe::default();
+        let start = Instant::now();
         let is_hung = |now| probe.problem(now).is_some();
         assert_eq!(probe.watch(|| [is_hung(start), is_hung(Instant::now() + MAX_SYNC_TIME)]), [false, true]);
         assert!(!is_hung(Instant::now() + MAX_SYNC_TIME));

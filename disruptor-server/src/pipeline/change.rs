@@ -17,7 +17,9 @@ pub(super) fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &
     let is_stage = |name: &str| name != JOURNAL && (name != REPLICATE || old.stages.contains_key(name));
     let pipeline = &new.name;
     for consumer in stream.consumers() {
-        let (name, lag, position) = (consumer.name.as_str(), consumer.lag, consumer.position);
+        let name = consumer.name.as_str();
+        let lag = consumer.lag;
+        let position = consumer.position;
         if !had.contains(name) || !is_stage(name) {
             continue;
         }

@@ -2,8 +2,10 @@
 
 use disruptor_api::{ByteSize, Definition, Problem};
 
+use crate::services::is_plain_name;
+
 /// The default number of slots in the queue.
-pub(super) const SIZE: usize = 1 << 13;
+pub(super) const DEFAULT_QUEUE_SLOTS: usize = 1 << 13;
 
 /// The largest queue that a definition can ask for.
 const MAX_RING_SLOTS: usize = 1 << 24;
@@ -11,8 +13,7 @@ const MAX_RING_SLOTS: usize = 1 << 24;
 /// Returns the errors that concern the pipeline itself, not its stages.
 pub(crate) fn problems(definition: &Definition) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    if !(1..=100).contains(&definition.name.len()) || !definition.name.bytes().all(is_plain) {
+    if definition.name.len() > 100 || !is_plain_name(&definition.name) {
         let text = format!("`{}` can't be a pipeline's name", definition.name.escape_debug());
         problems.push(Problem::new(text).at("/name").help("use 1 to 100 ASCII letters, digits, `-` and `_`"));
     }

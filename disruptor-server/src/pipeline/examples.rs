@@ -1,12 +1,13 @@
 //! Runs the examples in a pipeline's definition. Stages that would send or write events just pass them on
 //! instead.
 
+use std::fmt::Display;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_api::{Definition, Example, Problem, build};
-use disruptor_engine::{Message, Outcome, Start};
+use disruptor_engine::{Message, Outcome, Receipt, Start};
 use serde_json::Value;
 
 use super::{Pipeline, StageKinds};
@@ -63,16 +64,32 @@ pub(crate) fn run_examples(
 }
 
 fn run(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Problem> {
-    let failed = |error: &dyn std::fmt::Display| Problem::new(format!("the example can't run: {error}"));
+    let receipts = publish_given(pipeline, example)?;
+    wait_for_stages(pipeline)?;
+    let mut differences = compare_passes(pipeline, example)?;
+    differences.extend(compare_refusals(pipeline, example, &receipts)?);
+    Ok(differences)
+}
+
+fn failed(error: impl Display) -> Problem {
+    Problem::new(format!("the example can't run: {error}"))
+}
+
+/// Publishes the example's events, and waits until they are committed.
+fn publish_given(pipeline: &Pipeline, example: &Example) -> Result<Vec<Receipt>, Problem> {
     let mut publisher = pipeline.stream().publisher();
     let mut receipts = Vec::new();
     for event in &example.given {
         let data = event.to_string();
-        receipts.push(publisher.publish(Message::new(&data).json()).map_err(|error| failed(&error))?);
+        receipts.push(publisher.publish(Message::new(&data).json()).map_err(failed)?);
     }
     if let Some(last) = receipts.last() {
-        last.wait().map_err(|error| failed(&error))?;
+        last.wait().map_err(failed)?;
     }
+    Ok(receipts)
+}
+
+fn wait_for_stages(pipeline: &Pipeline) -> Result<(), Problem> {
     let begun = Instant::now();
     while let Some(stage) = pipeline.report().stages.iter().find(|stage| stage.lag > 0) {
         if begun.elapsed() > TIMEOUT {
@@ -81,26 +98,40 @@ fn run(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Proble
         }
         thread::sleep(POLL_INTERVAL);
     }
+    Ok(())
+}
+
+fn compare_passes(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Problem> {
     let mut differences = Vec::new();
     for (stage, expected) in &example.passes {
-        let mut reader = pipeline.reader(Some(stage), Start::First).map_err(|error| failed(&error))?;
+        let mut reader = pipeline.reader(Some(stage), Start::First).map_err(failed)?;
         let mut found = Vec::new();
-        while let Some(event) = reader.try_next().map_err(|error| failed(&error))? {
+        while let Some(event) = reader.try_next().map_err(failed)? {
             let text = String::from_utf8_lossy(event.payload()).into_owned();
             found.push(serde_json::from_slice(event.payload()).unwrap_or(Value::String(text)));
         }
         if found.len() != expected.len() || !found.iter().zip(expected).all(|(found, it)| is_same(found, it))
         {
             let texts = |values: &[Value]| values.iter().map(Value::to_string).collect();
-            let (expected, found) = (texts(expected), texts(&found));
+            let expected = texts(expected);
+            let found = texts(&found);
             differences.push(Difference { stage: stage.clone(), is_about_refusals: false, expected, found });
         }
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(|error| failed(&error))?;
+    Ok(differences)
+}
+
+fn compare_refusals(
+    pipeline: &Pipeline,
+    example: &Example,
+    receipts: &[Receipt],
+) -> Result<Vec<Difference>, Problem> {
+    let mut differences = Vec::new();
+    let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(failed)?;
     for (stage, expected) in &example.refuses {
         let mut found = Vec::new();
-        for receipt in &receipts {
-            match runtime.block_on(pipeline.outcome(receipt, stage)).map_err(|error| failed(&error))? {
+        for receipt in receipts {
+            match runtime.block_on(pipeline.outcome(receipt, stage)).map_err(failed)? {
                 Outcome::Rejected(reason) | Outcome::Dead(reason) => found.push(reason),
                 _ => {}
             }

@@ -40,20 +40,7 @@ impl Flow {
         custom: &Registry,
         pure: &BTreeMap<String, PureStage>,
     ) -> Result<Self, Vec<Problem>> {
-        let text = match (&definition.flow, definition.stages.len()) {
-            (Some(flow), _) => flow.clone(),
-            (None, 0) => format!("< {JOURNAL} >"),
-            (None, 1) => {
-                format!("< {JOURNAL} -> {} >", definition.stages.keys().next().expect("there is one"))
-            }
-            (None, _) => {
-                let names: Vec<_> = definition.stages.keys().map(String::as_str).collect();
-                let help = format!("add it, as in `flow = \"< {JOURNAL} -> {} >\"`", names.join(" -> "));
-                return Err(vec![
-                    Problem::new("the order of the stages is missing").at("/stages").help(help),
-                ]);
-            }
-        };
+        let text = flow_text(definition).map_err(|problem| vec![problem])?;
         let graph = parse(&text).map_err(|findings| {
             findings.iter().map(|finding| from_finding(finding, &Graph::new(), &text)).collect::<Vec<_>>()
         })?;
@@ -97,7 +84,7 @@ impl Flow {
                 before.filter(|before| *before != JOURNAL).map(|before| format!("< {before} -> {name} >")),
             );
         }
-        (!chains.is_empty()).then(|| chains.join(" "))
+        if chains.is_empty() { None } else { Some(chains.join(" ")) }
     }
 
     /// Returns the names of the stages that this one waits for directly.
@@ -115,6 +102,22 @@ impl Flow {
     }
 }
 
+/// Returns the definition's flow. Up to one stage needs none.
+fn flow_text(definition: &Definition) -> Result<String, Problem> {
+    if let Some(flow) = &definition.flow {
+        return Ok(flow.clone());
+    }
+    let names: Vec<_> = definition.stages.keys().map(String::as_str).collect();
+    match names[..] {
+        [] => Ok(format!("< {JOURNAL} >")),
+        [only] => Ok(format!("< {JOURNAL} -> {only} >")),
+        _ => {
+            let help = format!("add it, as in `flow = \"< {JOURNAL} -> {} >\"`", names.join(" -> "));
+            Err(Problem::new("the order of the stages is missing").at("/stages").help(help))
+        }
+    }
+}
+
 /// Returns the offset of the first mention of a stage in the flow.
 fn place_of(text: &str, name: &str) -> usize {
     let chains = parse_chains(text).unwrap_or_default();
@@ -124,7 +127,8 @@ fn place_of(text: &str, name: &str) -> usize {
 
 /// Finds names in the flow that match no stage, and stages that are missing from the flow.
 fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Registry) -> Vec<Problem> {
-    let (mut problems, mut meant) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut meant = Vec::new();
     let in_flow = |name, message| Problem::new(message).at("/flow").offset(place_of(text, name));
     for stage in graph.stages() {
         let name = graph.name(stage);

@@ -67,7 +67,8 @@ impl StageKinds {
     #[must_use]
     pub(crate) fn apart(&self) -> Self {
         let mut kinds = self.clone();
-        (kinds.stages.neighbours, kinds.services) = (Arc::default(), Services::default());
+        kinds.stages.neighbours = Arc::default();
+        kinds.services = Services::default();
         kinds.stages.crashes = Arc::default();
         kinds.idle = None;
         kinds

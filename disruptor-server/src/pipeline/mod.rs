@@ -4,21 +4,27 @@
 //! |---|---|
 //! | `definition` | the limits of a pipeline's own settings |
 //! | `flow` | the order of the stages, read from the arrow language and checked |
+//! | `plan` | validates a definition, and derives the options of its stream |
+//! | `change` | the backlogs of stages when a definition changes |
+//! | `control` | starts and stops the pipeline, and remembers an operator's choice |
 //! | `kinds` | what definitions can use |
 //! | `running`, `runner` | starts and stops the stages, and gives a stage a thread while it has work |
 //! | `worker` | the task of a stage: batches, retries, positions |
 //! | `examples` | tries the examples of a definition |
 //! | `stored` | the definition in the pipeline's directory |
 //! | `removal` | removes the files of a deleted pipeline |
+//! | `groups` | the status of consumer groups |
 //! | `topology` | the order as data and as drawings |
 //! | `released` | the functions that take or return frozen views |
 
 mod change;
+mod control;
 mod definition;
 mod examples;
 mod flow;
 pub(crate) mod groups;
 mod kinds;
+mod plan;
 mod released;
 mod removal;
 mod runner;
@@ -34,18 +40,19 @@ use std::time::Duration;
 
 use disruptor_api::{self as api, build};
 pub use disruptor_api::{Consistency, Example, Producers, Secret, Topology, TopologyStage};
-use disruptor_engine::config::Keep;
 pub use disruptor_engine::config::Problem;
 use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
 use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream, system};
 
+pub(crate) use control::{STAGES_NOTE, STOPPED};
 pub(crate) use definition::problems as own_problems;
 pub(crate) use examples::run_examples;
 pub use examples::{Difference, ExampleResult};
+use flow::JOURNAL;
 pub(crate) use flow::as_local;
-use flow::{Flow, JOURNAL};
 pub use kinds::StageKinds;
+use plan::Plan;
 pub use released::try_examples;
 pub(crate) use removal::{remove_directory, remove_leftovers};
 use running::Stages;
@@ -60,27 +67,21 @@ pub use crate::released::{
     StdinInput, TcpInput,
 };
 use crate::services::{self, Link, ServiceHost};
+use crate::stages::Membership;
 use crate::stages::crashes::PipelineCrashes;
 pub use crate::stages::reader::Reader;
-use crate::stages::view::{Passage, PureStage, View};
-use crate::stages::{self, Membership};
+use crate::stages::view::{Passage, View};
 pub use crate::stages::{Allowed, Stage, Verdict, replayed};
 pub(crate) use crate::stages::{Delivery, Relay, check_together, targets};
-use crate::util::lock;
 
 /// The file in a pipeline's directory that has its definition.
 const DEFINITION: &str = "pipeline.json";
 
 /// The help of a problem that is caused by damage in the pipeline's stream.
-pub(crate) const DAMAGE_HELP: &str = "check the disk";
+const DAMAGE_HELP: &str = "check the disk";
 
 /// The directory of a pipeline's stream.
 pub(crate) const STREAM: &str = "stream";
-
-/// The name of the note that records whether an operator has stopped the stages, and the note's value when
-/// they are stopped.
-pub(crate) const STAGES_NOTE: &str = "stages";
-pub(crate) const STOPPED: &[u8] = b"stopped";
 
 /// A durable stream with its stages. Each stage runs on its own thread, unless the pipeline is idle.
 #[derive(Debug)]
@@ -104,68 +105,6 @@ pub struct Pipeline {
     link: Option<Link>,
     /// Lets other pipelines publish to this one.
     _membership: Membership,
-}
-
-/// The validated stages of a definition.
-#[derive(Clone, Debug)]
-struct Plan {
-    flow: Flow,
-    /// All filters and maps.
-    pure: BTreeMap<String, PureStage>,
-}
-
-impl Plan {
-    fn new(definition: &api::Definition, kinds: &StageKinds) -> Result<Self, Vec<api::Problem>> {
-        let mut problems = definition::problems(definition);
-        problems.extend(kinds.services.problems(definition, &stages::targets(definition)));
-        for (name, input) in &definition.inputs {
-            let place = format!("/inputs/{name}");
-            problems.extend(
-                crate::inputs::check(input, name, &kinds.sources)
-                    .into_iter()
-                    .map(|problem| problem.within(&place)),
-            );
-        }
-        let (wrong, pure) = stages::check(definition, &kinds.stages);
-        problems.extend(wrong);
-        match Flow::read(definition, &kinds.stages.custom, &pure) {
-            Ok(flow) => {
-                problems.extend(example_problems(definition, &flow));
-                if problems.is_empty() { Ok(Self { flow, pure }) } else { Err(problems) }
-            }
-            Err(wrong) => {
-                problems.extend(wrong);
-                Err(problems)
-            }
-        }
-    }
-
-    /// `has_this_size` is true if the pipeline already exists with the queue size in this definition.
-    fn stream_options(
-        &self,
-        definition: &api::Definition,
-        kinds: &StageKinds,
-        has_this_size: bool,
-    ) -> Result<Options, Vec<api::Problem>> {
-        let mut options = stream_options(definition, &self.flow);
-        if let Some(host) =
-            kinds.services.owner_of(&definition.name).filter(|_| !services::is_log(definition))
-        {
-            options = host.outputs_options(options);
-        }
-        // A service's streams never go idle, because the service keeps its publishers and its threads anyway.
-        let policy = kinds.idle.clone().filter(|_| definition.service.is_none());
-        let (options, name) = (policy.into_iter().fold(options, Options::idle), definition.name.as_str());
-        crate::memory::attach(options, kinds.memory().account(name), has_this_size.then_some(name))
-            .map_err(|problem| vec![problem])
-    }
-
-    /// Returns the filters and maps upstream of a stage. With `with_itself`, the stage is included if it is a
-    /// filter or a map.
-    fn view(&self, stage: &str, with_itself: bool) -> View {
-        let names = self.flow.before(stage).chain(with_itself.then_some(stage));
-        View::new(names.filter_map(|name| self.pure.get(name).cloned()).collect())
-    }
 }
 
 impl Pipeline {
@@ -199,13 +138,15 @@ impl Pipeline {
         })?;
         let rolled_back = stream.rolled_back();
         if !rolled_back.is_empty() {
-            let (name, end, names) = (&definition.name, stream.committed(), rolled_back.join(", "));
+            let name = &definition.name;
+            let end = stream.committed();
+            let names = rolled_back.join(", ");
             crate::util::log(format_args!(
                 "pipeline `{name}`: its journal ends before event {end}, so these consumers were rolled \
                  back: {names}"
             ));
         }
-        let pipeline = Self::assemble(directory, (definition, plan), stored, kinds, stream)?;
+        let pipeline = Self::assemble(directory, definition, plan, stored, kinds, stream)?;
         pipeline.resume();
         Ok(pipeline)
     }
@@ -218,13 +159,14 @@ impl Pipeline {
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
         let plan = Plan::new(&definition, kinds)?;
-        Self::assemble(directory, (definition, plan), read_definition(directory).ok(), kinds, stream)
+        Self::assemble(directory, definition, plan, read_definition(directory).ok(), kinds, stream)
     }
 
     /// `before` is the definition that is currently stored in the directory.
     fn assemble(
         directory: &Path,
-        (definition, plan): (api::Definition, Plan),
+        definition: api::Definition,
+        plan: Plan,
         before: Option<api::Definition>,
         kinds: &StageKinds,
         stream: Stream,
@@ -255,7 +197,10 @@ impl Pipeline {
         // Attach the service only if the directory has the pipeline's name. A copy under another name, such
         // as a backup inside the data directory, must not become the service's log.
         let is_original = directory.file_name().is_some_and(|name| *name == *definition.name);
-        let host = definition.service.as_ref().filter(|_| is_original).and_then(|it| kinds.services.get(it));
+        let host = match &definition.service {
+            Some(service) if is_original => kinds.services.get(service),
+            _ => None,
+        };
         Ok(Self {
             link: host.map(|host| host.link(&definition, stream.clone(), crashes.isolation())),
             inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),
@@ -398,16 +343,7 @@ impl Pipeline {
         let unavailable = self.stream.unavailable();
         let state = match &unavailable {
             Some(_) => api::PipelineState::Unavailable,
-            // If the stages don't run on this server, as on a standby, the stored note says whether an
-            // operator has stopped them.
-            None if self
-                .stages
-                .is_stopped()
-                .filter(|_| self.runs_stages())
-                .unwrap_or_else(|| self.is_stop_saved()) =>
-            {
-                api::PipelineState::Stopped
-            }
+            None if self.is_stopped() => api::PipelineState::Stopped,
             None => api::PipelineState::Running,
         };
         let mut status = build!(api::PipelineStatus {
@@ -418,9 +354,15 @@ impl Pipeline {
             inputs: self.inputs.status(),
             groups: groups::statuses(&self.stream),
             problem: unavailable,
-            outputs_of: self.definition.service.clone().filter(|_| !services::is_log(&self.definition)),
+            outputs_of: if services::is_log(&self.definition) {
+                None
+            } else {
+                self.definition.service.clone()
+            },
         });
-        self.service().inspect(|service| service.complete(&mut status, &self.stream));
+        if let Some(service) = self.service() {
+            service.complete(&mut status, &self.stream);
+        }
         status
     }
 
@@ -438,95 +380,6 @@ impl Pipeline {
         }
     }
 
-    /// Starts any stages that aren't running. [`new`](Self::new) already starts the stages.
-    pub fn start(&self) {
-        self.inputs.start(&self.stream);
-        self.stages.start(&self.stream);
-    }
-
-    /// Stops all stages, and waits up to `limit` for them to finish. Clients can still publish and read.
-    /// Returns the names of the stages that are still handling an event.
-    pub fn stop(&self, limit: Duration) -> Vec<String> {
-        self.stages.stop(limit)
-    }
-
-    /// Starts the inputs. Also starts the stages, unless an operator has stopped them.
-    pub(crate) fn resume(&self) {
-        let _switch = lock(&self.switch);
-        self.link.iter().for_each(Link::lead);
-        self.inputs.start(&self.stream);
-        if !self.runs_stages() {
-            return;
-        }
-        match self.read_stop_note() {
-            Ok(true) => {}
-            Ok(false) => self.stages.start(&self.stream),
-            Err(error) => self.stages.fail_start(&self.stream, &system::explain(&error)),
-        }
-    }
-
-    /// Starts the stages whose start has failed, as on a full disk. A stage that runs retries by itself.
-    pub(crate) fn retry_failed_starts(&self) {
-        if !self.stages.await_retry() {
-            return;
-        }
-        // An operator's command may hold the lock for long, and the next round comes soon.
-        let Ok(_switch) = self.switch.try_lock() else { return };
-        match self.read_stop_note() {
-            Ok(true) => drop(self.stages.stop(Duration::ZERO)),
-            Ok(false) => self.stages.retry_starts(&self.stream),
-            // The stages' status names this error already.
-            Err(_) => {}
-        }
-    }
-
-    /// Returns false for a service's outputs while another server leads the service.
-    pub(crate) fn runs_stages(&self) -> bool {
-        self.link.as_ref().is_none_or(Link::runs_stages)
-    }
-
-    /// Starts the stages on an operator's request. The choice persists across restarts and failovers.
-    pub(crate) fn start_and_save(&self) -> Result<(), Error> {
-        let _switch = lock(&self.switch);
-        if self.is_stop_saved() {
-            self.stream.save_note(STAGES_NOTE, b"running")?;
-        }
-        self.crashes.release();
-        self.start();
-        Ok(())
-    }
-
-    /// Stops the stages on an operator's request. The choice persists across restarts and failovers. The
-    /// stages stop on this server even if the choice can't be saved, because the stages may be what is
-    /// filling the disk.
-    pub(crate) fn stop_and_save(&self, limit: Duration) -> Result<Vec<String>, Error> {
-        let _switch = lock(&self.switch);
-        let saved = self.stream.save_note(STAGES_NOTE, STOPPED);
-        let busy = self.stop(limit);
-        saved.map(|()| busy)
-    }
-
-    fn is_stop_saved(&self) -> bool {
-        self.read_stop_note().unwrap_or(true)
-    }
-
-    /// Returns whether an operator has stopped the stages. A damaged note counts as a stop. This raises an alert,
-    /// and starting the stages overwrites the note.
-    fn read_stop_note(&self) -> Result<bool, Error> {
-        match self.stream.note(STAGES_NOTE) {
-            Ok(note) => Ok(note.as_deref() == Some(STOPPED)),
-            Err(Error::Damaged { .. }) => Ok(true),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Stops the inputs permanently, before the stream is closed or another server takes it over. A service
-    /// that owns the pipeline also stops.
-    pub(crate) fn stop_inputs(&self) {
-        self.link.iter().for_each(Link::release);
-        self.inputs.stop();
-    }
-
     /// Removes the pipeline with all its events. A stuck stage doesn't prevent that.
     pub(crate) fn remove(&self) -> Result<(), api::Problem> {
         self.inputs.stop();
@@ -534,6 +387,11 @@ impl Pipeline {
         self.stream.clone().close();
         remove_directory(&self.directory)
     }
+}
+
+/// Whether a pipeline didn't open because its stream is damaged. A problem has only its help to say so.
+pub(crate) fn is_damage(problem: &api::Problem) -> bool {
+    problem.help.as_deref() == Some(DAMAGE_HELP)
 }
 
 fn failed(error: &dyn std::fmt::Display) -> Vec<api::Problem> {
@@ -545,38 +403,4 @@ impl Drop for Pipeline {
     fn drop(&mut self) {
         self.stages.stop(Duration::ZERO);
     }
-}
-
-/// Finds stages in the examples that the pipeline doesn't have.
-fn example_problems(definition: &api::Definition, flow: &Flow) -> Vec<api::Problem> {
-    let mut problems = Vec::new();
-    for (index, example) in definition.examples.iter().enumerate() {
-        let passes = example.passes.keys().map(|stage| (stage, "passes"));
-        for (stage, key) in passes.chain(example.refuses.keys().map(|stage| (stage, "refuses"))) {
-            if stage == JOURNAL || flow.names().any(|name| name == stage) {
-                continue;
-            }
-            let names: Vec<_> = flow.names().map(|name| format!("`{name}`")).collect();
-            let problem = api::Problem::new(format!("there is no stage `{}`", stage.escape_debug()));
-            let help = format!("the stages are {}", names.join(", "));
-            problems.push(problem.at(format!("/examples/{index}/{key}/{stage}")).help(help));
-        }
-    }
-    problems
-}
-
-fn stream_options(definition: &api::Definition, flow: &Flow) -> Options {
-    let mut options = Options::new()
-        .ring(definition.size.unwrap_or(definition::SIZE))
-        .wait(definition.wait_strategy.unwrap_or_default().into());
-    if let Some(keep) = definition.retention {
-        options = options.keep(Keep::from(keep).0);
-    }
-    if let Some(size) = definition.max_event {
-        options = options.max_event(size.0 as usize);
-    }
-    if let Some(order) = flow.consumers() {
-        options = options.order(order);
-    }
-    options
 }

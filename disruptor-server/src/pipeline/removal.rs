@@ -3,26 +3,21 @@
 //! A pipeline is deleted once its directory is renamed, which needs no file descriptor. Removing the files may
 //! fail for a while after that, for example at the limit of open files.
 
-use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, thread};
+use std::{fs, io, thread};
 
 use disruptor_api::Problem;
 use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{files, system};
 
 use super::DEFINITION;
-use crate::util::log;
+use crate::util::{if_there, log};
 
 const EXTENSION: &str = "deleted";
 
 /// The attempts span about a minute. After that, the server's next start removes the files.
 const MAX_ATTEMPTS: usize = 16;
-
-fn if_there(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
 
 /// Removes the directory of a deleted pipeline, if the directory exists.
 pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {

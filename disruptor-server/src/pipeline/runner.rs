@@ -57,7 +57,10 @@ impl Runner {
         }
         let runner = Arc::clone(&self);
         match (thread::Builder::new().name(self.name.clone()).spawn(move || runner.run()), &self.policy) {
-            (Ok(_), _) => (state.has_thread, state.retry) = (true, None),
+            (Ok(_), _) => {
+                state.has_thread = true;
+                state.retry = None;
+            }
             (Err(error), None) => return Err(error),
             (Err(error), Some(policy)) => {
                 self.progress.set_error(system::explain(&format_args!("cannot start a thread: {error}")));

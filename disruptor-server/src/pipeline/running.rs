@@ -12,9 +12,10 @@ use disruptor_engine::supervise::{AgentState, Counts, Parking, Progress, Status}
 use disruptor_engine::{BoxError, Start, Stopper, Stream, system};
 
 use super::flow::{JOURNAL, REPLICATE};
+use super::kinds::StageKinds;
+use super::plan::Plan;
 use super::runner::Runner;
 use super::worker::Worker;
-use super::{Plan, StageKinds};
 use crate::stages::crashes::PipelineCrashes;
 use crate::stages::handler::Recipe;
 use crate::stages::lease::Lease;
@@ -81,7 +82,9 @@ impl Stage {
     fn start(&self, stream: &Stream) {
         let mut running = lock(&self.running);
         if running.is_alive {
-            running.stopper.iter().for_each(Stopper::resume);
+            if let Some(stopper) = &running.stopper {
+                stopper.resume();
+            }
             return;
         }
         *running = self.spawn_or_report(stream);
@@ -102,11 +105,15 @@ impl Stage {
 
     fn spawn(&self, stream: &Stream) -> Result<Running, BoxError> {
         let consumer = stream.named(&self.name, Start::First)?;
-        let (stopper, progress) = (consumer.stopper(), Arc::new(Progress::new(&self.name)));
-        let guarded = (consumer, self.crashes.guard(&self.name, stream.committed()));
-        let (recipe, view, lease) = (self.recipe.clone(), self.view.clone(), self.lease.clone());
-        let supervisor = Worker::supervised(&self.name, recipe, view, lease, guarded, &progress);
-        let (mut supervisor, mut parking) = (Some(supervisor), Parking::default());
+        let stopper = consumer.stopper();
+        let progress = Arc::new(Progress::new(&self.name));
+        let guard = self.crashes.guard(&self.name, stream.committed());
+        let recipe = self.recipe.clone();
+        let view = self.view.clone();
+        let lease = self.lease.clone();
+        let supervisor = Worker::supervised(&self.name, recipe, view, lease, consumer, guard, &progress);
+        let mut supervisor = Some(supervisor);
+        let mut parking = Parking::default();
         let shared = Arc::clone(&self.running);
         let job = move |waker: &Waker| {
             while let Some(own) = &mut supervisor {
@@ -160,7 +167,9 @@ impl Stages {
     }
 
     pub(super) fn start(&self, stream: &Stream) {
-        self.stages.iter().for_each(|stage| stage.start(stream));
+        for stage in &self.stages {
+            stage.start(stream);
+        }
     }
 
     /// Records why the stages that aren't running can't start yet.
@@ -178,13 +187,17 @@ impl Stages {
     }
 
     pub(super) fn retry_starts(&self, stream: &Stream) {
-        self.stages.iter().for_each(|stage| stage.retry_start(stream));
+        for stage in &self.stages {
+            stage.retry_start(stream);
+        }
     }
 
     /// Stops all stages, and returns the names of the stages that are still busy after `limit`.
     pub(super) fn stop(&self, limit: Duration) -> Vec<String> {
         for stage in &self.stages {
-            lock(&stage.running).stopper.iter().for_each(Stopper::stop);
+            if let Some(stopper) = &lock(&stage.running).stopper {
+                stopper.stop();
+            }
         }
         let deadline = Instant::now() + limit;
         loop {
@@ -212,7 +225,8 @@ impl Stages {
     }
 
     pub(super) fn status(&self, stream: &Stream) -> Vec<StageStatus> {
-        let (statuses, consumers) = (self.supervised(stream), stream.consumers());
+        let statuses = self.supervised(stream);
+        let consumers = stream.consumers();
         let committed = stream.committed().unsigned_abs();
         let position = |name: &String| {
             let consumer = consumers.iter().find(|consumer| consumer.name == *name);

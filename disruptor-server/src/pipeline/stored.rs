@@ -43,7 +43,8 @@ pub(crate) fn defined_micros(directory: &Path) -> Option<u64> {
 
 pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -> io::Result<()> {
     // The definition contains secrets, so only the owner may read the file.
-    let (path, mode) = (directory.join(DEFINITION), 0o600);
+    let path = directory.join(DEFINITION);
+    let mode = 0o600;
     let sealed = files::seal(stages::to_stored(definition)?.as_bytes());
     let metadata = fs::metadata(&path).ok();
     let stored = fs::read(&path).unwrap_or_default();
@@ -52,7 +53,9 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
     if !has_mode || stored != sealed {
         files::replace_with_mode(&path, &sealed, mode)?;
         // Backups take the file's time for that of the definition, which a new seal doesn't change.
-        if let Some(old) = metadata.filter(|_| stored.trim_ascii_end() == sealed.trim_ascii_end()) {
+        if let Some(old) = metadata
+            && stored.trim_ascii_end() == sealed.trim_ascii_end()
+        {
             fs::File::open(&path)?.set_modified(old.modified()?)?;
         }
     }
@@ -77,7 +80,9 @@ impl Pipeline {
             write_definition(&self.directory, &self.definition)?;
         }
         export_positions(&self.directory, &self.definition, &self.stream)?;
-        let path = self.directory.join(DEFINITION);
-        Ok(is_damaged.then(|| format!("{} was damaged, and is rewritten", path.display())))
+        if !is_damaged {
+            return Ok(None);
+        }
+        Ok(Some(format!("{} was damaged, and is rewritten", self.directory.join(DEFINITION).display())))
     }
 }

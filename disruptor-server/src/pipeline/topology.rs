@@ -3,7 +3,7 @@
 use disruptor_api::{Definition, Producers, Topology, TopologyStage};
 use disruptor_topology::{Drawing, Producers as DrawnProducers};
 
-use super::definition::SIZE;
+use super::definition::DEFAULT_QUEUE_SLOTS;
 use super::flow::{Flow, JOURNAL};
 use crate::stages::kind_name;
 
@@ -12,7 +12,7 @@ pub(super) fn topology(definition: &Definition, flow: &Flow) -> Topology {
         Producers::Multi => DrawnProducers::Multi,
         Producers::Single => DrawnProducers::Single,
     };
-    let size = definition.size.unwrap_or(SIZE);
+    let size = definition.size.unwrap_or(DEFAULT_QUEUE_SLOTS);
     let drawing = Drawing::from_plan(&flow.graph, &flow.plan).order_only().of_pipeline(
         &definition.name,
         size,

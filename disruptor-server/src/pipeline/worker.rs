@@ -38,14 +38,22 @@ struct Stage {
     /// The filters and maps upstream of this stage.
     view: View,
     progress: Arc<Progress>,
-    /// When the first event of the batch was published, and how many events the batch has.
-    batch: Option<(SystemTime, u64)>,
+    /// `None` until the batch has an event that isn't replayed.
+    batch: Option<Batch>,
     /// The size of the handler's copies of the batch's events.
     batch_bytes: usize,
     /// Covers the handler's buffers. A busy stage keeps the buffers from one batch to the next.
     memory: Reservation,
     /// The spans of the batch's events, if tracing is enabled.
     spans: Vec<Span>,
+}
+
+/// What the latency of a batch is measured from.
+#[derive(Clone, Copy)]
+struct Batch {
+    /// When the first event was published.
+    published: SystemTime,
+    events: u64,
 }
 
 /// Makes a view charge its memory to a stage's account, and obey the stage's stop requests.
@@ -61,11 +69,13 @@ impl Worker {
         recipe: Recipe,
         mut view: View,
         lease: Lease,
-        (consumer, guard): (Consumer, CrashGuard),
+        consumer: Consumer,
+        guard: CrashGuard,
         progress: &Arc<Progress>,
     ) -> Supervisor<Self> {
         let retry = recipe.retry();
-        let (memory, stopper) = (consumer.memory().empty(Use::Stages), consumer.stopper());
+        let memory = consumer.memory().empty(Use::Stages);
+        let stopper = consumer.stopper();
         limit(&mut view, &memory, &stopper);
         let stage = Stage {
             name: name.to_owned(),
@@ -98,7 +108,8 @@ impl Stage {
                 return Err(self.upstream_failure(&event, stage, &reason, is_replay));
             }
             Passage::TooLarge(stage, reason) => {
-                let (stage, sequence) = (self.view.name(stage), event.sequence);
+                let stage = self.view.name(stage);
+                let sequence = event.sequence;
                 return Err(Failure::Halt(format!(
                     "`{stage}` can't be applied to event {sequence}: {reason}"
                 )));
@@ -115,7 +126,9 @@ impl Stage {
         );
         let handler = self.handler.as_mut().expect(STARTED);
         if self.view.has_maps() {
-            handler.views().iter_mut().for_each(|view| view.set_published_bytes(event.payload().len()));
+            for view in handler.views() {
+                view.set_published_bytes(event.payload().len());
+            }
         }
         let taken = span.in_scope(|| handler.take(&self.view.see(event)));
         self.view.free_large_result();
@@ -155,7 +168,9 @@ impl Stage {
     /// Frees the handler's buffers if they are large. The batch must have ended.
     fn release(&mut self) {
         if self.memory.bytes() > 0 {
-            self.handler.iter_mut().for_each(|handler| handler.release());
+            if let Some(handler) = &mut self.handler {
+                handler.release();
+            }
             self.memory.resize(0);
         }
     }
@@ -165,14 +180,18 @@ impl Stage {
         let finished = handler.finish().map(|()| handler.refused());
         // A span's end time is the last time it was exited. Most of the work for an event happens in
         // `finish`, so enter and exit each span once more.
-        self.spans.drain(..).for_each(|span| span.in_scope(|| ()));
+        for span in self.spans.drain(..) {
+            span.in_scope(|| ());
+        }
         // Release the memory after a failure, or if other stages are waiting for memory. But keep it if the
         // batch was empty, because it was then reserved for the next event.
         let has_memory = self.memory.bytes() > 0 && self.batch_bytes > 0;
         if has_memory && (finished.is_err() || self.memory.account().is_contended(Use::Stages)) {
             self.release();
         }
-        if let Some((published, events)) = self.batch.filter(|_| finished.is_ok()) {
+        if finished.is_ok()
+            && let Some(Batch { published, events }) = self.batch
+        {
             // If the clock was set back, record a latency of zero.
             self.progress.measure(published.elapsed().unwrap_or_default(), events);
         }
@@ -201,10 +220,13 @@ impl Task for Worker {
         guard.perform(Activity::Start, stopper, || {
             // Drop the old handler first, because it may hold resources that the new handler needs.
             stage.handler = None;
-            let (progress, account) = (Arc::clone(&stage.progress), stage.memory.account().clone());
+            let progress = Arc::clone(&stage.progress);
+            let account = stage.memory.account().clone();
             let link = Link { stopper: stopper.clone(), progress, account };
             let handler = stage.handler.insert((stage.recipe.make)(link)?);
-            handler.views().iter_mut().for_each(|view| limit(view, &stage.memory, stopper));
+            for view in handler.views() {
+                limit(view, &stage.memory, stopper);
+            }
             *has_state = handler.has_state();
             Ok(*has_state)
         })
@@ -232,7 +254,8 @@ impl Task for Worker {
 
     fn begin(&mut self) -> Result<Plan, Failure> {
         let stage = &mut self.stage;
-        (stage.batch, stage.batch_bytes) = (None, 0);
+        stage.batch = None;
+        stage.batch_bytes = 0;
         stage.spans.clear();
         let handler = stage.handler.as_mut().expect(STARTED);
         handler.begin();
@@ -249,7 +272,9 @@ impl Task for Worker {
             Err(_) => stage.release(),
             Ok(Taken::Deferred) => {}
             Ok(_) if is_replay => {}
-            Ok(_) => stage.batch.get_or_insert_with(|| (event.time(), 0)).1 += 1,
+            Ok(_) => {
+                stage.batch.get_or_insert_with(|| Batch { published: event.time(), events: 0 }).events += 1
+            }
         }
         taken
     }
@@ -292,7 +317,9 @@ impl Task for Worker {
     }
 
     fn stored(&mut self, _: Sequence) {
-        self.stage.handler.iter_mut().for_each(|handler| handler.stored());
+        if let Some(handler) = &mut self.stage.handler {
+            handler.stored();
+        }
         // Free large buffers here. This method runs soon after a stage's last event, so an idle stage doesn't
         // keep them.
         self.stage.release();

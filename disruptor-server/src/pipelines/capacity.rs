@@ -23,6 +23,21 @@ const THREADS_PER_ACTIVE: usize = 6;
 /// page for each. The queue and the buffers need a few more.
 const MAPPINGS_PER_ACTIVE: usize = 4 * THREADS_PER_ACTIVE + 4;
 
+/// How many pipelines may be active under one OS limit.
+struct Allowance {
+    limit: Limit,
+    value: usize,
+    active: usize,
+}
+
+impl Allowance {
+    /// Of the limit's `value`, `used` is taken already, and each active pipeline needs `each`.
+    fn new(limit: Limit, value: usize, used: usize, each: usize) -> Self {
+        let for_active = value.saturating_sub(used) / 4 * 3;
+        Self { limit, value, active: (for_active / each).max(1) }
+    }
+}
+
 /// The OS limits, and the number of files reserved for the open pipelines.
 #[derive(Debug)]
 pub(super) struct Capacity {
@@ -37,10 +52,13 @@ impl Capacity {
     pub(super) fn claim() -> Self {
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         // Fall back to smaller values, because macOS reports no hard limit but still rejects large values.
-        let wanted = [maximum, Some(1 << 20), Some(10_240)].into_iter().flatten();
-        let mut higher = wanted.filter(|wanted| current.is_some_and(|current| current < *wanted));
-        // If every attempt fails, the server works within the current limit.
-        higher.any(|wanted| setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).is_ok());
+        for wanted in [maximum, Some(1 << 20), Some(10_240)].into_iter().flatten() {
+            let is_higher = current.is_some_and(|current| current < wanted);
+            // If every attempt fails, the server works within the current limit.
+            if is_higher && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).is_ok() {
+                break;
+            }
+        }
         Self {
             threads: Limit::Threads.value(),
             mappings: Limit::Mappings.value(),
@@ -66,7 +84,8 @@ impl Capacity {
     /// `old` is the definition that `new` replaces.
     pub(super) fn check(&self, new: &Definition, old: Option<&Definition>) -> Result<(), Problem> {
         let Some(files) = max_files() else { return Ok(()) };
-        let (needed, reserved) = (idle_files(new).saturating_sub(old.map_or(0, idle_files)), self.reserved());
+        let needed = idle_files(new).saturating_sub(old.map_or(0, idle_files));
+        let reserved = self.reserved();
         if needed == 0 || reserved + needed + (files / 16).clamp(32, 512) <= files {
             return Ok(());
         }
@@ -80,30 +99,28 @@ impl Capacity {
     /// Limits the active pipelines to three quarters of the scarcest resource. The rest is for connections,
     /// inputs and replicated pipelines.
     pub(super) fn apply(&self, policy: &IdlePolicy) {
-        if let Some((active, value, limit)) = self.max_active() {
-            let (name, advice) = (limit.name(), limit.advice());
+        if let Some(Allowance { limit, value, active }) = self.scarcest() {
+            let name = limit.name();
+            let advice = limit.advice();
             let reason = format!("the limit of {value} {name} allows only {active} busy pipelines at a time");
             policy.limit_active(active, format!("{reason}: {advice}, and restart the server"));
         }
     }
 
-    /// Returns how many pipelines may be active, together with the value and kind of the OS limit that
-    /// determines this number.
-    fn max_active(&self) -> Option<(usize, usize, Limit)> {
-        let limits = [
-            (Limit::Files, max_files(), self.reserved(), FILES_PER_ACTIVE),
-            (Limit::Threads, self.threads, 0, THREADS_PER_ACTIVE),
-            (Limit::Mappings, self.mappings, 0, MAPPINGS_PER_ACTIVE),
+    /// Returns the OS limit that allows the fewest active pipelines.
+    fn scarcest(&self) -> Option<Allowance> {
+        let allowances = [
+            max_files().map(|files| Allowance::new(Limit::Files, files, self.reserved(), FILES_PER_ACTIVE)),
+            self.threads.map(|threads| Allowance::new(Limit::Threads, threads, 0, THREADS_PER_ACTIVE)),
+            self.mappings.map(|mappings| Allowance::new(Limit::Mappings, mappings, 0, MAPPINGS_PER_ACTIVE)),
         ];
-        let allowed = limits.into_iter().filter_map(|(limit, value, used, each)| {
-            Some(((value?.saturating_sub(used) / 4 * 3 / each).max(1), value?, limit))
-        });
-        allowed.min_by_key(|(active, ..)| *active)
+        allowances.into_iter().flatten().min_by_key(|allowance| allowance.active)
     }
 
     /// Returns how many connections can be opened with the file descriptors that pipelines don't need.
     pub(super) fn max_connections(&self) -> usize {
-        let (Some(files), Some((active, ..))) = (max_files(), self.max_active()) else { return usize::MAX };
+        let Some(files) = max_files() else { return usize::MAX };
+        let Some(Allowance { active, .. }) = self.scarcest() else { return usize::MAX };
         // No more than `2 * reserved` streams can be active, because each pipeline reserves at least one file
         // and has two streams: its events and its dead letters.
         let reserved = self.reserved();

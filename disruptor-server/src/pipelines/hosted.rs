@@ -53,7 +53,11 @@ impl Hosted {
         // The stream's idle hook gets only a weak reference. A strong one would form a cycle, because each
         // publisher refers to the stream.
         let kept = Arc::downgrade(&publishers);
-        pipeline.stream().on_idle(move || kept.upgrade().iter().for_each(|kept| *lock(kept) = Vec::new()));
+        pipeline.stream().on_idle(move || {
+            if let Some(kept) = kept.upgrade() {
+                *lock(&kept) = Vec::new();
+            }
+        });
         Self {
             settled: Settled::new(pipeline.stream()),
             pipeline,
@@ -127,7 +131,8 @@ impl Hosted {
         &self,
         mut publish: impl FnMut(&mut Publisher) -> Result<Receipt, PublishError>,
     ) -> Result<Receipt, PublishError> {
-        let (stream, deadline) = (self.pipeline.stream(), Instant::now() + FULL_TIMEOUT);
+        let stream = self.pipeline.stream();
+        let deadline = Instant::now() + FULL_TIMEOUT;
         while Instant::now() < deadline {
             let room = stream.room();
             match self.with_publisher(&mut publish) {
@@ -180,7 +185,7 @@ impl Hosted {
         let time = tokio::task::block_in_place(|| {
             let mut consumer = stream.consumer(Start::At(sequence));
             let event = consumer.try_next().ok()??;
-            (event.sequence == sequence).then(|| event.time())
+            if event.sequence == sequence { Some(event.time()) } else { None }
         })?;
         *lock(&self.last_time) = Some((sequence, time));
         Some(time)

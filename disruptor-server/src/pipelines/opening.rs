@@ -2,19 +2,27 @@
 //!
 //! Background threads open the pipelines in the order of their names. A request for a pipeline that isn't
 //! open yet opens that pipeline itself, so clients can't tell whether the server is still starting.
+//!
+//! A name is first *waiting*, then *claimed* by the one thread that opens it, and then neither. It is never
+//! both, so no pipeline is opened twice. A claim is dropped only after the pipeline is open or its failure is
+//! recorded. Whoever finds a name neither waiting nor claimed can therefore trust the open pipelines.
+//!
+//! Opening doesn't take the change lock, because the holder of that lock may be waiting for a claim. A thread
+//! that has opened a pipeline also claims the pipelines to which its stages publish, since those stages
+//! already run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
-use disruptor_api::Definition;
-use tokio::runtime::{Handle, RuntimeFlavor};
+use disruptor_api::{Definition, Problem};
 use tokio::sync::watch;
 
-use super::{Hosted, Pipelines, is_replica, needs_cluster};
+use super::refusal::needs_cluster;
+use super::{Hosted, Pipelines, is_replica};
 use crate::pipeline::{Pipeline, check_definition_exists, read_definition, targets};
-use crate::util::{lock, log};
+use crate::util::{lock, log, run_blocking};
 
 /// The number of pipelines that are opened synchronously while the server starts.
 const FOREGROUND_PIPELINES: usize = 32;
@@ -77,7 +85,8 @@ impl Unopened {
                 Some(name) => waiting.remove_entry(name)?,
                 None => waiting.pop_first()?,
             };
-            claimed.insert(name.clone());
+            let is_new = claimed.insert(name.clone());
+            assert!(is_new, "a pipeline that is waiting has no claim");
             Some((name, configured))
         })?;
         Some(Claim { unopened: self, name, configured })
@@ -156,15 +165,11 @@ impl Pipelines {
         if !self.unopened.has(name) {
             return;
         }
-        let open = || match self.unopened.claim(Some(name)) {
+        tracing::debug!(pipeline = name, "a pipeline is needed before its turn to be opened");
+        run_blocking(|| match self.unopened.claim(Some(name)) {
             Some(claim) => self.open_claimed(claim),
             None => self.unopened.wait_while(|claimed| claimed.contains(name)),
-        };
-        // Opening blocks. On a tokio worker, use `block_in_place` so that the worker's other requests can
-        // continue.
-        let is_request =
-            Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
-        if is_request { tokio::task::block_in_place(open) } else { open() }
+        });
     }
 
     /// Opens all pipelines that are still waiting, and waits for those that other threads are opening.
@@ -175,32 +180,47 @@ impl Pipelines {
 
     /// Opens the first pipeline that is waiting. Returns false if there is none.
     fn open_next(&self) -> bool {
-        self.unopened.claim(None).map(|claim| self.open_claimed(claim)).is_some()
+        let Some(claim) = self.unopened.claim(None) else { return false };
+        self.open_claimed(claim);
+        true
     }
 
     /// Opens a pipeline, and then the pipelines to which its stages publish.
     fn open_claimed(&self, claim: Claim<'_>) {
         let mut claims = vec![claim];
         while let Some(mut claim) = claims.pop() {
-            let hosted = if self.get_open(&claim.name).is_some() {
+            let Some(hosted) = self.open_or_create(&mut claim) else { continue };
+            for target in targets(hosted.pipeline.spec()).into_keys() {
+                claims.extend(self.unopened.claim(Some(&target)));
+            }
+        }
+    }
+
+    /// Returns the pipeline if this call has opened it.
+    fn open_or_create(&self, claim: &mut Claim<'_>) -> Option<Arc<Hosted>> {
+        let name = &claim.name;
+        if self.get_open(name).is_some() {
+            return None;
+        }
+        if !Pipeline::exists(&self.directory.join(name)) {
+            self.notice_lost_definition(name);
+            return self.create_configured(*claim.configured.take()?);
+        }
+        match self.open_stored(name) {
+            Ok(hosted) => Some(hosted),
+            Err(problems) => {
+                tracing::debug!(pipeline = name, "a stored pipeline can't be opened");
+                self.fail(name, problems);
                 None
-            } else if Pipeline::exists(&self.directory.join(&claim.name)) {
-                self.open_stored(&claim.name).map_err(|problems| self.fail(&claim.name, problems)).ok()
-            } else {
-                self.notice_lost_definition(&claim.name);
-                claim.configured.take().and_then(|definition| self.create_configured(*definition))
-            };
-            let names = hosted.iter().flat_map(|hosted| targets(hosted.pipeline.spec()).into_keys());
-            claims.extend(names.filter_map(|name| self.unopened.claim(Some(&name))));
+            }
         }
     }
 
     /// Tries again to open the local pipelines that an I/O error has kept closed. Any other failure needs an
     /// operator, who may be in the middle of restoring the files.
     pub(crate) fn retry_after_disk_errors(&self) {
-        let disk_error = std::io::Error::from(rustix::io::Errno::IO).to_string();
         for (name, problems) in self.failures() {
-            if !problems.iter().any(|problem| problem.text.contains(&disk_error)) {
+            if !problems.iter().any(is_disk_error) {
                 continue;
             }
             let Some(_one_at_a_time) = self.try_lock_changes() else { return };
@@ -234,13 +254,18 @@ impl Pipelines {
         let definition = self.kinds().services.adopt(definition, None).ok()?;
         // If this pipeline holds a service's outputs, open the service's log first, because the log
         // determines the first sequence of the outputs.
-        definition
-            .service
-            .iter()
-            .filter(|log| **log != definition.name)
-            .for_each(|log| self.open_on_demand(log));
+        if let Some(log) = &definition.service
+            && *log != definition.name
+        {
+            self.open_on_demand(log);
+        }
         self.create_new(definition).ok()
     }
+}
+
+/// Whether a problem was caused by an I/O error of the disk. A problem keeps only the text of its cause.
+fn is_disk_error(problem: &Problem) -> bool {
+    problem.text.contains(&std::io::Error::from(rustix::io::Errno::IO).to_string())
 }
 
 /// The threads that open pipelines in the background. Dropping this value stops them.
@@ -254,21 +279,29 @@ impl Opener {
     /// Opens the first pipelines on this thread. Returns `None` if no pipeline is left. Otherwise background
     /// threads open the rest, and then call `done`.
     pub(crate) fn start(pipelines: &Arc<Pipelines>, done: impl FnOnce() + Send + 'static) -> Option<Self> {
-        (0..FOREGROUND_PIPELINES).all(|_| pipelines.open_next());
-        let (own, (stop, stopped)) = (Arc::clone(pipelines), mpsc::channel());
-        let open_rest = move || {
-            Self::open_rest(&own, &Mutex::new(stopped));
-            if !own.is_opening() {
-                done();
+        for _ in 0..FOREGROUND_PIPELINES {
+            if !pipelines.open_next() {
+                break;
             }
-        };
-        let is_left = !lock(&pipelines.unopened.state).waiting.is_empty();
-        let thread = is_left.then(|| thread::Builder::new().name("open".to_owned()).spawn(open_rest));
-        if let Some(Ok(thread)) = thread {
-            return Some(Self { stop: Some(stop), thread: Some(thread) });
         }
+        let is_left = !lock(&pipelines.unopened.state).waiting.is_empty();
+        if is_left && let Ok(opener) = Self::spawn(Arc::clone(pipelines), done) {
+            return Some(opener);
+        }
+        // If the OS can't create a thread, this thread opens the rest.
         pipelines.open_all();
         None
+    }
+
+    fn spawn(pipelines: Arc<Pipelines>, done: impl FnOnce() + Send + 'static) -> std::io::Result<Self> {
+        let (stop, stopped) = mpsc::channel();
+        let thread = thread::Builder::new().name("open".to_owned()).spawn(move || {
+            Self::open_rest(&pipelines, &Mutex::new(stopped));
+            if !pipelines.is_opening() {
+                done();
+            }
+        })?;
+        Ok(Self { stop: Some(stop), thread: Some(thread) })
     }
 
     fn open_rest(pipelines: &Pipelines, stopped: &Mutex<Receiver<()>>) {
@@ -288,7 +321,9 @@ impl Opener {
 impl Drop for Opener {
     fn drop(&mut self) {
         drop(self.stop.take());
-        // A thread that panicked has already printed its message.
-        let _ = self.thread.take().map(JoinHandle::join);
+        if let Some(thread) = self.thread.take() {
+            // A thread that panicked has already printed its message.
+            let _ = thread.join();
+        }
     }
 }

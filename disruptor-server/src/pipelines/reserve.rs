@@ -16,7 +16,8 @@ const MAX_RESERVE_BYTES: u64 = 2 << 20;
 pub(crate) fn adjust_reserve(directory: &Path) {
     let Ok(system) = rustix::fs::statvfs(directory) else { return };
     let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
-    let (free, reserve) = (bytes(system.f_bavail), MAX_RESERVE_BYTES.min(bytes(system.f_blocks) / 64));
+    let free = bytes(system.f_bavail);
+    let reserve = MAX_RESERVE_BYTES.min(bytes(system.f_blocks) / 64);
     let path = directory.join(FILE);
     if free < reserve / 4 {
         let _ = fs::remove_file(path);

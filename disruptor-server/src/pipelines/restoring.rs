@@ -1,4 +1,16 @@
 //! Adds pipelines that were restored from a backup.
+//!
+//! A crash at any step leaves either no pipeline or a whole one:
+//!
+//! 1. The backup is unpacked in [`UNFINISHED_RESTORES`], which the next start empties.
+//! 2. If the pipeline is to be replicated, the directory gets the file [`WANTED_DEFINITION`].
+//! 3. One rename makes the directory a local pipeline. It never replaces another.
+//! 4. The cluster converts the pipeline, and the file is removed. While the file exists, the cluster keeps
+//!    trying, also after a restart.
+//!
+//! The restored pipeline lacks the events after the backup, and gives their sequences to other events. So it
+//! is another instance, and [`RESTORED_NOTE`] says up to which sequence it agrees with each earlier one. A
+//! reader that resumes beyond that sequence can then be told.
 
 use std::fs;
 use std::io;
@@ -28,20 +40,27 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many earlier pipelines a restored pipeline remembers.
 const MAX_ORIGINS: usize = 100;
 
-/// Parses the note [`RESTORED_NOTE`]. Each line has an earlier pipeline's instance, and the sequence from
-/// which that pipeline had other events.
-fn origins(note: &[u8]) -> impl Iterator<Item = (Instance, Sequence)> {
+/// An earlier pipeline from which this one descends.
+struct Origin {
+    instance: Instance,
+    /// The sequence from which that pipeline had other events.
+    end: Sequence,
+}
+
+/// Parses the note [`RESTORED_NOTE`], which has a line for each origin.
+fn origins(note: &[u8]) -> impl Iterator<Item = Origin> {
     str::from_utf8(note).unwrap_or_default().lines().filter_map(|line| {
-        let (instance, next) = line.split_once(' ')?;
-        Some((Instance::parse(instance)?, next.parse().ok()?))
+        let (instance, end) = line.split_once(' ')?;
+        Some(Origin { instance: Instance::parse(instance)?, end: end.parse().ok()? })
     })
 }
 
 /// Returns the note for a pipeline that is restored from this instance, up to the sequence `next`. `earlier`
 /// is the note in the backup.
 pub(crate) fn restored_note(instance: &str, next: Sequence, earlier: &[u8]) -> String {
-    let all = Instance::parse(instance).map(|instance| (instance, next)).into_iter().chain(origins(earlier));
-    all.take(MAX_ORIGINS).map(|(instance, end)| format!("{instance} {}\n", end.min(next))).collect()
+    let latest = Instance::parse(instance).map(|instance| Origin { instance, end: next });
+    let all = latest.into_iter().chain(origins(earlier)).take(MAX_ORIGINS);
+    all.map(|Origin { instance, end }| format!("{instance} {}\n", end.min(next))).collect()
 }
 
 impl Hosted {
@@ -51,8 +70,8 @@ impl Hosted {
             return false;
         }
         let note = self.pipeline.stream().note(RESTORED_NOTE).ok().flatten().unwrap_or_default();
-        match origins(&note).find(|(origin, _)| *origin == instance) {
-            Some((_, next)) => sequence >= next,
+        match origins(&note).find(|origin| origin.instance == instance) {
+            Some(origin) => sequence >= origin.end,
             None => self.instance.is_some_and(|own| instance.contradicts(own)),
         }
     }
@@ -91,6 +110,14 @@ fn read_wanted_definition(entry: &fs::DirEntry) -> io::Result<Option<Definition>
     Ok(serde_json::from_slice::<Definition>(&text).ok().filter(|it| entry.file_name() == *it.name))
 }
 
+fn write_wanted_definition(restored: &Path, definition: &Definition) -> Result<(), Refusal> {
+    let path = restored.join(WANTED_DEFINITION);
+    // The definition contains secrets.
+    let write = || files::replace_with_mode(&path, &files::seal(to_stored(definition)?.as_bytes()), 0o600);
+    write()
+        .map_err(|error| Refusal::Failed(Problem::new(format!("cannot write {}: {error}", path.display()))))
+}
+
 fn exists(name: &str) -> Refusal {
     let text = format!("the pipeline `{name}` exists, and a restore never replaces a pipeline");
     Refusal::Conflict(Problem::new(text).help("delete the pipeline first, or restore to another server"))
@@ -98,6 +125,11 @@ fn exists(name: &str) -> Refusal {
 
 /// Makes a completely restored directory a pipeline of the data directory.
 pub(crate) fn move_into_place(restored: &Path, data: &Path, name: &str) -> Result<(), Refusal> {
+    // The rename is atomic only within one file system, and a start cleans up only that directory.
+    assert!(
+        restored.starts_with(data.join(UNFINISHED_RESTORES)),
+        "a backup is unpacked in the data directory"
+    );
     let directory = data.join(name);
     if directory.symlink_metadata().is_ok() {
         return Err(exists(name));
@@ -111,7 +143,9 @@ impl Pipelines {
     /// Checks that a pipeline with this definition can be restored. With `is_local`, a replicated pipeline is
     /// restored as a local pipeline.
     pub(crate) fn check_restore(&self, definition: &Definition, is_local: bool) -> Result<(), Refusal> {
-        let (name, kinds, cluster) = (&definition.name, self.kinds(), self.cluster());
+        let name = &definition.name;
+        let kinds = self.kinds();
+        let cluster = self.cluster();
         if let Some(host) = kinds.services.owner_of(name) {
             let text = format!("this server runs the service `{}`, which is using `{name}`", host.name);
             let help = "stop the server, and restore with `disruptor restore --data DIRECTORY`";
@@ -147,30 +181,20 @@ impl Pipelines {
         definition: Definition,
         is_local: bool,
     ) -> Result<Arc<Hosted>, Refusal> {
-        let (name, one_at_a_time) = (definition.name.clone(), self.lock_changes());
+        let name = definition.name.clone();
+        let one_at_a_time = self.lock_changes();
         self.check_restore(&definition, is_local)?;
-        let cluster = self.cluster().filter(|_| definition.is_replicated() && !is_local);
+        let cluster = if definition.is_replicated() && !is_local { self.cluster() } else { None };
         if cluster.is_some() {
-            let path = restored.join(WANTED_DEFINITION);
-            // The definition contains secrets.
-            let write =
-                || files::replace_with_mode(&path, &files::seal(to_stored(&definition)?.as_bytes()), 0o600);
-            write().map_err(|error| {
-                Refusal::Failed(Problem::new(format!("cannot write {}: {error}", path.display())))
-            })?;
+            write_wanted_definition(restored, &definition)?;
         }
+        tracing::debug!(pipeline = name, will_replicate = cluster.is_some(), "adopting a restored pipeline");
         let opened =
             move_into_place(restored, &self.directory, &name).and_then(|()| self.open_restored(&name));
         drop(one_at_a_time);
         let Some(cluster) = cluster else { return opened };
         // The conversion reopens the stream, so no handle may remain.
-        let replicated = opened.map(drop).and_then(|()| {
-            self.change(definition.clone(), None, STOP_TIMEOUT).map_err(|refusal| {
-                let reasons: Vec<_> = refusal.problems().into_iter().map(|problem| problem.text).collect();
-                let text = format!("`{name}` was restored, but isn't replicated yet: {}", reasons.join("; "));
-                Refusal::Failed(Problem::new(text).help("fix the cause; the server keeps trying"))
-            })
-        });
+        let replicated = opened.map(drop).and_then(|()| self.replicate_restored(&definition));
         match &replicated {
             Ok(_) => self.end_restore(&name),
             Err(_) => cluster.finish_restore(definition),
@@ -179,14 +203,24 @@ impl Pipelines {
     }
 
     fn open_restored(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
-        let opened = self.open_stored(name).inspect_err(|problems| {
-            // No client has used the pipeline yet, and the backup still has all its data. A directory that stays
-            // must be known, because a repeated restore skips it.
-            if remove_directory(&self.directory.join(name)).is_err() {
-                self.fail(name, problems.clone());
-            }
-        });
-        Ok(opened?)
+        let problems = match self.open_stored(name) {
+            Ok(hosted) => return Ok(hosted),
+            Err(problems) => problems,
+        };
+        // No client has used the pipeline yet, and the backup still has all its data. A directory that stays
+        // must be known, because a repeated restore skips it.
+        if remove_directory(&self.directory.join(name)).is_err() {
+            self.fail(name, problems.clone());
+        }
+        Err(problems.into())
+    }
+
+    fn replicate_restored(&self, definition: &Definition) -> Result<Arc<Hosted>, Refusal> {
+        self.change(definition.clone(), None, STOP_TIMEOUT).map_err(|refusal| {
+            let name = &definition.name;
+            let text = format!("`{name}` was restored, but isn't replicated yet: {}", refusal.into_text());
+            Refusal::Failed(Problem::new(text).help("fix the cause; the server keeps trying"))
+        })
     }
 
     /// Whether this pipeline was restored, and still waits to be replicated. An unreadable directory may.

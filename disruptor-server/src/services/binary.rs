@@ -8,7 +8,7 @@ use disruptor_service::{BoxError, Declaration};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::served::RequestError;
+use super::reply::RequestError;
 
 pub(super) struct BinaryFormat<D: Declaration> {
     parse: fn(&[u8]) -> Result<D::Input, BoxError>,

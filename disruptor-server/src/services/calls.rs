@@ -12,7 +12,8 @@ use disruptor_service::__private::codec::EncodeBuffer;
 use disruptor_service::__private::{Connection, Fate, RepeatedInput};
 use disruptor_service::{Answer, CallError, Declaration, Ending, Session};
 
-use super::served::{Formats, RequestError, Syntax};
+use super::formats::{Formats, Syntax};
+use super::reply::RequestError;
 
 /// A buffer that one large input has grown beyond this size is freed.
 const MAX_KEPT_BYTES: usize = 256 << 10;
@@ -134,6 +135,25 @@ impl<D: Declaration> TypedCalls<D> {
         Ok(connection.encode(&formats.parse(body).map_err(RequestError::Invalid)?)?)
     }
 
+    /// Appends a call's reply as a frame.
+    #[inline]
+    fn write_reply(
+        &mut self,
+        number: u64,
+        answer: Answer<D::Reply>,
+        message: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
+        let sequence = answer.sequence;
+        let show = |message: &mut Vec<u8>| match (self.encoding, &self.formats.binary) {
+            (Encoding::Binary, Some(binary)) => {
+                binary.show(&answer.value, self.scratch.get_or_insert_with(EncodeBuffer::new), message)
+            }
+            _ => (self.formats.show)(answer.value, message).map_err(Into::into),
+        };
+        let frame = Frame::Reply(Outcome::reply(number, sequence, b""));
+        frame.encode_with(message, show).map_err(|error| RequestError::Reply(sequence, error))
+    }
+
     #[cold]
     fn expect_input(&mut self, number: u64, body: &[u8]) {
         let input = match Self::encode(&mut self.connection, &self.formats, self.encoding, body) {
@@ -214,13 +234,17 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     fn admit(&mut self, acknowledged: u64, arrived: Instant) -> Result<(), CallError> {
         self.connection.try_compare()?;
         let mut admitted = 0;
-        let result = self.staged.chunk_by(|one, next| one.number + 1 == next.number).try_for_each(|run| {
+        let mut result = Ok(());
+        for run in self.staged.chunk_by(|one, next| one.number + 1 == next.number) {
+            let first = run[0].number;
             let inputs = run.iter().map(|call| &self.inputs[call.start..call.end]);
             // A later frame may have acknowledged these calls, but each of them still gets its outcome.
-            self.connection.try_send(run[0].number, acknowledged.min(run[0].number), arrived, inputs)?;
+            if let Err(error) = self.connection.try_send(first, acknowledged.min(first), arrived, inputs) {
+                result = Err(error);
+                break;
+            }
             admitted += run.len();
-            Ok(())
-        });
+        }
         self.staged.drain(..admitted);
         if self.staged.is_empty() {
             self.discard();
@@ -250,7 +274,8 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         message: &mut Vec<u8>,
         max_bytes: usize,
     ) -> (usize, Option<(u64, RequestError)>) {
-        let (mut replies, mut replies_bytes) = (0, 0);
+        let mut replies = 0;
+        let mut replies_bytes = 0;
         while message.len() < max_bytes {
             let before =
                 self.outcomes.front().map(|(_, it)| it.as_ref().map_or(-1, |answer| answer.sequence));
@@ -264,23 +289,15 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             }
             let Some((number, outcome)) = self.outcomes.pop_front() else { break };
             let start = message.len();
-            let written = outcome.map_err(|error| RequestError::Service(*error)).and_then(|answer| {
-                let sequence = answer.sequence;
-                Frame::Reply(Outcome::reply(number, sequence, b""))
-                    .encode_with(message, |message| match (self.encoding, &self.formats.binary) {
-                        (Encoding::Binary, Some(binary)) => binary.show(
-                            &answer.value,
-                            self.scratch.get_or_insert_with(EncodeBuffer::new),
-                            message,
-                        ),
-                        _ => (self.formats.show)(answer.value, message).map_err(Into::into),
-                    })
-                    .map_err(|error| RequestError::Reply(sequence, error))
-            });
+            let written = match outcome {
+                Ok(answer) => self.write_reply(number, answer, message),
+                Err(error) => Err(RequestError::Service(*error)),
+            };
             if let Err(error) = written {
                 return (replies, Some((number, error)));
             }
-            (replies, replies_bytes) = (replies + 1, replies_bytes + message.len() - start);
+            replies += 1;
+            replies_bytes += message.len() - start;
         }
         self.reply_bytes = usize::checked_div(replies_bytes, replies).unwrap_or(self.reply_bytes);
         (replies, None)

@@ -16,79 +16,120 @@ pub(crate) struct Published {
     pub(super) reply: Option<SchemaFn>,
     pub(super) output: Option<SchemaFn>,
     pub(super) message: Option<SchemaFn>,
-    /// The name of each query, and the schemas of its body and its result.
-    pub(super) queries: Vec<(Option<String>, Option<[SchemaFn; 2]>)>,
+    pub(super) queries: Vec<PublishedQuery>,
+}
+
+pub(super) struct PublishedQuery {
+    pub(super) name: Option<String>,
+    pub(super) schemas: Option<QuerySchemas>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct QuerySchemas {
+    pub(super) body: SchemaFn,
+    pub(super) result: SchemaFn,
 }
 
 impl Published {
     pub(crate) fn openapi(&self, service: &str, version: u32) -> Value {
         let settings =
             |path: &'static str| SchemaSettings::draft2020_12().with(|it| it.definitions_path = path.into());
+        // These collect the types that the service reads from clients, and those that it writes to them.
         let mut read = settings(SCHEMAS).into_generator();
         let mut written = settings(WRITTEN).for_serialize().into_generator();
-        let schema = |of: Option<SchemaFn>, generator: &mut SchemaGenerator| {
-            of.map_or(json!({}), |of| of(generator).to_value())
-        };
-        let (mut paths, base) = (Map::new(), format!("/api/v1/disruptor/{service}"));
-        let timeout = parameter("timeout", "query", "number", "How long to wait for the reply, in seconds");
-        let key = parameter("Idempotency-Key", "header", "string", "Makes the call safe to retry");
-        let types = [schema(self.input, &mut read), schema(self.reply, &mut written)];
-        paths.insert(format!("{base}/call"), operation("call", json!([timeout, key]), types));
-        let after = parameter("after", "query", "integer", "Wait until the state includes this sequence");
-        let linearizable =
-            parameter("linearizable", "query", "boolean", "See every call that was answered before");
-        for (name, schemas) in &self.queries {
-            let types =
-                [schema(schemas.map(|it| it[0]), &mut read), schema(schemas.map(|it| it[1]), &mut written)];
-            let path = name.as_ref().map_or("query".to_owned(), |name| format!("query/{name}"));
-            let id = path.replace('/', "_");
-            paths.insert(
-                format!("{base}/{path}"),
-                operation(&id, json!([timeout, after, linearizable]), types),
-            );
-        }
-        // No route has these as its body, so they get names of their own.
-        let others = [
-            (
-                "ServiceOutput",
-                self.output,
-                format!("The data of an event in the pipeline `{service}-outputs`"),
-            ),
-            ("ServiceMessage", self.message, "A private message on the connection".to_owned()),
-        ];
-        let others = others.into_iter().filter_map(|(name, of, description)| {
-            Some((name.to_owned(), json!({"description": description, "allOf": [of?(&mut written)]})))
-        });
-        let others: Map<_, _> = others.collect();
-        let mut document = json!({
+        let paths = self.paths(service, &mut read, &mut written);
+        let others = self.other_schemas(service, &mut written);
+        let document = json!({
             "openapi": "3.1.0",
             "info": {"title": service, "version": version.to_string()},
             "paths": paths,
             "security": [{}, {"token": []}],
             "components": {"schemas": others, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         });
-        let (read, written) = (read.take_definitions(true), written.take_definitions(true));
-        // A type whose results differ from what it accepts needs two schemas, and so do the types around it.
-        let differs = |(name, schema): (&String, &Value)| {
-            read.get(name).is_some_and(|read| *read != with_references(schema.clone(), &str::to_owned))
-        };
-        let suffix = if written.iter().any(differs) { "Written" } else { "" };
-        let rename = |name: &str| format!("{name}{}", if read.contains_key(name) { suffix } else { "" });
-        let written = written.iter().map(|(name, schema)| (rename(name), schema.clone()));
-        let schemas = document["components"]["schemas"].as_object_mut().expect("it is an object");
-        schemas.extend(written.chain(read.clone()).chain([("ServiceProblem".to_owned(), problem())]));
-        let mut document = with_references(document, &rename);
+        let mut document =
+            with_definitions(document, &read.take_definitions(true), &written.take_definitions(true));
         name_variants(document["components"]["schemas"].as_object_mut().expect("it is an object"));
         document
     }
+
+    /// Describes the route of calls, and that of each query.
+    fn paths(
+        &self,
+        service: &str,
+        read: &mut SchemaGenerator,
+        written: &mut SchemaGenerator,
+    ) -> Map<String, Value> {
+        let schema = |of: Option<SchemaFn>, generator: &mut SchemaGenerator| {
+            of.map_or(json!({}), |of| of(generator).to_value())
+        };
+        let mut paths = Map::new();
+        let base = format!("/api/v1/disruptor/{service}");
+        let timeout = parameter("timeout", "query", "number", "How long to wait for the reply, in seconds");
+        let key = parameter("Idempotency-Key", "header", "string", "Makes the call safe to retry");
+        let input = schema(self.input, read);
+        let reply = schema(self.reply, written);
+        paths.insert(format!("{base}/call"), operation("call", json!([timeout, key]), input, reply));
+        let after = parameter("after", "query", "integer", "Wait until the state includes this sequence");
+        let linearizable =
+            parameter("linearizable", "query", "boolean", "See every call that was answered before");
+        for PublishedQuery { name, schemas } in &self.queries {
+            let body = schema(schemas.map(|it| it.body), read);
+            let result = schema(schemas.map(|it| it.result), written);
+            let path = name.as_ref().map_or("query".to_owned(), |name| format!("query/{name}"));
+            let id = path.replace('/', "_");
+            let parameters = json!([timeout, after, linearizable]);
+            paths.insert(format!("{base}/{path}"), operation(&id, parameters, body, result));
+        }
+        paths
+    }
+
+    /// No route has the outputs or the messages as its body, so they get names of their own.
+    fn other_schemas(&self, service: &str, written: &mut SchemaGenerator) -> Map<String, Value> {
+        let mut schemas = Map::new();
+        let mut add = |name: &str, of: SchemaFn, description: &str| {
+            schemas.insert(name.to_owned(), json!({"description": description, "allOf": [of(written)]}));
+        };
+        if let Some(output) = self.output {
+            add(
+                "ServiceOutput",
+                output,
+                &format!("The data of an event in the pipeline `{service}-outputs`"),
+            );
+        }
+        if let Some(message) = self.message {
+            add("ServiceMessage", message, "A private message on the connection");
+        }
+        schemas
+    }
+}
+
+/// Adds the schemas of the types that the service reads and writes to a document, under their final names.
+fn with_definitions(mut document: Value, read: &Map<String, Value>, written: &Map<String, Value>) -> Value {
+    // A type whose results differ from what it accepts needs two schemas, and so do the types around it.
+    let differs = |(name, schema): (&String, &Value)| {
+        read.get(name).is_some_and(|read| *read != with_references(schema.clone(), &str::to_owned))
+    };
+    let suffix = if written.iter().any(differs) { "Written" } else { "" };
+    let rename = |name: &str| format!("{name}{}", if read.contains_key(name) { suffix } else { "" });
+    let written = written.iter().map(|(name, schema)| (rename(name), schema.clone()));
+    let schemas = document["components"]["schemas"].as_object_mut().expect("it is an object");
+    schemas.extend(written.chain(read.clone()).chain([("ServiceProblem".to_owned(), problem())]));
+    with_references(document, &rename)
 }
 
 /// Points the references to the schemas of results at their final names.
 fn with_references(mut value: Value, rename: &dyn Fn(&str) -> String) -> Value {
-    let change = |inner: &mut Value| *inner = with_references(inner.take(), rename);
     match &mut value {
-        Value::Array(items) => items.iter_mut().for_each(change),
-        Value::Object(fields) => fields.values_mut().for_each(change),
+        Value::Array(items) => {
+            for item in items {
+                *item = with_references(item.take(), rename);
+            }
+        }
+        Value::Object(fields) => {
+            for field in fields.values_mut() {
+                *field = with_references(field.take(), rename);
+            }
+        }
         _ => {}
     }
     // Generators ignore `patternProperties`, and would read a map with integer keys as empty.
@@ -98,7 +139,8 @@ fn with_references(mut value: Value, rename: &dyn Fn(&str) -> String) -> Value {
         && value.get("properties").is_none()
     {
         value.as_object_mut().expect("it has fields").remove("patternProperties");
-        (value["propertyNames"], value["additionalProperties"]) = (json!({"pattern": pattern}), values);
+        value["propertyNames"] = json!({"pattern": pattern});
+        value["additionalProperties"] = values;
     }
     if let Some(name) = value.get("$ref").and_then(|it| it.as_str()?.strip_prefix(WRITTEN)) {
         value["$ref"] = format!("{SCHEMAS}{}", rename(name)).into();
@@ -131,7 +173,7 @@ fn parameter(name: &str, place: &str, kind: &str, description: &str) -> Value {
     json!({"name": name, "in": place, "description": description, "schema": {"type": kind}})
 }
 
-fn operation(id: &str, parameters: Value, [body, reply]: [Value; 2]) -> Value {
+fn operation(id: &str, parameters: Value, body: Value, reply: Value) -> Value {
     let properties = json!({"sequence": {"type": "integer", "format": "int64"}, "reply": reply});
     let response = json!({"type": "object", "required": ["sequence", "reply"], "properties": properties});
     let problem = json!({"$ref": format!("{SCHEMAS}ServiceProblem")});

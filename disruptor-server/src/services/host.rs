@@ -64,23 +64,34 @@ pub(crate) enum LogState {
     Usable,
 }
 
+/// What the service may do with its log at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogAccess {
+    pub(crate) state: LogState,
+    /// Whether this server may write to the log.
+    pub(crate) leads: bool,
+}
+
 impl Streams {
+    /// Returns the log and the outputs while the service is attached to them.
     fn both(&self) -> Option<(&Stream, &Stream)> {
-        self.log.as_ref().zip(self.outputs.as_ref()).filter(|_| self.log_state == LogState::Usable)
+        match (&self.log, &self.outputs, self.log_state) {
+            (Some(log), Some(outputs), LogState::Usable) => Some((log, outputs)),
+            _ => None,
+        }
     }
 }
 
 impl ServiceHost {
     pub(super) fn new(name: &str, backend: Arc<dyn Backend>) -> Self {
-        let (streams, replica, logged, log_stages, leader_check) = Default::default();
         Self {
             name: name.to_owned(),
             backend,
-            streams,
-            replica,
-            logged,
-            log_stages,
-            leader_check,
+            streams: Mutex::default(),
+            replica: ReplicaState::default(),
+            logged: Mutex::default(),
+            log_stages: LogStages::default(),
+            leader_check: Mutex::default(),
             connections: Arc::new(()),
         }
     }
@@ -120,18 +131,20 @@ impl ServiceHost {
         stream: Stream,
         isolation: Option<Arc<dyn Isolation>>,
     ) -> Link {
-        let (is_log, mut streams) = (is_log(definition), lock(&self.streams));
+        let is_log = is_log(definition);
+        let mut streams = lock(&self.streams);
         if is_log {
             // The stream measures only once it has been asked, and the first calls should count too.
             drop(stream.latencies());
-        }
-        *if is_log { &mut streams.log } else { &mut streams.outputs } = Some(stream);
-        if is_log {
+            streams.log = Some(stream);
             self.replica.set_unconverted(self.replica.needs_replication() && !definition.is_replicated());
-            isolation.into_iter().for_each(|isolation| self.backend.isolate(isolation));
+            if let Some(isolation) = isolation {
+                self.backend.isolate(isolation);
+            }
             streams.log_state =
                 if definition.is_replicated() { LogState::Restoring } else { LogState::Usable };
         } else {
+            streams.outputs = Some(stream);
             streams.first_output = None;
         }
         self.attach(&streams);
@@ -148,10 +161,9 @@ impl ServiceHost {
         }
     }
 
-    /// Returns the state of the log, and whether this server may write to the log.
-    pub(crate) fn log_state(&self) -> (LogState, bool) {
+    pub(crate) fn log_access(&self) -> LogAccess {
         let streams = lock(&self.streams);
-        (streams.log_state, streams.leads)
+        LogAccess { state: streams.log_state, leads: streams.leads }
     }
 
     /// Moves the log from one state to another, unless the log has been reopened meanwhile.
@@ -183,11 +195,11 @@ pub(crate) struct Link {
 impl Link {
     /// Returns the service if the pipeline is its log.
     pub(crate) fn service(&self) -> Option<&Arc<ServiceHost>> {
-        self.is_log.then_some(&self.host)
+        if self.is_log { Some(&self.host) } else { None }
     }
 
     pub(crate) fn output_as_json(&self) -> Option<WriteJson> {
-        self.host.backend.output_as_json().filter(|_| !self.is_log)
+        if self.is_log { None } else { self.host.backend.output_as_json() }
     }
 
     /// Whether the pipeline's stages may run on this server. The stages of the outputs run only on the
@@ -223,7 +235,9 @@ impl Link {
             self.host.backend.detach();
         }
         if self.is_log {
-            (streams.log, streams.leads, streams.log_state) = (None, false, LogState::Restoring);
+            streams.log = None;
+            streams.leads = false;
+            streams.log_state = LogState::Restoring;
         } else {
             streams.outputs = None;
         }

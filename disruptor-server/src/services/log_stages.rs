@@ -26,8 +26,11 @@ impl LogStages {
     /// Returns the status of both stages, without their place in the declaration.
     pub(super) fn status(&self, log: &Stream) -> [StageStatus; 2] {
         // Reading against the flow of events keeps the three sequences in order.
-        let (committed, synced, published) = (log.committed(), log.synced(), log.next_sequence());
-        let (mut stages, mut recent) = (progress(published, synced, committed), lock(&self.0));
+        let committed = log.committed();
+        let synced = log.synced();
+        let published = log.next_sequence();
+        let mut stages = progress(published, synced, committed);
+        let mut recent = lock(&self.0);
         for ((stage, recent), all) in stages.iter_mut().zip(&mut *recent).zip(log.latencies()) {
             stage.latency = recent.update(all).map(|median| median.as_secs_f64());
         }
@@ -37,10 +40,13 @@ impl LogStages {
 
 /// Each stage lags only by the entries that wait for it, so a slow disk never shows as slow replication.
 fn progress(published: Sequence, synced: Sequence, committed: Sequence) -> [StageStatus; 2] {
-    [(NAMES[0], published, synced), (NAMES[1], synced, committed)].map(|(name, ready, done)| {
-        let (position, lag) = (done.unsigned_abs(), (ready - done).max(0).unsigned_abs());
+    let stage = |name: &str, ready: Sequence, done: Sequence| {
+        let position = done.unsigned_abs();
+        let lag = (ready - done).max(0).unsigned_abs();
         build!(StageStatus { name: name.to_owned(), kind: name.to_owned(), position, lag, waiting: lag })
-    })
+    };
+    let [journal, replicate] = NAMES;
+    [stage(journal, published, synced), stage(replicate, synced, committed)]
 }
 
 #[derive(Debug, Default)]

@@ -11,15 +11,20 @@ use crate::settings::ServiceOptions;
 impl Services {
     /// Call this before any pipeline opens. Returns what doesn't fit this program or this machine.
     pub(crate) fn place(&self, configured: &BTreeMap<String, ServiceOptions>) -> Vec<Problem> {
-        let place = |(name, options): (&String, &ServiceOptions)| {
+        let mut problems = Vec::new();
+        for (name, options) in configured {
             let table = format!("/server/services/{}", name.replace('~', "~0").replace('/', "~1"));
-            let Some(host) = self.get(name) else { return Some(self.unknown(name).at(table)) };
+            let Some(host) = self.get(name) else {
+                problems.push(self.unknown(name).at(table));
+                continue;
+            };
             let cores = options.cores.clone().unwrap_or_default().0;
-            let error = host.backend.place(cores, options.wait_strategy.map(Into::into)).err()?;
-            let problem = Problem::new(format!("the service `{name}` can't run on these cores: {error}"));
-            Some(problem.at(format!("{table}/cores")))
-        };
-        configured.iter().filter_map(place).collect()
+            if let Err(error) = host.backend.place(cores, options.wait_strategy.map(Into::into)) {
+                let problem = Problem::new(format!("the service `{name}` can't run on these cores: {error}"));
+                problems.push(problem.at(format!("{table}/cores")));
+            }
+        }
+        problems
     }
 
     fn unknown(&self, name: &str) -> Problem {

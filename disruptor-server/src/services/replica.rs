@@ -1,12 +1,8 @@
-//! Decides whether this server's replica of a service may lead.
+//! What a clustered server knows about its replica of a service.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use disruptor_cluster::replication::Readiness;
-use disruptor_service::{FailureKind, Phase};
-
-use super::ServiceHost;
 use crate::util::lock;
 
 /// What is known about a replica's outputs.
@@ -86,34 +82,19 @@ impl ReplicaState {
         *lock(&self.outputs_problem) = problem;
     }
 
+    pub(super) fn outputs_problem(&self) -> Option<String> {
+        lock(&self.outputs_problem).clone()
+    }
+
+    pub(super) fn is_overruled(&self) -> bool {
+        self.is_overruled.load(Ordering::Relaxed)
+    }
+
     /// Treats the replica as ready during this call.
     pub(crate) fn overrule<T>(&self, call: impl FnOnce() -> T) -> T {
         self.is_overruled.store(true, Ordering::Relaxed);
         let result = call();
         self.is_overruled.store(false, Ordering::Relaxed);
         result
-    }
-}
-
-impl ServiceHost {
-    /// Returns whether this replica could serve calls. `leads` says whether it is the leader already.
-    pub(crate) fn readiness(&self, leads: bool) -> Readiness {
-        if self.replica.is_overruled.load(Ordering::Relaxed) {
-            return Readiness::Ready;
-        }
-        let failure = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
-        match self.backend.phase() {
-            (_, Some(FailureKind::Diverged)) if !self.backend.may_lead() => Readiness::Barred(failure()),
-            // A leader whose effect has failed keeps the leadership. The effect would fail on the next leader
-            // too, so the leadership would move endlessly.
-            (_, Some(FailureKind::Effect)) if leads => Readiness::Ready,
-            (_, Some(_)) => Readiness::NotReady(failure()),
-            // Recovering disqualifies only a standby. Every new leader is briefly recovering while it applies
-            // the last entries of the log.
-            (Phase::Detached | Phase::Recovering, _) if !leads => {
-                Readiness::NotReady("its replica of the service is still recovering".to_owned())
-            }
-            _ => lock(&self.replica.outputs_problem).clone().map_or(Readiness::Ready, Readiness::NotReady),
-        }
     }
 }

@@ -27,7 +27,10 @@ impl ServiceHost {
 
     fn outage_in(&self, status: &ServiceStatus) -> Option<String> {
         let unconverted = "the service accepts no calls until its local log is replicated; see the alerts";
-        outage(status).or_else(|| self.replica.is_unconverted().then(|| unconverted.to_owned()))
+        match outage(status) {
+            None if self.replica.is_unconverted() => Some(unconverted.to_owned()),
+            reason => reason,
+        }
     }
 
     /// Adds the service and its declared stages to the status of the service's log.
@@ -45,7 +48,8 @@ impl ServiceHost {
 
     /// Returns the declared stages and their order.
     pub(crate) fn topology(&self) -> Topology {
-        let (topology, infos) = self.backend.declaration();
+        let topology = self.backend.topology();
+        let infos = self.backend.stages();
         let stages = self.ordered_stages().into_iter().map(|(name, after)| TopologyStage {
             name: name.to_owned(),
             kind: infos.iter().find(|info| info.name == name).map_or(name, kind).to_owned(),
@@ -66,7 +70,7 @@ impl ServiceHost {
     /// Returns each declared stage with its direct upstream stages. Every stage comes after its upstream
     /// stages.
     fn ordered_stages(&self) -> Vec<(&'static str, Vec<String>)> {
-        let rows = self.backend.declaration().0.stages;
+        let rows = self.backend.topology().stages;
         let mut order = Vec::new();
         while let Some(next) = (0..rows.len())
             .find(|it| !order.contains(it) && rows[*it].after.iter().all(|up| order.contains(up)))
@@ -83,19 +87,19 @@ impl ServiceHost {
     /// service's position and from the distance between the stages in the ring. Queries also occupy slots, so
     /// the position of a busy stage is approximate.
     fn stages(&self, status: &Status, log: &Stream) -> Vec<StageStatus> {
-        let infos = self.backend.declaration().1;
+        let infos = self.backend.stages();
         let ring = self.backend.monitor().map(|monitor| monitor.snapshot().stages).unwrap_or_default();
         let is_effect = |name: &str| infos.iter().any(|it| it.name == name && it.kind == StageKind::Effect);
         let slowest = ring.iter().filter(|it| !is_effect(&it.stage)).map(|it| it.cursor).min().unwrap_or(0);
-        let (committed, mut stages) = (status.committed.unsigned_abs(), Vec::<StageStatus>::new());
+        let committed = status.committed.unsigned_abs();
+        let mut stages = Vec::<StageStatus>::new();
         let log_stages = self.log_stages.status(log);
         let handled = |position: u64| position.saturating_sub(status.recovery_from.unsigned_abs());
         for (name, after) in self.ordered_stages() {
             let Some(info) = infos.iter().find(|info| info.name == name) else {
-                let stage = log_stages.iter().find(|it| it.name == name).cloned();
-                stages.extend(
-                    stage.map(|it| build!(StageStatus { handled: handled(it.position), after, ..it })),
-                );
+                if let Some(stage) = log_stages.iter().find(|it| it.name == name).cloned() {
+                    stages.push(build!(StageStatus { handled: handled(stage.position), after, ..stage }));
+                }
                 continue;
             };
             let own = ring.iter().find(|it| it.stage == name);
@@ -122,8 +126,6 @@ impl ServiceHost {
     }
 
     fn describe(&self, status: &Status) -> ServiceStatus {
-        let (from, to) = (status.recovery_from, status.recovery_to);
-        let replayed = (status.processed - from) as f64 / (to - from).max(1) as f64;
         build!(ServiceStatus {
             phase: match status.phase {
                 Phase::Recovering => ServicePhase::Recovering,
@@ -141,11 +143,7 @@ impl ServiceHost {
             connections: self.connections() as u64,
             sessions: status.sessions as u64,
             dropped_messages: status.dropped_messages,
-            recovery: (status.phase == Phase::Recovering).then(|| build!(Recovery {
-                from,
-                to,
-                progress: replayed.clamp(0.0, 1.0)
-            })),
+            recovery: describe_recovery(status),
             missing_stages: status.missing_stages.iter().map(ToString::to_string).collect::<Vec<_>>(),
             snapshot: status.snapshot.map(|it| build!(ServiceSnapshot {
                 sequence: it.next,
@@ -165,7 +163,9 @@ impl ServiceHost {
 
     /// Describes a failure, with the commands that resolve it.
     pub(crate) fn describe_failure(&self, failure: &Failure) -> ServiceFailure {
-        let (name, text, hint) = (&self.name, failure.to_string(), failure.hint());
+        let name = &self.name;
+        let text = failure.to_string();
+        let hint = failure.hint();
         let skip = |sequence| format!("skip that sequence with `disruptor service skip {name} {sequence}`");
         let (kind, help) = match (failure.kind, failure.sequence) {
             (FailureKind::Input, _) if !failure.can_be_skipped() => ("input", hint.to_owned()),
@@ -227,6 +227,16 @@ impl ServiceHost {
             _ => {}
         }
     }
+}
+
+fn describe_recovery(status: &Status) -> Option<Recovery> {
+    if status.phase != Phase::Recovering {
+        return None;
+    }
+    let from = status.recovery_from;
+    let to = status.recovery_to;
+    let replayed = (status.processed - from) as f64 / (to - from).max(1) as f64;
+    Some(build!(Recovery { from, to, progress: replayed.clamp(0.0, 1.0) }))
 }
 
 fn describe_effect(EffectStatus { stage, next, stalled, .. }: &EffectStatus) -> ServiceEffect {

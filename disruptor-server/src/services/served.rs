@@ -1,52 +1,42 @@
 //! A service with the conversions between HTTP bodies and its own types.
 
-use std::any::{Any, TypeId};
+use std::any::TypeId;
 use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
-use disruptor_service::__private::{Body, Hello, SchemaFn, WriteJson};
+use disruptor_service::__private::{Body, Hello, WriteJson};
 use disruptor_service::{
     BoxError, CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Keeps, Phase,
     Service, StageInfo, State, Status,
 };
 use disruptor_topology::Topology;
-use futures_util::future::BoxFuture;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::binary::BinaryFormat;
+use super::backend::{Action, Backend, Changed, Connecting, QueryLimits};
 use super::calls::{Calls, TypedCalls};
-use super::contract::Published;
+use super::contract::{Published, PublishedQuery, QuerySchemas};
+use super::formats::{Formats, Syntax};
 use super::query_input::QueryInput;
+use super::reply::{Replied, RequestError, Responding};
 
-type Parse<T> = Box<dyn Fn(&[u8]) -> Result<T, BoxError> + Send + Sync>;
-/// Appends a reply as JSON.
-type Show<T> = Box<dyn Fn(T, &mut Vec<u8>) -> serde_json::Result<()> + Send + Sync>;
 /// Returns an error if the body isn't of the query's type.
 type Query<D> =
     Box<dyn Fn(Service<D>, &[u8], Option<&Caller>, QueryLimits) -> Result<Responding, String> + Send + Sync>;
 
+/// A query that the program has added.
 struct Added<D: Declaration> {
     name: Option<String>,
     query: Query<D>,
-    /// The schemas of the body and of the result.
-    schemas: Option<[SchemaFn; 2]>,
+    schemas: Option<QuerySchemas>,
 }
-
-/// A request that the service has accepted.
-pub(crate) type Responding = BoxFuture<'static, Result<Replied, RequestError>>;
-
-pub(crate) type Connecting<'a> = BoxFuture<'a, Result<Box<dyn Calls>, CallError>>;
-
-/// Completes at the service's next progress or change of phase.
-pub(crate) type Changed = BoxFuture<'static, ()>;
 
 /// A service, prepared for [`Builder::service`](crate::Builder::service).
 ///
@@ -93,38 +83,6 @@ pub struct Served<D: Declaration> {
     queries: Vec<Added<D>>,
 }
 
-/// Converts between what clients send and receive, and the service's own types.
-pub(super) struct Formats<D: Declaration> {
-    parse: Parse<D::Input>,
-    pub(super) syntax: Syntax,
-    pub(super) show: Show<D::Reply>,
-    /// `None` if the service's types may lack serde's traits.
-    pub(super) binary: Option<BinaryFormat<D>>,
-}
-
-/// What a request's body is to the service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Syntax {
-    /// JSON, so whitespace and the order of keys mean nothing.
-    Json,
-    /// The input itself, as the log stores it.
-    Encoded,
-    /// Whatever the user's function makes of it.
-    Custom,
-}
-
-impl<D: Declaration> Formats<D> {
-    pub(super) fn parse(&self, body: &[u8]) -> Result<D::Input, String> {
-        (self.parse)(body).map_err(|error| format!("the input is invalid: {error}"))
-    }
-
-    #[inline]
-    pub(super) fn binary(&self) -> Result<&BinaryFormat<D>, RequestError> {
-        let reason = "this service has formats of its own, and takes no binary calls: send it JSON";
-        self.binary.as_ref().ok_or_else(|| RequestError::Invalid(reason.to_owned()))
-    }
-}
-
 impl<D: Declaration> Served<D> {
     /// Serves a service whose inputs and replies are sent as JSON over HTTP, regardless of the format in
     /// which the service stores them. If the input type is `Vec<u8>` or `String`, the request body is passed
@@ -139,25 +97,7 @@ impl<D: Declaration> Served<D> {
         D::Input: DeserializeOwned,
         D::Reply: Serialize,
     {
-        let parse = |body: &[u8]| -> Result<D::Input, BoxError> {
-            let mut input = None::<D::Input>;
-            if let Some(bytes) = (&mut input as &mut dyn Any).downcast_mut() {
-                *bytes = Some(body.to_vec());
-            } else if let Some(text) = (&mut input as &mut dyn Any).downcast_mut() {
-                *text = Some(str::from_utf8(body)?.to_owned());
-            }
-            Ok(input.map_or_else(|| serde_json::from_slice(body), Ok)?)
-        };
-        let show = |reply: D::Reply, into: &mut Vec<u8>| match (&reply as &dyn Any).downcast_ref::<Vec<u8>>()
-        {
-            Some(bytes) => serde_json::to_writer(into, &crate::lines::data_as_json(bytes)),
-            None => serde_json::to_writer(into, &reply),
-        };
-        let is_encoded =
-            [TypeId::of::<Vec<u8>>(), TypeId::of::<String>()].contains(&TypeId::of::<D::Input>());
-        let syntax = if is_encoded { Syntax::Encoded } else { Syntax::Json };
-        let binary = Some(BinaryFormat::new());
-        let formats = Arc::new(Formats { parse: Box::new(parse), syntax, show: Box::new(show), binary });
+        let formats = Arc::new(Formats::with_serde());
         Self { service: service.into(), formats, queries: Vec::new() }
     }
 
@@ -169,9 +109,7 @@ impl<D: Declaration> Served<D> {
         parse: impl Fn(&[u8]) -> Result<D::Input, BoxError> + Send + Sync + 'static,
         show: impl Fn(D::Reply) -> R + Send + Sync + 'static,
     ) -> Self {
-        let show = Box::new(move |reply, into: &mut Vec<u8>| serde_json::to_writer(into, &show(reply)));
-        let formats =
-            Arc::new(Formats { parse: Box::new(parse), syntax: Syntax::Custom, show, binary: None });
+        let formats = Arc::new(Formats::custom(parse, show));
         Self { service: service.into(), formats, queries: Vec::new() }
     }
 
@@ -225,7 +163,10 @@ impl<D: Declaration> Served<D> {
 
     fn describe_last<Q: JsonSchema, R: JsonSchema>(mut self) -> Self {
         let last = self.queries.last_mut().expect("a query was just added");
-        last.schemas = Some([SchemaGenerator::subschema_for::<Q>, SchemaGenerator::subschema_for::<R>]);
+        last.schemas = Some(QuerySchemas {
+            body: SchemaGenerator::subschema_for::<Q>,
+            result: SchemaGenerator::subschema_for::<R>,
+        });
         self
     }
 
@@ -243,7 +184,8 @@ impl<D: Declaration> Served<D> {
         let read = Arc::new(read);
         let query: Query<D> =
             Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
-                let (read, query) = (Arc::clone(&read), Q::new(parse_query(body)?, caller));
+                let read = Arc::clone(&read);
+                let query = Q::new(parse_query(body)?, caller);
                 Ok(Box::pin(async move {
                     let request = service.request().arrived(arrived).after(after).timeout(timeout);
                     let answer = request.query_async::<S, R, STAGE>(move |state| read(state, query)).await?;
@@ -319,11 +261,13 @@ impl<D: Declaration> Served<D> {
         P: Send + 'static,
         R: Serialize,
     {
-        let (read, combine) = (Arc::new(read), Arc::new(combine));
+        let read = Arc::new(read);
+        let combine = Arc::new(combine);
         let query: Query<D> =
             Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
-                let (read, combine, query) =
-                    (Arc::clone(&read), Arc::clone(&combine), Q::new(parse_query(body)?, caller));
+                let read = Arc::clone(&read);
+                let combine = Arc::clone(&combine);
+                let query = Q::new(parse_query(body)?, caller);
                 Ok(Box::pin(async move {
                     let request = service.request().arrived(arrived).after(after).timeout(timeout);
                     let parts =
@@ -354,144 +298,13 @@ fn to_json(sequence: Sequence, reply: &impl Serialize) -> Result<Replied, Reques
     Replied::new(sequence, |text| serde_json::to_writer(text, reply))
 }
 
-/// The reply to a call or a query.
-#[derive(Debug)]
-pub(crate) struct Replied {
-    pub(crate) sequence: Sequence,
-    /// The body of an HTTP response.
-    pub(crate) text: Vec<u8>,
-    value: Range<usize>,
-}
-
-impl Replied {
-    fn new(
-        sequence: Sequence,
-        show: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,
-    ) -> Result<Self, RequestError> {
-        let mut text = Vec::with_capacity(128);
-        text.extend_from_slice(b"{\"sequence\":");
-        text.extend_from_slice(itoa::Buffer::new().format(sequence).as_bytes());
-        text.extend_from_slice(b",\"reply\":");
-        let start = text.len();
-        show(&mut text).map_err(|error| RequestError::Reply(sequence, error.into()))?;
-        let value = start..text.len();
-        text.extend_from_slice(b"}\n");
-        Ok(Self { sequence, text, value })
-    }
-
-    /// Returns the JSON of the service's reply alone.
-    pub(crate) fn value(&self) -> &[u8] {
-        &self.text[self.value.clone()]
-    }
-}
-
-/// What a query waits for, and for how long.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct QueryLimits {
-    pub(crate) after: Sequence,
-    pub(crate) timeout: Duration,
-    /// When the request made its first attempt.
-    pub(crate) arrived: Instant,
-}
-
-/// Why a call or a query has no reply.
-#[derive(Debug)]
-pub(crate) enum RequestError {
-    /// The body can't be parsed.
-    Invalid(String),
-    /// The service has no query with the requested name, or none without a name.
-    NoQuery,
-    /// The server stops before the entry for which a query waits.
-    Stopping,
-    Service(CallError),
-    /// The reply for this sequence can't be serialized.
-    Reply(Sequence, BoxError),
-}
-
-impl From<CallError> for RequestError {
-    fn from(error: CallError) -> Self {
-        Self::Service(error)
-    }
-}
-
-/// What an operator can tell a service to do.
-#[derive(Clone, Debug)]
-pub(crate) enum Action {
-    Skip(Sequence),
-    AcceptDivergence(Sequence),
-    Restart,
-    Snapshot,
-    Upgrade(u32),
-    ResumeChannel(String),
-}
-
-/// Describes the completed action, for the server's log.
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Skip(sequence) => write!(f, "skipped sequence {sequence}"),
-            Self::AcceptDivergence(sequence) => write!(f, "accepted the divergence at sequence {sequence}"),
-            Self::Restart => f.write_str("restarted the service"),
-            Self::Snapshot => f.write_str("took a snapshot"),
-            Self::Upgrade(version) => write!(f, "upgraded the service to version {version}"),
-            Self::ResumeChannel(target) => write!(f, "resumed the channel to `{}`", target.escape_debug()),
-        }
-    }
-}
-
-/// A [`Served`] service with its types erased. Most methods forward to the [`Service`].
-pub(crate) trait Backend: fmt::Debug + Send + Sync {
-    fn declaration(&self) -> (&'static Topology, &'static [StageInfo]);
-    fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error>;
-    fn isolate(&self, isolation: Arc<dyn Isolation>);
-    fn place(&self, cores: Vec<usize>, wait: Option<WaitStrategy>) -> Result<(), Error>;
-    fn may_lead(&self) -> bool;
-    fn lead(&self);
-    fn detach(&self);
-    /// Answers the calls in flight, and writes a snapshot.
-    fn stop(&self);
-    fn phase(&self) -> (Phase, Option<FailureKind>);
-    fn status(&self) -> Status;
-    fn monitor(&self) -> Option<Monitor>;
-    /// Replays the log in this directory, and prints the result.
-    fn replay(&self, log: PathBuf, outputs: PathBuf, state_at: Option<Sequence>) -> ExitCode;
-    /// Blocks until the action is complete.
-    fn operate(&self, action: Action) -> Result<(), Error>;
-    /// Tries once to append a call to the log, without blocking. The returned future has no timeout.
-    fn call(
-        &self,
-        body: &[u8],
-        id: Option<&str>,
-        caller: Option<&Caller>,
-        arrived: Instant,
-    ) -> Result<Responding, RequestError>;
-    /// Opens a client's connection, once the calls of its earlier connection are processed or lost.
-    fn connect(&self, hello: Hello) -> Connecting<'_>;
-    fn hold_sessions(&self);
-    fn published(&self) -> Published;
-    fn output_as_json(&self) -> Option<WriteJson>;
-    fn expect_start(&self);
-    fn add_to(&self, channels: Channels, name: &str) -> Channels;
-    /// Answers the request of a courier on another server. It blocks for a few seconds at most.
-    fn receive(&self, request: &[u8]) -> Vec<u8>;
-    fn receivers(&self) -> Vec<String>;
-    fn hold_channels(&self, log: &Stream);
-    fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure>;
-    /// Call this before the attempt that may have to be repeated.
-    fn changed(&self) -> Changed;
-    fn query_names(&self) -> Vec<String>;
-    fn query(
-        &self,
-        name: Option<&str>,
-        body: &[u8],
-        caller: Option<&Caller>,
-        limits: QueryLimits,
-    ) -> Result<Responding, RequestError>;
-}
-
 impl<D: Declaration> Backend for Served<D> {
-    fn declaration(&self) -> (&'static Topology, &'static [StageInfo]) {
-        (D::TOPOLOGY, D::STAGES)
+    fn topology(&self) -> &'static Topology {
+        D::TOPOLOGY
+    }
+
+    fn stages(&self) -> &'static [StageInfo] {
+        D::STAGES
     }
 
     fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error> {
@@ -559,9 +372,13 @@ impl<D: Declaration> Backend for Served<D> {
         arrived: Instant,
     ) -> Result<Responding, RequestError> {
         let input = self.formats.parse(body);
-        let request =
-            id.into_iter().fold(self.service.request().arrived(arrived), |request, id| request.id(id));
-        let request = caller.into_iter().fold(request, |request, caller| request.caller(caller));
+        let mut request = self.service.request().arrived(arrived);
+        if let Some(id) = id {
+            request = request.id(id);
+        }
+        if let Some(caller) = caller {
+            request = request.caller(caller);
+        }
         // The caller applies the timeout with tokio's timer, which avoids waking another thread for each
         // call.
         let body = Body::new(body, self.formats.syntax == Syntax::Json);
@@ -621,19 +438,21 @@ impl<D: Declaration> Backend for Served<D> {
     }
 
     fn published(&self) -> Published {
-        let (contract, syntax) = (self.service.contract(), self.formats.syntax);
+        let contract = self.service.contract();
+        let syntax = self.formats.syntax;
         // The user's own conversions, and bytes, look different over HTTP than their types say.
         let is_reply_json = syntax != Syntax::Custom && TypeId::of::<D::Reply>() != TypeId::of::<Vec<u8>>();
+        let publish = |added: &Added<D>| PublishedQuery { name: added.name.clone(), schemas: added.schemas };
         Published {
             input: match syntax {
                 Syntax::Json => contract.input,
                 Syntax::Encoded => contract.raw_input,
                 Syntax::Custom => None,
             },
-            reply: contract.reply.filter(|_| is_reply_json),
+            reply: if is_reply_json { contract.reply } else { None },
             output: contract.output,
             message: contract.message,
-            queries: self.queries.iter().map(|added| (added.name.clone(), added.schemas)).collect(),
+            queries: self.queries.iter().map(publish).collect(),
         }
     }
 
@@ -644,23 +463,19 @@ impl<D: Declaration> Backend for Served<D> {
         caller: Option<&Caller>,
         limits: QueryLimits,
     ) -> Result<Responding, RequestError> {
-        // The last query comes first, because earlier releases kept only that one.
-        let mut queries = self.queries.iter().rev().filter(|added| added.name.as_deref() == name);
         let mut reasons = Vec::new();
-        let responding = loop {
-            match queries.next().map(|added| (added.query)(self.service.clone(), body, caller, limits)) {
-                Some(Ok(responding)) => break responding,
-                Some(Err(reason)) => reasons.push(reason),
-                None if reasons.is_empty() => return Err(RequestError::NoQuery),
-                None => {
-                    return Err(RequestError::Invalid(format!(
-                        "the query is invalid: {}",
-                        reasons.join("; or ")
-                    )));
-                }
+        // The last query comes first, because earlier releases kept only that one.
+        for added in self.queries.iter().rev().filter(|added| added.name.as_deref() == name) {
+            match (added.query)(self.service.clone(), body, caller, limits) {
+                // Fail immediately during a recovery, instead of letting the query block until its timeout.
+                Ok(_) if self.service.delays_queries() => return Err(CallError::Recovering.into()),
+                Ok(responding) => return Ok(responding),
+                Err(reason) => reasons.push(reason),
             }
-        };
-        // Fail immediately during a recovery, instead of letting the query block until its timeout.
-        if self.service.delays_queries() { Err(CallError::Recovering.into()) } else { Ok(responding) }
+        }
+        if reasons.is_empty() {
+            return Err(RequestError::NoQuery);
+        }
+        Err(RequestError::Invalid(format!("the query is invalid: {}", reasons.join("; or "))))
     }
 }

@@ -1,27 +1,28 @@
-//! Makes the other servers act on a change of the list before the change is answered. Each server also watches
-//! the list, so one that doesn't respond now acts on the change when it returns.
+//! Makes the other servers act on a change of the list before the change is answered. Each server also
+//! watches the list, so one that doesn't respond now acts on the change when it returns.
+//!
+//! A request is [`wire::ANNOUNCE`] and the pipeline's name, and the response is empty.
 
 use std::thread;
 use std::time::Duration;
 
-use crate::cluster::Cluster;
-
-/// The first byte of a request. The pipeline's name follows, and the response is empty.
-pub(in crate::cluster) const FORMAT: u8 = 6;
+use crate::cluster::{Cluster, wire};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// The caller must not hold the change lock, because two servers may announce changes to each other.
-    pub(in crate::cluster) fn announce(&self, name: &str) {
+    pub(super) fn announce(&self, name: &str) {
         // On NATS, nothing tells a server that is paused from one that is busy.
         if !self.is_raft() {
             return;
         }
-        let (backend, request) = (self.backend(), [&[FORMAT], name.as_bytes()].concat());
+        let backend = self.backend();
+        let request = [&[wire::ANNOUNCE], name.as_bytes()].concat();
         thread::scope(|scope| {
             for peer in backend.connected_nodes() {
-                let (backend, request) = (&backend, request.clone());
+                let backend = &backend;
+                let request = request.clone();
                 let tell = move || drop(backend.request(&peer, request, TIMEOUT));
                 // Without a thread, that server acts a moment later.
                 let _ = thread::Builder::new().name("announce".to_owned()).spawn_scoped(scope, tell);

@@ -4,8 +4,12 @@
 //! created the pipeline, it would start a second history. So it first waits for the other servers, which
 //! announce their replicas by gossip. On Raft, founding the list has waited for them already.
 //!
-//! A server also asks its peers whether one has a local pipeline of that name, as after a restore. A pipeline from
-//! the configuration waits for every voter, because nobody has decided that a silent one has nothing.
+//! A server also asks its peers whether one has a local pipeline of that name, as after a restore. A pipeline
+//! from the configuration waits for every voter, because nobody has decided that a silent one has nothing. An
+//! operator's request passes over a server that is known to be down.
+//!
+//! A request is [`wire::HAS_PIPELINE`] and the name. The response is one byte, which is 1 if the server has
+//! the pipeline's data.
 
 use std::collections::BTreeSet;
 use std::net::ToSocketAddrs;
@@ -14,23 +18,19 @@ use std::time::Duration;
 use disruptor_api::{Definition, Problem};
 use disruptor_cluster::membership::Member;
 
-use crate::cluster::Cluster;
 use crate::cluster::disk::Record;
+use crate::cluster::{Cluster, wire};
 use crate::pipelines::Refusal;
 use crate::util::lock;
 
 /// How long a server that has joined needs to announce all its replicas.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 
-/// The first byte of a request that asks whether a server has a pipeline. The name follows. The response is one
-/// byte, which is 1 if it has.
-pub(in crate::cluster) const FORMAT: u8 = 3;
-
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Who wants a pipeline.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::cluster) enum Creator {
+pub(super) enum Creator {
     Configuration,
     Operator,
 }
@@ -47,7 +47,7 @@ pub(in crate::cluster) struct Bootstrap {
 impl Cluster {
     /// Counts the servers that have announced their replicas, and returns the highest count so far. This may
     /// block on DNS.
-    pub(in crate::cluster) fn count_servers(&self) -> usize {
+    pub(super) fn count_servers(&self) -> usize {
         // A member's version arrives with the first chunk of its pipeline list.
         let has_announced = |it: &&Member| {
             let is_settled = !it.since.elapsed().is_ok_and(|known| known < ANNOUNCEMENT_DELAY);
@@ -55,7 +55,8 @@ impl Cluster {
         };
         let heard = 1 + self.membership.members().iter().filter(has_announced).count();
         let wants_service = !self.is_raft() && lock(&self.state).wanted.iter().any(|it| it.service.is_some());
-        let majority = wants_service.then(|| self.majority_of_seeds());
+        // Resolve the seeds before taking the lock.
+        let majority = if wants_service { Some(self.majority_of_seeds()) } else { None };
         let bootstrap = &mut lock(&self.state).bootstrap;
         bootstrap.majority = majority.or(bootstrap.majority);
         bootstrap.heard = bootstrap.heard.max(heard);
@@ -70,11 +71,13 @@ impl Cluster {
     }
 
     /// Refuses to create a pipeline until this server has heard from enough servers.
-    pub(in crate::cluster) fn ensure_bootstrapped(
+    pub(super) fn ensure_bootstrapped(
         &self,
         definition: &Definition,
         creator: Creator,
     ) -> Result<(), Refusal> {
+        // Without the lock, this server could get a pipeline with the name while it asks the others.
+        self.pipelines.assert_changes_locked();
         if self.is_raft() {
             return self.ask_raft_peers(definition, creator);
         }
@@ -83,6 +86,7 @@ impl Cluster {
         let default =
             if definition.service.is_some() { majority.unwrap_or(self.settings.seeds.len() + 1) } else { 1 };
         let expected = self.options.bootstrap_expect.unwrap_or(default);
+        tracing::debug!(pipeline = definition.name, heard, expected, "counted the servers before a creation");
         if heard.max(1) >= expected {
             // Released versions let an operator create an ordinary pipeline beside a local one.
             let must_ask = definition.service.is_some() || creator == Creator::Configuration;
@@ -108,6 +112,7 @@ impl Cluster {
         }
         for peer in peers.iter().filter(|peer| *peer != self.node()) {
             let has_answered = self.ask_peer(peer, definition)?;
+            tracing::debug!(pipeline = definition.name, peer, has_answered, "asked a peer before a creation");
             if !has_answered && (creator == Creator::Configuration || !self.has_lost(peer)) {
                 let text = format!("`{peer}` doesn't respond, and may have this pipeline's data");
                 let help = "start that server; if it is down and has none, create the pipeline with `disruptor \
@@ -121,14 +126,16 @@ impl Cluster {
     /// On NATS, asks the servers that gossip knows. Those of the first release don't respond.
     fn ask_members(&self, definition: &Definition) -> Result<(), Refusal> {
         let members = self.membership.members();
-        let mut others = members.iter().filter(|member| member.is_active() && member.name != self.node());
-        others.try_for_each(|member| self.ask_peer(&member.name, definition).map(drop))
+        for member in members.iter().filter(|member| member.is_active() && member.name != self.node()) {
+            self.ask_peer(&member.name, definition)?;
+        }
+        Ok(())
     }
 
     /// Fails if a server has the pipeline's data. Returns whether it has answered.
     fn ask_peer(&self, peer: &str, definition: &Definition) -> Result<bool, Refusal> {
         let name = &definition.name;
-        let request = [&[FORMAT], name.as_bytes()].concat();
+        let request = [&[wire::HAS_PIPELINE], name.as_bytes()].concat();
         match self.backend().request(peer, request, PEER_TIMEOUT).ok().flatten().as_deref() {
             Some([1]) if definition.service.is_some() => {
                 let text = format!("`{peer}` has the service's data, and is about to replicate it");
@@ -147,12 +154,13 @@ impl Cluster {
         }
     }
 
+    /// Responds to another server's request, which is given without its first byte.
     pub(in crate::cluster) fn tell_peer(&self, name: &[u8]) -> Vec<u8> {
         let Some(name) = str::from_utf8(name).ok().filter(|name| !name.contains(['/', '.'])) else {
             return vec![0];
         };
-        // A conversion registers the replica, and then marks the directory. One that fails undoes both, and may do
-        // that between two of these looks, so the first is repeated.
+        // A conversion registers the replica, and then marks the directory. One that fails undoes both, and
+        // may do that between two of these looks, so the first is repeated.
         let is_converting = |record: Option<Record>| record.is_some_and(|it| it.is_converting);
         let has_data = self.has_local(name)
             || is_converting(self.record(name))

@@ -1,7 +1,23 @@
 //! Keeps the cluster's list of pipelines and this server's replicas alike.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `step` | decides what to do when the list and this server differ about a name |
+//! | `reconcile` | reads the list, and takes those steps; start reading here |
+//! | `rounds` | repeats that, and reports what fails |
+//! | `requests` | creates, changes and deletes pipelines |
+//! | `wanted` | declares the pipelines of the configuration, and finishes restores |
+//! | `convert` | makes a local pipeline a replicated one |
+//! | `bootstrap` | whether this server may create a pipeline that the list lacks |
+//! | `announce` | makes the other servers act on a change before it is answered |
 
-pub(super) mod announce;
-pub(super) mod bootstrap;
+mod announce;
+mod bootstrap;
+mod convert;
 mod reconcile;
-pub(super) mod requests;
+mod requests;
+mod rounds;
 mod step;
+mod wanted;
+
+pub(super) use bootstrap::Bootstrap;

@@ -1,5 +1,5 @@
-//! Decides what a server does when the cluster's pipeline list differs from the server's disk. Either side may
-//! be out of date.
+//! Decides what a server does when the cluster's pipeline list differs from the server's disk. Either side
+//! may be out of date.
 
 use std::collections::BTreeSet;
 
@@ -9,24 +9,24 @@ use crate::cluster::disk::Record;
 
 /// What is known about one name.
 #[derive(Clone, Copy)]
-pub(in crate::cluster) struct Facts<'a> {
+pub(super) struct Facts<'a> {
     /// This server's replica.
-    pub(in crate::cluster) own: Option<&'a Record>,
+    pub(super) own: Option<&'a Record>,
     /// The list's entry, when it was stored, and whether an earlier release wrote it.
-    pub(in crate::cluster) listed: &'a Content,
-    pub(in crate::cluster) written_micros: u64,
-    pub(in crate::cluster) is_legacy: bool,
+    pub(super) listed: &'a Content,
+    pub(super) written_micros: u64,
+    pub(super) is_legacy: bool,
     /// When the list was created.
-    pub(in crate::cluster) created_micros: u64,
+    pub(super) created_micros: u64,
     /// The fingerprints of this server's secrets.
-    pub(in crate::cluster) fingerprints: &'a BTreeSet<String>,
+    pub(super) fingerprints: &'a BTreeSet<String>,
     /// Whether an id has a tombstone.
-    pub(in crate::cluster) is_deleted: &'a dyn Fn(u64) -> bool,
+    pub(super) is_deleted: &'a dyn Fn(u64) -> bool,
 }
 
 /// The next action for a pipeline name.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::cluster) enum Step {
+pub(super) enum Step {
     Nothing,
     /// Replicate this pipeline.
     Follow(Listing),
@@ -43,6 +43,21 @@ pub(in crate::cluster) enum Step {
     Foreign,
 }
 
+impl Step {
+    /// Names the step for a trace. Its fields may hold the secrets of a definition.
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Nothing => "nothing",
+            Self::Follow(_) => "follow",
+            Self::Resume(_) => "resume",
+            Self::Restore(_) => "restore",
+            Self::Delete(_) => "delete",
+            Self::MoveAside => "move aside",
+            Self::Foreign => "foreign",
+        }
+    }
+}
+
 impl Facts<'_> {
     /// Whether the servers of a pipeline share no secret with this one. A server that has a replica of the
     /// pipeline is never asked this, so the secrets of a cluster can be changed.
@@ -52,27 +67,48 @@ impl Facts<'_> {
         !listed.fingerprints.is_empty() && !known.any(|it| listed.fingerprints.contains(it))
     }
 
-    pub(in crate::cluster) fn step(&self) -> Step {
-        let Some(own) = self.own else {
-            return match self.listed {
-                Content::Declared(listed) if (self.is_deleted)(listed.id) => Step::Delete(listed.id),
-                Content::Declared(listed) if self.is_foreign(listed) => Step::Foreign,
-                Content::Declared(listed) => Step::Follow(listed.clone()),
-                _ => Step::Nothing,
-            };
-        };
+    pub(super) fn step(&self) -> Step {
+        let Some(own) = self.own else { return self.step_without_replica() };
+        let step = self.step_with_replica(own);
+        match &step {
+            Step::Follow(listing) | Step::Restore(listing) => {
+                assert_eq!(listing.id, own.listing.id, "a replica never continues as another pipeline");
+                assert!(listing.has_events || !own.listing.has_events, "an entry never forgets its events");
+            }
+            Step::Delete(id) => assert_eq!(*id, own.listing.id, "a server with a replica deletes only that"),
+            _ => {}
+        }
+        step
+    }
+
+    fn step_without_replica(&self) -> Step {
+        match self.listed {
+            Content::Declared(listed) if (self.is_deleted)(listed.id) => Step::Delete(listed.id),
+            Content::Declared(listed) if self.is_foreign(listed) => Step::Foreign,
+            Content::Declared(listed) => Step::Follow(listed.clone()),
+            _ => Step::Nothing,
+        }
+    }
+
+    /// Combines what both sides know about the same pipeline. The newer definition holds.
+    fn merge(&self, own: &Listing, listed: &Listing) -> Listing {
+        let is_newer = own.changed_micros > listed.changed_micros;
+        let mut merged = if is_newer { own.clone() } else { listed.clone() };
+        merged.has_events = own.has_events || listed.has_events;
+        merged.fingerprints.clone_from(&listed.fingerprints);
+        // Rewriting an earlier release's entry would hide that such a release still runs.
+        if !self.is_legacy {
+            merged.fingerprints.extend(own.fingerprints.union(self.fingerprints).cloned());
+        }
+        merged
+    }
+
+    fn step_with_replica(&self, own: &Record) -> Step {
         let restore = || Step::Restore(own.listing.clone());
         match self.listed {
             _ if (self.is_deleted)(own.listing.id) => Step::Delete(own.listing.id),
             Content::Declared(listed) if listed.id == own.listing.id => {
-                let is_newer = own.listing.changed_micros > listed.changed_micros;
-                let mut merged = if is_newer { own.listing.clone() } else { listed.clone() };
-                merged.has_events = own.listing.has_events || listed.has_events;
-                merged.fingerprints.clone_from(&listed.fingerprints);
-                // Rewriting an earlier release's entry would hide that such a release still runs.
-                if !self.is_legacy {
-                    merged.fingerprints.extend(own.listing.fingerprints.union(self.fingerprints).cloned());
-                }
+                let merged = self.merge(&own.listing, listed);
                 if merged == *listed { Step::Follow(merged) } else { Step::Restore(merged) }
             }
             Content::Declared(listed) if (self.is_deleted)(listed.id) => restore(),
@@ -105,7 +141,8 @@ mod tests {
 
     fn listing(id: u64, changed_micros: u64, has_events: bool) -> Listing {
         let mut listing = Listing::of_replica(id, &format!("definition {changed_micros}"));
-        (listing.changed_micros, listing.has_events) = (changed_micros, has_events);
+        listing.changed_micros = changed_micros;
+        listing.has_events = has_events;
         listing
     }
 
@@ -143,7 +180,8 @@ mod tests {
 
     #[test]
     fn the_newest_definition_holds_and_events_are_never_forgotten() {
-        let (own, newer) = (listing(1, 20, true), listing(1, 21, true));
+        let own = listing(1, 20, true);
+        let newer = listing(1, 21, true);
         assert_eq!(step(&own, Content::Declared(newer.clone())), Step::Follow(newer.clone()));
         assert_eq!(step(&own, Content::Declared(listing(1, 21, false))), Step::Restore(newer));
     }
@@ -153,7 +191,8 @@ mod tests {
         let other = |has_events| Content::Declared(listing(2, 30, has_events));
         assert_eq!(step(&listing(1, 20, true), other(true)), Step::MoveAside);
         assert_eq!(step(&listing(1, 20, false), other(false)), Step::MoveAside);
-        let (own, listed) = (Record::new(listing(1, 20, true)), other(false));
+        let own = Record::new(listing(1, 20, true));
+        let listed = other(false);
         assert_eq!(Facts { is_legacy: true, ..facts(Some(&own), &listed) }.step(), Step::MoveAside);
     }
 
@@ -165,7 +204,8 @@ mod tests {
             listing
         };
         let step = |own: Option<Listing>, listed| {
-            let (own, listed) = (own.map(Record::new), Content::Declared(listed));
+            let own = own.map(Record::new);
+            let listed = Content::Declared(listed);
             Facts { fingerprints: &BTreeSet::from(["new".to_owned()]), ..facts(own.as_ref(), &listed) }.step()
         };
         assert_eq!(step(None, with(1, &["old"])), Step::Foreign);

@@ -1,8 +1,8 @@
 //! Accepting a divergence makes one replica's outputs the right ones.
 //!
-//! The other replicas may keep outputs of the former build, even if they never noticed the divergence. So the log
-//! notes each acceptance, each stream of outputs records the last one that it reflects, and a replica whose
-//! record is older fetches its outputs again.
+//! The other replicas may keep outputs of the former build, even if they never noticed the divergence. So the
+//! log notes each acceptance, each stream of outputs records the last one that it reflects, and a replica
+//! whose record is older fetches its outputs again.
 
 use std::path::Path;
 use std::time::Duration;
@@ -44,7 +44,7 @@ impl Cluster {
         };
         let failure = host.backend.status().failure;
         let applies =
-            failure.is_some_and(|it| (it.kind, it.sequence) == (FailureKind::Diverged, Some(sequence)));
+            failure.is_some_and(|it| it.kind == FailureKind::Diverged && it.sequence == Some(sequence));
         if !applies || self.is_available(&host.name) {
             return accept();
         }
@@ -69,15 +69,16 @@ impl Cluster {
 }
 
 /// Records that new outputs reflect every acceptance so far.
-pub(in crate::cluster) fn mark_current(journal: &Stream, outputs: &Path) -> Result<(), BoxError> {
+pub(super) fn mark_current(journal: &Stream, outputs: &Path) -> Result<(), BoxError> {
     if let Some(noted) = journal.note(NOTE)? {
         files::replace(&outputs.join(FILE), &noted)?;
     }
     Ok(())
 }
 
-/// Whether another replica's divergence was accepted after these outputs had begun. No server may copy them then.
-pub(in crate::cluster) fn is_outdated(log: &Path, outputs: &Path) -> Result<bool, BoxError> {
+/// Whether another replica's divergence was accepted after these outputs had begun. No server may copy them
+/// then.
+pub(super) fn is_outdated(log: &Path, outputs: &Path) -> Result<bool, BoxError> {
     let Some(noted) = Reader::note(log, NOTE)? else { return Ok(false) };
     let recorded = match fs::read(outputs.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

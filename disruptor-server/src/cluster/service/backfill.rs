@@ -3,8 +3,19 @@
 //! A new replica starts from a snapshot, and so computes only the outputs after that snapshot. It must have
 //! the earlier ones too, because it may outlive every server that has them.
 //!
-//! A request is [`FORMAT`] and a [`Request`], and a response is [`FORMAT`] and a [`Response`], both encoded
-//! with `postcard`. Earlier releases respond with an error that begins with another byte.
+//! The service doesn't run meanwhile, so the copy is the only writer. Each step either chooses a source or
+//! copies one batch from it:
+//!
+//! - A source must reach the first output that this replica can compute, or a hole would remain. Of those,
+//!   the one whose outputs begin earliest is best.
+//! - A stream's first sequence is fixed when it is created. If the best source begins elsewhere, the stream
+//!   is created again, which is allowed only while it is empty.
+//! - A voter that is silent may have the only copy, so the replica waits for it. Only a leader that can
+//!   compute all outputs itself goes on.
+//! - A source that fails is forgotten, and the next step asks all voters again.
+//!
+//! A request is [`wire::BACKFILL`] and a [`Request`], and a response is that byte and a [`Response`], both
+//! encoded with `postcard`. Earlier releases respond with an error that begins with another byte.
 
 use std::time::Duration;
 
@@ -14,12 +25,8 @@ use disruptor_service::{first_output, first_output_for};
 use serde::{Deserialize, Serialize};
 
 use super::acceptance::is_outdated;
-use crate::cluster::Cluster;
-use crate::cluster::relay::encode;
+use crate::cluster::{Cluster, wire};
 use crate::services::{OutputsState, outputs_name};
-
-/// The first byte of a message. It differs from that of the relay's requests, which share the subject.
-pub(in crate::cluster) const FORMAT: u8 = 2;
 
 /// How long to wait for a server to say which outputs it has, and for it to send some.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,8 +62,24 @@ struct Offer {
     is_last_part: bool,
 }
 
+/// What the other voters have said about their outputs.
+struct Survey {
+    /// Each offer with the name of its server.
+    offers: Vec<(String, Offer)>,
+    /// Whether a voter that may have outputs can't tell now.
+    is_anyone_silent: bool,
+}
+
+/// Some consecutive outputs of another server.
+struct Fetched {
+    batch: Batch,
+    /// The sequence after that server's last output.
+    source_end: Sequence,
+}
+
 /// The result of a step.
-pub(in crate::cluster) enum Filled {
+#[derive(Debug)]
+pub(super) enum Filled {
     /// The service can compute all further outputs.
     Done,
     More,
@@ -67,7 +90,7 @@ pub(in crate::cluster) enum Filled {
 }
 
 /// The copying of outputs into a stream that was empty.
-pub(in crate::cluster) struct Backfill {
+pub(super) struct Backfill {
     /// The first output that this replica can compute from its log.
     computable: Sequence,
     source: Option<String>,
@@ -75,12 +98,48 @@ pub(in crate::cluster) struct Backfill {
 
 impl Backfill {
     /// Returns `None` if the service has to replay all its outputs anyway.
-    pub(in crate::cluster) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
+    pub(super) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
         let has_snapshot = first_output_for(log, Sequence::MAX)? > 0;
-        Ok(has_snapshot.then_some(Self { computable: first_output(log)?, source: None }))
+        let computable = first_output(log)?;
+        Ok(if has_snapshot { Some(Self { computable, source: None }) } else { None })
     }
 
-    pub(in crate::cluster) fn step(
+    pub(super) fn step(
+        &mut self,
+        cluster: &Cluster,
+        service: &str,
+        outputs: &Stream,
+        leads: bool,
+    ) -> Result<Filled, BoxError> {
+        match self.source.take() {
+            Some(source) => self.copy_batch(cluster, service, outputs, source),
+            None => self.choose_source(cluster, service, outputs, leads),
+        }
+    }
+
+    /// Appends the next outputs of the source, which stays the source if that works.
+    fn copy_batch(
+        &mut self,
+        cluster: &Cluster,
+        service: &str,
+        outputs: &Stream,
+        source: String,
+    ) -> Result<Filled, BoxError> {
+        let next = outputs.next_sequence();
+        let Some(Fetched { batch, source_end }) = cluster.fetch(&source, service, next) else {
+            tracing::debug!(service, source, next, "the source of the outputs has failed");
+            return Ok(Filled::Waiting);
+        };
+        if batch.end() > next {
+            let mut replica = Replica::new(outputs)?;
+            replica.append(&batch)?;
+            replica.wait(batch.end())?;
+        }
+        self.source = Some(source);
+        Ok(if batch.end() >= source_end { Filled::Done } else { Filled::More })
+    }
+
+    fn choose_source(
         &mut self,
         cluster: &Cluster,
         service: &str,
@@ -88,59 +147,52 @@ impl Backfill {
         leads: bool,
     ) -> Result<Filled, BoxError> {
         let next = outputs.next_sequence();
-        if let Some(source) = self.source.take() {
-            let Some((batch, end)) = cluster.fetch(&source, service, next) else {
-                return Ok(Filled::Waiting);
-            };
-            if batch.end() > next {
-                let mut replica = Replica::new(outputs)?;
-                replica.append(&batch)?;
-                replica.wait(batch.end())?;
-            }
-            self.source = Some(source);
-            return Ok(if batch.end() >= end { Filled::Done } else { Filled::More });
-        }
         let is_empty = outputs.first_sequence()? == next;
-        let (mut offers, is_anyone_silent) = cluster.offers(service, self.computable > next);
-        offers.retain(|(_, it)| it.next >= self.computable && (is_empty || it.first <= next));
+        let Survey { mut offers, is_anyone_silent } = cluster.survey(service, self.computable > next);
+        offers.retain(|(_, offer)| offer.next >= self.computable && (is_empty || offer.first <= next));
         // Prefer the leader, because a standby may have diverged without knowing it yet.
         let leader = cluster.status(service).and_then(|status| status.leader);
-        let best = offers.into_iter().min_by_key(|(node, it)| (it.first, Some(node) != leader.as_ref()));
-        Ok(match best {
+        let best =
+            offers.into_iter().min_by_key(|(node, offer)| (offer.first, Some(node) != leader.as_ref()));
+        let can_compute_all = leads && self.computable == 0;
+        let filled = match best {
             Some((_, offer)) if is_empty && offer.first != next => Filled::BeginAt(offer.first),
             Some((node, _)) => {
                 self.source = Some(node);
                 Filled::More
             }
-            None if is_anyone_silent && !(leads && self.computable == 0) => Filled::Waiting,
+            None if is_anyone_silent && !can_compute_all => Filled::Waiting,
             None if is_empty && self.computable > next => Filled::BeginAt(self.computable),
             None => Filled::Done,
-        })
+        };
+        assert!(is_empty || !matches!(filled, Filled::BeginAt(_)), "only empty outputs begin elsewhere");
+        tracing::debug!(service, next, source = self.source, ?filled, "looked for a source of outputs");
+        Ok(filled)
     }
 }
 
 impl Cluster {
     /// Whether another server has all these outputs, and earlier ones too.
-    pub(in crate::cluster) fn has_older_outputs(
-        &self,
-        service: &str,
-        outputs: &Stream,
-    ) -> Result<bool, BoxError> {
-        let (first, next) = (outputs.first_sequence()?, outputs.committed());
-        Ok(first > 0
-            && self.offers(service, false).0.iter().any(|(_, it)| it.first < first && it.next >= next))
+    pub(super) fn has_older_outputs(&self, service: &str, outputs: &Stream) -> Result<bool, BoxError> {
+        let first = outputs.first_sequence()?;
+        let next = outputs.committed();
+        let is_longer = |(_, offer): &(String, Offer)| offer.first < first && offer.next >= next;
+        Ok(first > 0 && self.survey(service, false).offers.iter().any(is_longer))
     }
 
-    pub(in crate::cluster) fn has_other_outputs(&self, service: &str) -> bool {
-        !self.offers(service, false).0.is_empty()
+    pub(super) fn has_other_outputs(&self, service: &str) -> bool {
+        !self.survey(service, false).offers.is_empty()
     }
 
-    /// Asks the other voters which outputs they have. Also returns whether one of them can't tell now.
-    /// With `needs_all`, that includes a server of an earlier release, which has outputs but can't send them.
-    fn offers(&self, service: &str, needs_all: bool) -> (Vec<(String, Offer)>, bool) {
-        let Some(details) = self.details(service) else { return (Vec::new(), true) };
+    /// Asks the other voters which outputs they have. With `needs_all`, a server of an earlier release counts
+    /// as silent, because it has outputs but can't send them.
+    fn survey(&self, service: &str, needs_all: bool) -> Survey {
+        let Some(details) = self.details(service) else {
+            return Survey { offers: Vec::new(), is_anyone_silent: true };
+        };
+        let mut offers = Vec::new();
         // A replica that has just joined doesn't know the voters yet.
-        let (mut offers, mut is_anyone_silent) = (Vec::new(), self.is_raft() && details.voters.is_empty());
+        let mut is_anyone_silent = self.is_raft() && details.voters.is_empty();
         for node in details.voters.into_iter().filter(|node| node != self.node()) {
             match self.ask(&node, &Request { service, wanted: None }, OFFER_TIMEOUT) {
                 None => is_anyone_silent |= needs_all,
@@ -149,11 +201,11 @@ impl Cluster {
                 Some(Response::Outputs(offer)) => offers.push((node, offer)),
             }
         }
-        (offers, is_anyone_silent)
+        Survey { offers, is_anyone_silent }
     }
 
-    /// Returns some of a server's outputs from `from` on, and the sequence after its last output.
-    fn fetch(&self, node: &str, service: &str, from: Sequence) -> Option<(Batch, Sequence)> {
+    /// Returns some of a server's outputs from `from` on.
+    fn fetch(&self, node: &str, service: &str, from: Sequence) -> Option<Fetched> {
         let mut bytes = Vec::new();
         loop {
             let request = Request { service, wanted: Some((from, bytes.len())) };
@@ -161,29 +213,43 @@ impl Cluster {
             bytes.extend(offer.part);
             if offer.is_last_part {
                 let (first, events): (Sequence, Vec<&[u8]>) = postcard::from_bytes(&bytes).ok()?;
+                if first != from {
+                    return None;
+                }
                 let mut batch = Batch::default();
                 batch.begin(first);
-                events.into_iter().for_each(|event| batch.push(event));
-                return (first == from).then_some((batch, offer.next));
+                for event in events {
+                    batch.push(event);
+                }
+                return Some(Fetched { batch, source_end: offer.next });
             }
         }
     }
 
     /// Returns `None` if the server runs an earlier release.
     fn ask(&self, node: &str, request: &Request<'_>, timeout: Duration) -> Option<Response> {
-        match self.backend().request(node, encode(request, vec![FORMAT]), timeout).ok().flatten().as_deref() {
-            Some([FORMAT, response @ ..]) => Some(postcard::from_bytes(response).unwrap_or(Response::Later)),
+        match self
+            .backend()
+            .request(node, wire::message(wire::BACKFILL, request), timeout)
+            .ok()
+            .flatten()
+            .as_deref()
+        {
+            Some([wire::BACKFILL, response @ ..]) => {
+                Some(postcard::from_bytes(response).unwrap_or(Response::Later))
+            }
             Some(_) => None,
             None => Some(Response::Later),
         }
     }
 
-    /// Responds to another server's request, which is given without its format byte.
+    /// Responds to another server's request, which is given without its first byte.
     pub(in crate::cluster) fn share_outputs(&self, request: &[u8]) -> Vec<u8> {
         let response = postcard::from_bytes(request).map_or(Some(Response::Nothing), |it| self.offer(&it));
-        encode(&response.unwrap_or(Response::Later), vec![FORMAT])
+        wire::message(wire::BACKFILL, &response.unwrap_or(Response::Later))
     }
 
+    /// Returns `None` if the other server should ask again later.
     fn offer(&self, request: &Request<'_>) -> Option<Response> {
         let state = self.pipelines.kinds().services.get(request.service).map(|it| it.replica.outputs());
         match state {
@@ -196,18 +262,20 @@ impl Cluster {
         if is_outdated(&self.pipelines.stream_directory(request.service), outputs.directory()).ok()? {
             return Some(Response::Nothing);
         }
-        let (first, next) = (outputs.first_sequence().ok()?, outputs.committed());
+        let first = outputs.first_sequence().ok()?;
+        let next = outputs.committed();
         let mut offer = Offer { first, next, part: Vec::new(), is_last_part: true };
         if let Some((from, offset)) = request.wanted {
             // A list of several outputs fills only half a part, so it is never split. A list that is split
             // has one output, and is therefore the same for each part.
-            let (size, mut batch) =
-                (MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2), Batch::default());
+            let size = MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2);
+            let mut batch = Batch::default();
             Mirror::new(outputs).read(from..next, &mut batch, size / 2).ok()?;
             let events: Vec<_> = (batch.first()..batch.end()).filter_map(|it| batch.get(it)).collect();
-            let list = encode(&(batch.first(), events), Vec::new());
+            let list = wire::encode(&(batch.first(), events));
             let rest = list.get(offset..)?;
-            (offer.part, offer.is_last_part) = (rest[..rest.len().min(size)].to_vec(), rest.len() <= size);
+            offer.part = rest[..rest.len().min(size)].to_vec();
+            offer.is_last_part = rest.len() <= size;
         }
         Some(Response::Outputs(offer))
     }

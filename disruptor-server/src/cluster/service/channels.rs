@@ -1,16 +1,19 @@
 //! Brings the requests of a service's couriers to the server that leads their receiver.
+//!
+//! This only carries bytes, and keeps no state. A request that fails may or may not have arrived, and the
+//! leader may change while it travels. Both are safe: the sender keeps each message in its outbox until the
+//! receiver has logged it, and the receiver recognises a repeated message by its number. So an error here is
+//! only the reason that the channel's status shows until the courier's next attempt.
+//!
+//! A request is [`wire::CHANNELS`] and the receiver's name, which is encoded with `postcard`. A response
+//! begins with the same byte. The rest of both belongs to the services.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_service::__private::Relay;
 
-use crate::cluster::Cluster;
-use crate::cluster::relay::encode;
-
-/// The first byte of a request, and of its response. In the request, the receiver's name follows, encoded with
-/// postcard. The rest of both belongs to the services.
-pub(in crate::cluster) const FORMAT: u8 = 8;
+use crate::cluster::{Cluster, wire};
 
 /// Longer than a receiver waits for its log, so that its reason arrives.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -19,19 +22,21 @@ pub(in crate::cluster) fn relay(cluster: &Arc<Cluster>) -> Relay {
     let cluster = Arc::downgrade(cluster);
     Arc::new(move |service, request| {
         let cluster = cluster.upgrade().ok_or("the server is stopping")?;
-        cluster.relay_messages(service, request)
+        let relayed = cluster.relay_messages(service, request);
+        if let Err(reason) = &relayed {
+            tracing::debug!(receiver = service, reason, "messages weren't relayed");
+        }
+        relayed
     })
 }
 
 impl Cluster {
     fn relay_messages(&self, service: &str, request: &[u8]) -> Result<Vec<u8>, String> {
-        let leader = self.status(service).and_then(|status| status.leader);
-        // This server is named for a moment while it reopens its replica.
-        let leader = leader.filter(|leader| leader != self.node()).ok_or("the receiver has no leader")?;
-        let mut bytes = encode(&service, vec![FORMAT]);
+        let leader = self.other_leader(service).ok_or("the receiver has no leader")?;
+        let mut bytes = wire::message(wire::CHANNELS, &service);
         bytes.extend_from_slice(request);
         match self.backend().request(&leader, bytes, TIMEOUT) {
-            Ok(Some(response)) if response.first() == Some(&FORMAT) => Ok(response[1..].to_vec()),
+            Ok(Some(response)) if response.first() == Some(&wire::CHANNELS) => Ok(response[1..].to_vec()),
             Ok(Some(_)) => {
                 Err(format!("the receiver's leader `{leader}` is stopping, or has an older build"))
             }
@@ -40,10 +45,11 @@ impl Cluster {
         }
     }
 
+    /// Responds to another server's request, which is given without its first byte.
     pub(in crate::cluster) fn receive_messages(&self, request: &[u8]) -> Vec<u8> {
         let Ok((service, request)) = postcard::take_from_bytes::<&str>(request) else { return Vec::new() };
         match self.pipelines.kinds().services.get(service) {
-            Some(host) => [vec![FORMAT], host.backend.receive(request)].concat(),
+            Some(host) => [vec![wire::CHANNELS], host.backend.receive(request)].concat(),
             None => Vec::new(),
         }
     }

@@ -1,8 +1,15 @@
-//! Fills a gap in a service's outputs from the other servers' files.
+//! Fills a gap in a service's damaged outputs from the other servers' files.
 //!
-//! Those may be damaged too, and needn't be open. A request is [`FORMAT`] and a [`Request`], and a response is
-//! [`FORMAT`] and a list of outputs, both encoded with `postcard`. Earlier releases respond with an error that
-//! begins with another byte.
+//! All replicas of a log compute the same outputs, so any of them can supply the lost ones. Their outputs may
+//! be damaged too, and needn't be open: a server reads its files directly, and sends what is intact. It
+//! refuses if its outputs come from another log or are known to be wrong. A repair therefore works even if
+//! all servers have damage, as long as each output has survived somewhere.
+//!
+//! Filling the gap closes the outputs, so a server first checks that both ends of the gap can be had. The
+//! patch takes effect only once it is complete, and keeps the damaged file.
+//!
+//! A request is [`wire::OUTPUTS_GAP`] and a [`Request`], and a response is that byte and a list of outputs,
+//! both encoded with `postcard`. Earlier releases respond with an error that begins with another byte.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,13 +19,9 @@ use disruptor_engine::{BoxError, Sequence};
 use disruptor_journal::tools::{Gap, Patch, Salvage};
 use serde::{Deserialize, Serialize};
 
-use super::keeper::may_be_copied;
-use crate::cluster::Cluster;
-use crate::cluster::relay::encode;
+use super::origin::may_be_copied;
+use crate::cluster::{Cluster, wire};
 use crate::services::outputs_name;
-
-/// The first byte of a message. It differs from that of the other requests between servers.
-pub(in crate::cluster) const FORMAT: u8 = 5;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -46,17 +49,19 @@ impl Cluster {
 
     /// Whether the outputs have a gap, and other servers have its first and its last output. `near` is the
     /// damaged file, if that is known.
-    pub(in crate::cluster) fn can_fill_outputs(&self, service: &str, near: &Path) -> bool {
+    pub(super) fn can_fill_outputs(&self, service: &str, near: &Path) -> bool {
         let Some((_, gap)) = self.find_outputs_gap(service, near) else { return false };
         let lost = gap.events();
         let exists = |sequence| !self.salvage_outputs(service, sequence).is_empty();
         lost.is_empty() || exists(lost.start) && exists(lost.end - 1)
     }
 
-    /// Fills the gap of the closed outputs, and returns what was done.
-    pub(in crate::cluster) fn fill_outputs(&self, service: &str, near: &Path) -> Result<String, BoxError> {
+    /// Fills the gap of the closed outputs, and returns what was done. The caller holds the change lock.
+    pub(super) fn fill_outputs(&self, service: &str, near: &Path) -> Result<String, BoxError> {
+        self.pipelines.assert_changes_locked();
         let (salvage, gap) = self.find_outputs_gap(service, near).ok_or("the gap in its outputs has gone")?;
         let lost = gap.events();
+        tracing::debug!(service, from = lost.start, to = lost.end, "filling a gap in the outputs");
         let mut patch = Patch::begin(salvage, gap)?;
         while patch.next_sequence() < lost.end {
             let next = patch.next_sequence();
@@ -82,8 +87,8 @@ impl Cluster {
         let request = Request { service, log, from };
         let voters = self.details(service).map(|it| it.voters).unwrap_or_default();
         for node in voters.iter().filter(|node| *node != self.node()) {
-            let response = self.backend().request(node, encode(&request, vec![FORMAT]), TIMEOUT);
-            if let Some([FORMAT, list @ ..]) = response.ok().flatten().as_deref()
+            let response = self.backend().request(node, wire::message(wire::OUTPUTS_GAP, &request), TIMEOUT);
+            if let Some([wire::OUTPUTS_GAP, list @ ..]) = response.ok().flatten().as_deref()
                 && let Ok(outputs) = postcard::from_bytes::<Vec<Vec<u8>>>(list)
                 && !outputs.is_empty()
             {
@@ -93,20 +98,23 @@ impl Cluster {
         Vec::new()
     }
 
-    /// Responds to another server's request, which is given without its format byte.
+    /// Responds to another server's request, which is given without its first byte.
     pub(in crate::cluster) fn share_stored_outputs(&self, request: &[u8]) -> Vec<u8> {
         let outputs = postcard::from_bytes(request).ok().and_then(|it| self.read_stored_outputs(&it));
-        encode(&outputs.unwrap_or_default(), vec![FORMAT])
+        wire::message(wire::OUTPUTS_GAP, &outputs.unwrap_or_default())
     }
 
     fn read_stored_outputs(&self, Request { service, log, from }: &Request<'_>) -> Option<Vec<Vec<u8>>> {
         // The name comes from another server, so it must be known before it becomes a path.
-        self.pipelines.kinds().services.get(service)?;
+        if !self.has_service(service) {
+            return None;
+        }
         let stream = |name: &str| self.pipelines.stream_directory(name);
         if !may_be_copied(&stream(service), &stream(&outputs_name(service)), *log) {
             return None;
         }
-        let (mut outputs, mut bytes) = (Vec::new(), 0);
+        let mut outputs = Vec::new();
+        let mut bytes = 0;
         let add = |output: &[u8]| {
             outputs.push(output.to_vec());
             bytes += output.len();

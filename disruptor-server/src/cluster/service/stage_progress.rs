@@ -2,6 +2,12 @@
 //!
 //! Every replica computes the same outputs with the same sequences, so the outputs aren't replicated. The
 //! leader runs the stages that read the outputs, and stores their progress in notes of the service's log.
+//!
+//! A note may lag behind the stages, but is never ahead of them. After a failover, a stage may therefore get
+//! some outputs twice, and misses none. Two orders keep this true. A leader reads the saved states before the
+//! positions, so that no state is ahead of its position. A new leader imports the notes before its stages
+//! start, and exports only after that, so that it never overwrites the notes with its own older progress.
+//!
 //! Each note is a format byte, followed by a list that is encoded with `postcard`.
 
 use std::sync::Mutex;
@@ -47,7 +53,7 @@ fn load_groups(log: &Stream) -> Result<Vec<SavedState>, BoxError> {
 
 /// Tracks the progress that was last copied between an open log and an open outputs stream.
 #[derive(Debug, Default)]
-pub(in crate::cluster) struct StageProgress {
+pub(super) struct StageProgress {
     progress: Vec<StoredProgress>,
     states: Vec<StoredState>,
     /// The save counter of the outputs stream at the last export.
@@ -57,7 +63,7 @@ pub(in crate::cluster) struct StageProgress {
 
 impl StageProgress {
     /// Stores the progress of this server's stages in the log, if it has changed.
-    pub(in crate::cluster) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
+    pub(super) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
         let mirror = Mirror::new(outputs);
         // Read the saved states before the positions, so that no exported state is ahead of its stage's
         // exported position.
@@ -75,7 +81,7 @@ impl StageProgress {
     }
 
     /// Applies the leader's progress to this server's stages, which must not be running.
-    pub(in crate::cluster) fn import(
+    pub(super) fn import(
         &mut self,
         log: &Stream,
         outputs: &Stream,
@@ -86,7 +92,10 @@ impl StageProgress {
         let progress: Vec<StoredProgress> = load(log, PROGRESS_NOTE)?;
         // Skip stages that this server doesn't have. Their positions would block retention once this server
         // becomes the leader.
-        for new in progress.iter().filter(|it| stages.contains(&it.0) && !self.progress.contains(it)) {
+        for new @ (consumer, ..) in &progress {
+            if !stages.contains(consumer) || self.progress.contains(new) {
+                continue;
+            }
             let (consumer, from, position, outcomes) = new.clone();
             mirror.apply(&Progress { consumer, from, position, outcomes })?;
         }
@@ -98,12 +107,13 @@ impl StageProgress {
             self.groups = load_groups(log)?;
             mirror.set_groups(&self.groups)?;
         }
-        (self.progress, self.states) = (progress, states);
+        self.progress = progress;
+        self.states = states;
         Ok(())
     }
 
     /// Returns the first output that one of the leader's stages or groups still has to handle.
-    pub(in crate::cluster) fn needed(&self) -> Option<Sequence> {
+    pub(super) fn needed(&self) -> Option<Sequence> {
         self.progress.iter().map(|(_, _, position, _)| *position).chain(Mirror::needed_by(&self.groups)).min()
     }
 }

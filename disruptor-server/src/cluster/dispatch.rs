@@ -1,0 +1,37 @@
+//! Passes each request of another server to the code that responds to its kind.
+
+use std::sync::Arc;
+
+use super::{Cluster, relay, wire};
+
+/// Responds to the requests that reach the cluster's current backend.
+pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Error> {
+    let this = Arc::downgrade(cluster);
+    cluster.backend().serve(move |request| match this.upgrade() {
+        Some(cluster) => respond(&cluster, request),
+        None => respond_while_stopping(request),
+    })
+}
+
+fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
+    match request {
+        [wire::BACKFILL, rest @ ..] => cluster.share_outputs(rest),
+        [wire::HAS_PIPELINE, name @ ..] => cluster.tell_peer(name),
+        [wire::CHECKSUM, rest @ ..] => cluster.share_checksum(rest),
+        [wire::OUTPUTS_GAP, rest @ ..] => cluster.share_stored_outputs(rest),
+        [wire::ANNOUNCE, name @ ..] => cluster.act_on_change(name),
+        [wire::ALERTS, rest @ ..] => cluster.share_alerts(rest),
+        [wire::CHANNELS, rest @ ..] => cluster.receive_messages(rest),
+        // The relay also refuses the kinds that this release doesn't know.
+        _ => wire::encode(&cluster.publish_relayed(request)),
+    }
+}
+
+fn respond_while_stopping(request: &[u8]) -> Vec<u8> {
+    match request {
+        [wire::RELAY, ..] => wire::encode(&relay::Response::Err(("it stops".to_owned(), false))),
+        // The other server can't decode this, and so asks again later.
+        [wire::BACKFILL, ..] => vec![wire::BACKFILL],
+        _ => Vec::new(),
+    }
+}

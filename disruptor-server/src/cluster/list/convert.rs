@@ -1,0 +1,128 @@
+//! Converts a local pipeline to a replicated pipeline, keeping its events.
+//!
+//! If the list named the pipeline first, another server could lead it with an empty history. So this server
+//! first leads alone, and only then writes the entry. Its record says `is_converting` in between, so that
+//! reconciliation finishes the conversion after a crash.
+
+use std::time::Duration;
+
+use disruptor_api::{Definition, Problem};
+use disruptor_cluster::Listing;
+use disruptor_cluster::replication::{REPLICATE, Role};
+use disruptor_engine::{Reader, Sequence};
+
+use crate::cluster::disk::{Record, unmark};
+use crate::cluster::{Cluster, Replica, describe};
+use crate::inputs::share_positions;
+use crate::pipeline::write_definition;
+use crate::pipelines::Refusal;
+use crate::util::lock;
+
+impl Cluster {
+    /// Converts a local pipeline to a replicated pipeline, keeping its events. If the conversion fails, the
+    /// pipeline stays local. If even that can't be stored, a later round finishes the conversion.
+    pub(super) fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
+        let slot = self.settle(name)?;
+        if slot.listing().is_some() {
+            return Err(self.name_taken(name));
+        }
+        self.ensure_unused(name, &slot)?;
+        let local = self.pipelines.get(name).ok_or_else(|| self.not_open(name))?;
+        let old = local.pipeline.spec().clone();
+        let mut listing = self.new_listing(text);
+        listing.has_events = local.pipeline.stream().committed() > 0;
+        let give_up = |refusal| {
+            lock(&self.state).unused_logs.insert((name.to_owned(), listing.id));
+            refusal
+        };
+        self.backend().create_log(name, listing.id).map_err(Refusal::from).map_err(give_up)?;
+        self.pipelines.stop_local(&local, limit).map_err(give_up)?;
+        let directory = self.pipelines.directory().join(name);
+        // The next leader may be another server, and only notes are replicated.
+        let shared = share_positions(&directory, &old, local.pipeline.stream());
+        local.pipeline.stream().clone().close();
+        let local_end = local.pipeline.stream().committed();
+        drop(local);
+        let led = shared
+            .map_err(|error| Refusal::cannot_write_to(&directory, &error))
+            .and_then(|()| self.lead_alone(name, &listing));
+        let refusal = match led {
+            // If the list didn't respond, the pipeline may have been declared anyway, so the conversion can't
+            // be rolled back. The next round completes the conversion.
+            Ok(()) if self.backend().put_listing(name, &listing, &slot)? => return Ok(()),
+            Ok(()) => self.name_taken(name),
+            Err(refusal) => refusal,
+        };
+        self.undo_conversion(name, &old, local_end)?;
+        Err(give_up(refusal))
+    }
+
+    /// Makes the pipeline local again. `old` is its local definition, and `local_end` is where its events
+    /// ended before the conversion.
+    fn undo_conversion(&self, name: &str, old: &Definition, local_end: Sequence) -> Result<(), Refusal> {
+        let directory = self.pipelines.directory().join(name);
+        let reported_end = self.status(name).map_or(0, |status| status.next);
+        let replica = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
+        self.halt(name, Duration::ZERO)?;
+        let end = replica.map_or(0, |stream| stream.committed()).max(reported_end);
+        // While it led alone, it may have acknowledged events that only Raft's log has, because the disk is
+        // full.
+        if end > local_end && Reader::open(self.pipelines.stream_directory(name), end).is_err() {
+            let problem =
+                Problem::new("the conversion has failed, and can't be undone while the journal lacks events");
+            return Err(Refusal::Later(problem.help("free some disk space; the server then tries again")));
+        }
+        // The definition comes first. Without the record, a replicated definition would be nobody's to open.
+        if let Err(error) = write_definition(&directory, old).and_then(|()| unmark(&directory))
+            && self.has(name)
+        {
+            return Err(Refusal::cannot_write_to(&directory, &error));
+        }
+        self.forget(name);
+        // An error needs no handling here: `reopen_local` records it, and clients see it when they use the
+        // pipeline.
+        if let Ok(local) = self.pipelines.reopen_local(old) {
+            // Remove this consumer, or retention would wait for it. The consumer doesn't exist if replication
+            // never started.
+            let _ = local.pipeline.stream().remove_consumer(REPLICATE);
+        }
+        Ok(())
+    }
+
+    /// Returns why a local pipeline can't be converted while the list has its name.
+    fn name_taken(&self, name: &str) -> Refusal {
+        let help = if self.has_service(name) {
+            "to continue from this server's data, stop all servers, and empty the other servers' data \
+             directories, and remove `cluster.raft` from this server's, or empty the NATS stores; to join \
+             the cluster instead, empty this server's data directory"
+        } else {
+            "delete that pipeline through a server that has it, and retry"
+        };
+        let problem = Problem::new(format!("the cluster already has a replicated pipeline `{name}`"));
+        Refusal::Conflict(problem.help(help))
+    }
+
+    /// Returns why a local pipeline that isn't open can't be converted.
+    pub(super) fn not_open(&self, name: &str) -> Refusal {
+        match self.pipelines.failure(name) {
+            Some(problems) => Refusal::Later(Problem::new(format!("it isn't open: {}", describe(&problems)))),
+            None => Refusal::deleted_meanwhile(),
+        }
+    }
+
+    /// Turns the events of a closed local pipeline into the history of a replicated pipeline that isn't
+    /// declared yet.
+    fn lead_alone(&self, name: &str, listing: &Listing) -> Result<(), Refusal> {
+        let directory = self.pipelines.directory().join(name);
+        let record = Record { is_converting: true, ..Record::new(listing.clone()) };
+        // First remove any replica markers, because an earlier release may have left another pipeline's id in
+        // this directory. Then write the record, so that the conversion resumes if the server crashes.
+        unmark(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
+        // A write that fails may leave the record, so the replica is known first.
+        lock(&self.replicas).insert(name.to_owned(), Replica::new(record.clone()));
+        record.write(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
+        self.follow(name, record)?;
+        let led = self.wait_for(name, |status| status.role == Role::Leader);
+        led.map(drop).map_err(|reason| Refusal::Later(Problem::new(format!("it stays local: {reason}"))))
+    }
+}

@@ -1,0 +1,58 @@
+//! The rounds in which a thread reconciles this server with the list, and the problem that they report.
+
+use std::time::Instant;
+
+use crate::cluster::{Cluster, INTERVAL, describe};
+use crate::pipelines::Refusal;
+use crate::util::{lock, log};
+
+impl Cluster {
+    /// Reconciles this server with the list once, and waits for the next round. Before `alone_until`, a
+    /// server that has heard from no other one declares nothing.
+    pub(in crate::cluster) fn keep_up(&self, alone_until: Instant) {
+        let mut result = self.reconcile();
+        self.look_for_warnings(result.is_ok());
+        let has_joined = self.count_servers() > 1;
+        let may_declare = has_joined || Instant::now() >= alone_until;
+        if may_declare && (result.is_ok() || self.backend().list(None).is_ok()) {
+            let declared = self.declare_wanted();
+            let restored = self.finish_restores();
+            result = result.and(declared).and(restored);
+        }
+        self.report_round(result);
+        self.wait_for_next_round();
+    }
+
+    /// Makes the round's first error this server's problem, and logs each change of the problem.
+    fn report_round(&self, result: Result<(), Refusal>) {
+        let mut problem = result.err().map(|refusal| describe(&refusal.problems()));
+        let has_default_nats = !self.is_raft() && self.settings.nats.is_empty();
+        if let Some(problem) = &mut problem
+            && has_default_nats
+            && lock(&self.state).unsettled.is_none()
+        {
+            problem
+                .push_str("; to replicate without NATS, use `--node` and `--peers` instead of `--cluster`");
+        }
+        if self.ensure_running().is_ok() && self.problem() != problem {
+            let text = problem.as_deref().unwrap_or("the pipeline list is available again");
+            log(format_args!("cluster: {text}"));
+            lock(&self.state).problem = problem;
+        }
+        lock(&self.state).has_reconciled = true;
+    }
+
+    fn wait_for_next_round(&self) {
+        // On Raft, a change of the list ends the wait, so further rounds are only for replicas that have
+        // failed.
+        let is_settled = self.is_raft() && self.problem().is_none() && self.pipelines.failures().is_empty();
+        let rest = if is_settled { self.settled_rest() } else { INTERVAL };
+        let until = Instant::now() + rest;
+        loop {
+            let has_changed = self.backend().wait_for_declarations(INTERVAL);
+            if has_changed || Instant::now() >= until || self.ensure_running().is_err() {
+                return;
+            }
+        }
+    }
+}

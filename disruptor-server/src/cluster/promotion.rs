@@ -1,0 +1,77 @@
+//! Makes this server the leader of a pipeline, on an operator's request.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use disruptor_cluster::Error;
+use disruptor_cluster::replication::{Replication, Role};
+
+use super::{Cluster, INTERVAL, POLL_INTERVAL};
+use crate::util::lock;
+
+impl Cluster {
+    /// Makes this server the leader of a pipeline, and prevents the balancer from moving the leadership away
+    /// again. Returns `None` if the pipeline isn't replicated.
+    pub(crate) fn promote(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
+        if self.ensure_running().is_err() {
+            return None;
+        }
+        {
+            let mut replicas = lock(&self.replicas);
+            let replica = replicas.get_mut(name)?;
+            replica.steadiness.promotions += 1;
+            replica.record.is_promoted = true;
+        }
+        self.register();
+        let result = self.ask_until_leader(name, limit)?;
+        let mut replicas = lock(&self.replicas);
+        let steadiness = &mut replicas.get_mut(name)?.steadiness;
+        steadiness.promotions = steadiness.promotions.saturating_sub(1);
+        Some(result)
+    }
+
+    /// Waits until this server leads, and no other server can still act on an earlier offer to hand over.
+    /// Returns `None` if the replica is removed meanwhile.
+    fn ask_until_leader(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
+        let service = self.pipelines.kinds().services.get(name).cloned();
+        let start = Instant::now();
+        let mut asked = None::<Instant>;
+        loop {
+            // Ask repeatedly, because the replication thread forgets the request if it reopens its replica.
+            if asked.is_none_or(|asked| asked.elapsed() >= INTERVAL) {
+                asked = Some(Instant::now());
+                self.with_replication(name, |replication| replication.ask_to_lead(INTERVAL));
+            }
+            let mut status = self.status(name).unwrap_or_default();
+            status.problem = status.problem.or_else(|| service.as_ref()?.readiness(false).reason());
+            let result = status.promoted(limit);
+            let is_final = !lock(&self.replicas).get(name)?.steadiness.was_offered();
+            if result.is_ok() && is_final || start.elapsed() >= limit {
+                return Some(result);
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Makes this server the leader, and declares its history authoritative. Returns `None` if the pipeline
+    /// isn't replicated.
+    pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
+        let start = Instant::now();
+        self.with_replication(name, Replication::ask_to_resolve)?;
+        loop {
+            let status = self.with_replication(name, |replication| {
+                let is_resolving = replication.is_resolving();
+                let mut status = replication.status();
+                if is_resolving {
+                    status.role = Role::Standby;
+                }
+                status
+            })?;
+            let result = status.promoted(limit);
+            if result.is_ok() || start.elapsed() >= limit {
+                return Some(result);
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Starts, stops and removes this server's replicas, and keeps their records on disk.
+//!
+//! `list/` decides what happens to a replica, and this file does it. Two rules protect the events:
+//!
+//! - A directory has at most one replication thread. Before a replica is started, removed or moved aside,
+//!   [`Cluster::halt`] waits until its last thread has exited.
+//! - Only [`Cluster::erase`] removes a replica, and only after the list has stored the tombstone. A replica
+//!   that is merely in the way is moved aside.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use disruptor_api::{Consistency, Problem};
+use disruptor_cluster::Listing;
+use disruptor_cluster::replication::{self, Replication};
+
+use super::disk::{Record, is_local};
+use super::host::Program;
+use super::listing::definition_of;
+use super::{Cluster, POLL_INTERVAL, Replica};
+use crate::pipelines::Refusal;
+use crate::util::{lock, log};
+
+/// The timeout for a pipeline's handover when its definition changes. It also limits the wait for the
+/// replication thread to exit.
+pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Cluster {
+    /// Whether this server has a local pipeline with this name.
+    pub(super) fn has_local(&self, name: &str) -> bool {
+        !self.has(name) && is_local(&self.pipelines.directory().join(name))
+    }
+
+    /// Returns what this server knows about a replica now.
+    pub(super) fn record(&self, name: &str) -> Option<Record> {
+        let hosted = self.pipelines.get(name);
+        let mut replicas = lock(&self.replicas);
+        let replica = replicas.get_mut(name)?;
+        replica.record.listing.has_events |= hosted.is_some_and(|it| it.pipeline.stream().committed() > 0);
+        Some(replica.record.clone())
+    }
+
+    /// Writes the records that have changed.
+    pub(super) fn save_records(&self) {
+        let _one_at_a_time = self.pipelines.lock_changes();
+        for name in self.replica_names() {
+            self.save_record(&name);
+        }
+    }
+
+    fn save_record(&self, name: &str) {
+        let Some(record) = self.record(name) else { return };
+        let is_saved = lock(&self.replicas).get(name).is_some_and(|it| it.saved.as_ref() == Some(&record));
+        // Ignore a failed write. The next round retries it, and if the disk is full, the pipeline's stream
+        // reports that.
+        if !is_saved
+            && record.write(&self.pipelines.directory().join(name)).is_ok()
+            && let Some(replica) = lock(&self.replicas).get_mut(name)
+        {
+            replica.saved = Some(record);
+        }
+    }
+
+    /// Replicates a pipeline with this record. The caller has moved aside any replica with another id. It
+    /// holds the change lock, unless the server is starting.
+    pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
+        let mut has_led = false;
+        if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {
+            // The stream's options may have changed, so it is opened again.
+            has_led = self.leads(name);
+            self.end_replication(name, HANDOVER_TIMEOUT, Replication::stop_for_restart)?;
+        }
+        let listing = record.listing.clone();
+        let is_running = {
+            let mut replicas = lock(&self.replicas);
+            let replica = replicas.entry(name.to_owned()).or_insert_with(|| Replica::new(record.clone()));
+            // Keep the current `is_promoted`. A promotion doesn't take the change lock, so the flag may have
+            // changed since the caller read `record`.
+            replica.record = Record { is_promoted: replica.record.is_promoted, ..record };
+            replica.replication.is_some()
+        };
+        self.save_record(name);
+        if is_running {
+            return Ok(());
+        }
+        self.halt(name, Duration::ZERO)?;
+        let alive = Arc::new(());
+        let thread = Arc::downgrade(&alive);
+        match self.start_replication(name, &listing, alive) {
+            Ok(replication) => {
+                if has_led {
+                    // Servers on NATS, and those of an earlier release, don't wait for the leader's return.
+                    replication.ask_to_lead(HANDOVER_TIMEOUT);
+                }
+                let mut replicas = lock(&self.replicas);
+                // Check for a shutdown while holding the lock. Either the shutdown runs later and stops this
+                // replication, or it has already begun and the replication is dropped here.
+                self.ensure_running()?;
+                if let Some(replica) = replicas.get_mut(name) {
+                    replica.replication = Some(replication);
+                    replica.thread = thread;
+                }
+            }
+            // Record the failure, but don't return an error. Other servers may be able to run the pipeline,
+            // and this server retries in the next round.
+            Err(problems) => self.pipelines.fail(name, problems),
+        }
+        Ok(())
+    }
+
+    fn start_replication(
+        &self,
+        name: &str,
+        listing: &Listing,
+        alive: Arc<()>,
+    ) -> Result<Replication, Vec<Problem>> {
+        let definition = definition_of(listing)?;
+        if definition.name != name {
+            let text =
+                format!("the pipeline list has the definition of `{}` under this name", definition.name);
+            return Err(vec![Problem::new(text).help("delete the pipeline")]);
+        }
+        let options = self.pipelines.prepare(&definition)?;
+        let directory = self.pipelines.stream_directory(name);
+        let consistency = match definition.consistency {
+            Some(Consistency::Async) => replication::Consistency::Async,
+            _ => replication::Consistency::Quorum,
+        };
+        let pipelines = Arc::clone(&self.pipelines);
+        let program = Program {
+            service: definition
+                .service
+                .as_ref()
+                .and_then(|name| pipelines.kinds().services.get(name).cloned()),
+            disk: Arc::clone(&self.disk),
+            leads: false,
+            pipelines,
+            definition,
+            id: listing.id,
+            has_events: listing.has_events,
+            problem: None,
+            _alive: alive,
+        };
+        Replication::start(&self.backend(), (name, listing.id), &directory, options, consistency, program)
+            .map_err(|error| vec![Problem::new(error.to_string())])
+    }
+
+    /// Stops replicating a pipeline, and waits until nothing uses its directory. If this server is the
+    /// leader, `limit` is the timeout for the handover.
+    pub(super) fn halt(&self, name: &str, limit: Duration) -> Result<(), Refusal> {
+        self.end_replication(name, limit, Replication::stop)
+    }
+
+    fn end_replication(
+        &self,
+        name: &str,
+        limit: Duration,
+        end: fn(Replication, Duration) -> bool,
+    ) -> Result<(), Refusal> {
+        let taken = lock(&self.replicas).get_mut(name).map(|it| (it.replication.take(), it.thread.clone()));
+        let Some((replication, thread)) = taken else { return Ok(()) };
+        let deadline = Instant::now() + limit + HANDOVER_TIMEOUT;
+        if let Some(replication) = replication {
+            // The replication only has to stop. It doesn't matter here whether the handover succeeded.
+            end(replication, limit);
+        }
+        while thread.strong_count() > 0 {
+            if Instant::now() >= deadline {
+                return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Deletes the pipeline with this id. This is the only function that removes a replica. The caller holds
+    /// the change lock.
+    pub(super) fn erase(&self, name: &str, id: u64) -> Result<(), Refusal> {
+        self.pipelines.assert_changes_locked();
+        self.backend().put_tombstone(name, id)?;
+        lock(&self.tombstones).add([(name.to_owned(), id)]);
+        if self.record(name).is_some_and(|own| own.listing.id == id) {
+            if let Some(hosted) = self.pipelines.get(name) {
+                hosted.deletion.begin();
+            }
+            self.halt(name, Duration::ZERO)?;
+            self.pipelines.remove(name)?;
+            self.forget(name);
+            log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
+        }
+        // Queue the pipeline's log in NATS for removal, even if it was removed before. A server that runs an
+        // earlier release keeps recreating the log until it sees the deletion.
+        lock(&self.state).unused_logs.insert((name.to_owned(), id));
+        Ok(())
+    }
+
+    /// Frees the name for another pipeline, and keeps the files. The caller holds the change lock.
+    pub(super) fn move_aside(&self, name: &str) -> Result<(), Refusal> {
+        self.pipelines.assert_changes_locked();
+        self.halt(name, Duration::ZERO)?;
+        let directory = self.pipelines.directory().join(name);
+        if directory.exists() {
+            let moved = replication::move_aside(&directory).map_err(|error| {
+                Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
+            })?;
+            log(format_args!(
+                "pipeline `{name}`: moved this server's replica to {}, because the cluster either lists a \
+                 different pipeline under this name, or records a deletion without saying of which pipeline",
+                moved.display()
+            ));
+        }
+        self.pipelines.forget(name);
+        self.forget(name);
+        Ok(())
+    }
+
+    pub(super) fn forget(&self, name: &str) {
+        let mut replicas = lock(&self.replicas);
+        replicas.remove(name);
+        // Unregister while holding the lock. `register` holds the same lock, so it can't announce this
+        // pipeline again afterwards.
+        self.membership.unregister(name);
+    }
+}

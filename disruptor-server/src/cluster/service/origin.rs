@@ -1,0 +1,53 @@
+//! The files beside a service's outputs that say which log they were computed from, and whether they are
+//! wrong.
+
+use std::fs;
+use std::path::Path;
+
+use disruptor_cluster::replication::{copy_id, moved_aside};
+use disruptor_engine::{BoxError, Stream, files};
+
+use super::acceptance;
+
+/// A marker file in the outputs stream's directory. It exists if the replica diverged after it had written
+/// outputs.
+pub(super) const DIVERGED: &str = "diverged";
+
+/// A file in the outputs stream's directory that identifies the log from which the outputs were computed. It
+/// stores the log's id, and the name of the last directory to which a replica of the log had been moved
+/// aside.
+const ORIGIN: &str = "origin";
+
+/// Returns what the file [`ORIGIN`] must say about outputs that are computed from this log.
+fn origin_of(log: &Path) -> Result<String, BoxError> {
+    let id = copy_id(log).ok_or("the id of the replicated log can't be read")?;
+    let aside = moved_aside(log).pop().unwrap_or_default();
+    Ok(format!("{id} {}", aside.file_name().unwrap_or_default().to_string_lossy()))
+}
+
+/// Returns whether the outputs were computed from this replica of the log. Outputs without a recorded origin
+/// are new, or come from the local log that was converted.
+pub(super) fn has_origin(journal: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
+    let expected = origin_of(journal.directory())?;
+    let path = outputs.directory().join(ORIGIN);
+    if !path.exists() {
+        acceptance::mark_current(journal, outputs.directory())?;
+        files::replace(&path, expected.as_bytes())?;
+    }
+    Ok(is_same_origin(&fs::read(path)?, &expected))
+}
+
+/// The log was replaced if its id has changed, or if a replica was moved aside after the origin was recorded.
+/// An older or missing moved-aside directory only means that an operator has cleaned up.
+fn is_same_origin(recorded: &[u8], expected: &str) -> bool {
+    let recorded = String::from_utf8_lossy(recorded);
+    let parts = recorded.split_once(' ').zip(expected.split_once(' '));
+    parts.is_some_and(|((known_id, known_aside), (id, aside))| known_id == id && aside <= known_aside)
+}
+
+/// Whether the files of these outputs belong to the log with this id, and aren't known to be wrong.
+pub(super) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
+    let (Ok(recorded), Ok(expected)) = (fs::read(outputs.join(ORIGIN)), origin_of(log)) else { return false };
+    let is_wrong = outputs.join(DIVERGED).exists() || acceptance::is_outdated(log, outputs).unwrap_or(true);
+    copy_id(log) == Some(id) && is_same_origin(&recorded, &expected) && !is_wrong
+}

@@ -1,0 +1,164 @@
+//! Mends or replaces the outputs of a service.
+//!
+//! Both need the outputs closed, so each takes the change lock, closes the pipeline, changes its files, and
+//! opens it again. If a step fails, the pipeline stays closed until [`Repairer::reopen`] succeeds. Outputs
+//! are never erased: a stream that has any is moved aside.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use disruptor_api::Definition;
+use disruptor_cluster::replication::move_aside;
+use disruptor_engine::BoxError;
+
+use crate::cluster::{Cluster, POLL_INTERVAL, describe};
+use crate::pipeline::read_definition;
+use crate::pipelines::Hosted;
+use crate::services::{LogState, OutputsState, ServiceHost, outputs_name};
+use crate::util::{lock, log};
+
+/// How often a replica with damaged or outdated outputs asks for better ones.
+pub(super) const DONOR_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long stages and readers have to release outputs that are being replaced.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How damaged outputs are repaired.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Cure {
+    /// It loses nothing, so it works even if all servers have damage.
+    FillGap,
+    Replace,
+}
+
+pub(super) struct Repairer {
+    host: Arc<ServiceHost>,
+    /// The definition of the outputs pipeline while its stream is being replaced.
+    closed: Option<Definition>,
+    asked_for_donor: Option<Instant>,
+}
+
+impl Repairer {
+    pub(super) fn new(host: Arc<ServiceHost>) -> Self {
+        Self { host, closed: None, asked_for_donor: None }
+    }
+
+    /// Looks for a way to repair the outputs. `damaged` is the file, if it is known.
+    pub(super) fn find_cure(&mut self, cluster: &Cluster, damaged: &Path) -> Option<Cure> {
+        let service = &self.host.name;
+        if self.asked_for_donor.is_some_and(|at| at.elapsed() < DONOR_INTERVAL) || !cluster.has(service) {
+            return None;
+        }
+        self.asked_for_donor = Some(Instant::now());
+        if cluster.can_fill_outputs(service, damaged) {
+            return Some(Cure::FillGap);
+        }
+        if cluster.has_other_outputs(service) { Some(Cure::Replace) } else { None }
+    }
+
+    /// Repairs outputs that are open, or too damaged to open.
+    pub(super) fn repair(
+        &mut self,
+        cluster: &Cluster,
+        outputs: Option<Arc<Hosted>>,
+        damaged: &Path,
+        cure: Cure,
+    ) -> Result<(), BoxError> {
+        let name = outputs_name(&self.host.name);
+        tracing::debug!(pipeline = name, ?cure, "repairing damaged outputs");
+        let one_at_a_time = cluster.pipelines.lock_changes();
+        if let Some(outputs) = outputs {
+            if !self.close(cluster, outputs)? {
+                return Ok(());
+            }
+        } else if cluster.pipelines.get(&name).is_some() {
+            return Ok(());
+        } else {
+            let definition = read_definition(&cluster.pipelines.directory().join(&name));
+            self.closed = Some(definition.map_err(|it| describe(&it))?);
+            self.withdraw_outputs();
+        }
+        let repair = match cure {
+            Cure::FillGap => cluster.fill_outputs(&self.host.name, damaged)?,
+            Cure::Replace => {
+                let aside = move_aside(&cluster.pipelines.stream_directory(&name))?;
+                format!("its stream was damaged, and is fetched again; the old one is in {}", aside.display())
+            }
+        };
+        drop(one_at_a_time);
+        let reopened = self.reopen(cluster);
+        lock(&cluster.state).repairs.entry(name).or_default().push(repair);
+        reopened
+    }
+
+    /// Creates a new outputs stream. It is filled from another server, and by replaying the log.
+    pub(super) fn replace(
+        &mut self,
+        cluster: &Cluster,
+        outputs: Arc<Hosted>,
+        reason: &str,
+    ) -> Result<(), BoxError> {
+        let one_at_a_time = cluster.pipelines.lock_changes();
+        let name = outputs_name(&self.host.name);
+        tracing::debug!(pipeline = name, reason, "replacing the outputs");
+        let stream = outputs.pipeline.stream().clone();
+        let directory = stream.directory().to_owned();
+        // A damaged stream may be unable to tell.
+        let first = stream.first_sequence().ok();
+        if !self.close(cluster, outputs)? {
+            return Ok(());
+        }
+        // The service can write outputs until the stream is closed, so read the stream's end only now.
+        let is_empty = Some(stream.next_sequence()) == first;
+        drop(stream);
+        // A journal that a crash has left half removed would count as damaged.
+        let aside = move_aside(&directory)?;
+        if is_empty {
+            fs::remove_dir_all(aside)?;
+        } else {
+            log(format_args!("pipeline `{name}`: moved its stream to {}, because {reason}", aside.display()));
+        }
+        drop(one_at_a_time);
+        self.reopen(cluster)
+    }
+
+    /// Keeps the service off the next stream of outputs until that has been checked.
+    fn withdraw_outputs(&self) {
+        self.host.replica.set_outputs(OutputsState::Unchecked);
+        self.host.advance_log(LogState::Usable, LogState::Restored);
+    }
+
+    /// Closes the outputs until the next [`reopen`](Self::reopen). The caller holds the change lock. Returns
+    /// false if the pipeline was reopened with a new definition in the meantime, or if the server has
+    /// stopped.
+    fn close(&mut self, cluster: &Cluster, outputs: Arc<Hosted>) -> Result<bool, BoxError> {
+        assert!(self.closed.is_none(), "each turn reopens the outputs before it may close them again");
+        let definition = outputs.pipeline.spec().clone();
+        let users = Arc::downgrade(&outputs);
+        if cluster.pipelines.get(&definition.name).is_none_or(|current| !Arc::ptr_eq(&current, &outputs)) {
+            return Ok(false);
+        }
+        self.withdraw_outputs();
+        cluster.pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| describe(&it.problems()))?;
+        self.closed = Some(definition);
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while users.strong_count() > 0 && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(true)
+    }
+
+    /// Opens the outputs again, if a repair has closed them.
+    pub(super) fn reopen(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
+        if let Some(definition) = &self.closed {
+            let _one_at_a_time = cluster.pipelines.lock_changes();
+            if cluster.ensure_running().is_ok() && cluster.pipelines.get(&definition.name).is_none() {
+                cluster.pipelines.reopen_local(definition).map_err(|problems| describe(&problems))?;
+            }
+            self.closed = None;
+        }
+        Ok(())
+    }
+}

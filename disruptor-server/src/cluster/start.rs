@@ -1,0 +1,169 @@
+//! Joins the cluster, opens this server's replicas, and starts the threads that look after them.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::Path;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use disruptor_api::Problem;
+use disruptor_cluster::Cluster as Backend;
+use disruptor_cluster::membership::Membership;
+
+use super::balance::Balancer;
+use super::disk::{Record, Tombstones};
+use super::service::{self, Keeper};
+use super::{Cluster, INTERVAL, Replica, State, backend, describe, dispatch};
+use crate::Error;
+use crate::pipelines::{Pipelines, is_replica, unfinished_restores};
+use crate::settings::{ClusterOptions, ClusterSettings};
+use crate::util::lock;
+
+/// How long a starting server waits for its seeds before it declares pipelines. The seeds may already have
+/// those pipelines.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Cluster {
+    /// Joins the cluster, and starts replicating the pipelines for which this server has a replica. `url` is
+    /// where clients reach this server.
+    pub(crate) fn start(
+        settings: &ClusterSettings,
+        options: &ClusterOptions,
+        url: &str,
+        pipelines: Arc<Pipelines>,
+    ) -> Result<Arc<Self>, Error> {
+        let data = pipelines.directory();
+        let records = Record::read_all(data).map_err(|error| unreadable(data, error))?;
+        let tombstones = Tombstones::read(data).map_err(|error| unreadable(data, error))?;
+        let mut settings = settings.clone();
+        let backend = start_backend(&mut settings, options, url, data)?;
+        // On Raft, the list itself waits for the other servers.
+        let is_alone = settings.seeds.is_empty() || backend.is_raft();
+        let restores = unfinished_restores(data);
+        let state = State {
+            restored: restores.definitions,
+            knows_restored: restores.is_complete,
+            ..State::default()
+        };
+        let cluster = Arc::new(Self {
+            node: backend.settings().node.clone(),
+            url: url.to_owned(),
+            backend: Mutex::new(backend),
+            membership: settings.for_gossip(url).and_then(Membership::start).map_err(failed)?,
+            pipelines,
+            options: options.clone(),
+            fingerprints: settings.fingerprints().map_err(failed)?,
+            settings,
+            disk: Arc::default(),
+            own_alerts: OnceLock::new(),
+            replicas: Mutex::default(),
+            tombstones: Mutex::new(tombstones),
+            state: Mutex::new(state),
+        });
+        cluster.connect_pipelines();
+        dispatch::serve(&cluster).map_err(failed)?;
+        cluster.open_replicas(records)?;
+        cluster.start_threads(is_alone)?;
+        Ok(cluster)
+    }
+
+    /// Lets pipelines, services and stages reach the other servers.
+    fn connect_pipelines(self: &Arc<Self>) {
+        self.pipelines.join(Arc::<Self>::downgrade(self));
+        let connected = self.pipelines.kinds().services.connect(Some(service::relay(self)));
+        connected.expect("the server has checked its services");
+        self.pipelines.kinds().relay_through(Box::new(Arc::downgrade(self)));
+    }
+
+    /// Starts the replicas on this server's disk, without waiting for the list.
+    fn open_replicas(&self, records: BTreeMap<String, Record>) -> Result<(), Error> {
+        for name in self.pipelines.failures().into_keys() {
+            if is_replica(&self.pipelines.directory().join(&name)) {
+                self.pipelines.fail(&name, vec![unopened(records.contains_key(&name))]);
+            }
+        }
+        for (name, record) in records {
+            if lock(&self.tombstones).has(&name, record.listing.id) {
+                // The pipeline was deleted. Register the replica without starting it, so that the first
+                // reconciliation round removes it.
+                lock(&self.replicas).insert(name, Replica::new(record));
+            } else {
+                self.follow(&name, record).map_err(|refusal| failed(describe(&refusal.problems())))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// With `is_alone`, this server declares its pipelines without waiting for its seeds.
+    fn start_threads(self: &Arc<Self>, is_alone: bool) -> Result<(), Error> {
+        let mut balancer = Balancer::new();
+        self.repeat("cluster-gossip", move |cluster| {
+            balancer.turn(cluster);
+            // The balancer's rounds rely on the gossip of the round before.
+            thread::sleep(cluster.settled_rest().min(3 * INTERVAL));
+        })?;
+        let mut probe = Arc::clone(&self.disk).prober(self.pipelines.directory());
+        self.repeat("cluster-disk", move |_| {
+            probe();
+            thread::sleep(INTERVAL);
+        })?;
+        for host in self.pipelines.kinds().services.all() {
+            let mut keeper = Keeper::new(Arc::clone(host));
+            self.repeat("cluster-service", move |cluster| keeper.turn(cluster))?;
+        }
+        let alone_until = Instant::now() + if is_alone { Duration::ZERO } else { JOIN_TIMEOUT };
+        self.repeat("cluster-pipelines", move |cluster| cluster.keep_up(alone_until))
+    }
+
+    /// Calls a function in a loop on a dedicated thread until this server stops.
+    fn repeat(
+        self: &Arc<Self>,
+        name: &str,
+        mut turn: impl FnMut(&Self) + Send + 'static,
+    ) -> Result<(), Error> {
+        let cluster = Arc::downgrade(self);
+        let run = move || {
+            while let Some(cluster) = cluster.upgrade().filter(|it| it.ensure_running().is_ok()) {
+                turn(&cluster);
+            }
+        };
+        thread::Builder::new().name(name.to_owned()).spawn(run).map(drop).map_err(Error::Start)
+    }
+}
+
+/// Starts Raft if this server has peers, and otherwise connects to NATS.
+fn start_backend(
+    settings: &mut ClusterSettings,
+    options: &ClusterOptions,
+    url: &str,
+    data: &Path,
+) -> Result<Arc<Backend>, Error> {
+    let started = match backend::find_peers(options, data).map_err(|error| unreadable(data, error))? {
+        Some(peers) => {
+            let raft =
+                settings.for_raft(options, &peers, url, &data.join(backend::DIRECTORY)).map_err(failed)?;
+            backend::start_raft(raft, settings)
+        }
+        None => Backend::connect_with(settings.for_nats(url), &options.access()),
+    };
+    started.map_err(failed)
+}
+
+fn failed(error: impl Display) -> Error {
+    Error::Cluster(error.to_string())
+}
+
+fn unreadable(data: &Path, error: io::Error) -> Error {
+    Error::Data { path: data.to_owned(), error }
+}
+
+/// Explains why a replica that was found at startup isn't open.
+fn unopened(has_id: bool) -> Problem {
+    if has_id {
+        Problem::new("its replica isn't open yet").help("try again")
+    } else {
+        Problem::new("the pipeline's cluster id is missing from its directory")
+            .help("create the pipeline again with the definition in its `pipeline.json`")
+    }
+}

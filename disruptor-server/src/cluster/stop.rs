@@ -1,0 +1,80 @@
+//! Stops this server's part in the cluster, for a restart or for good.
+
+use std::thread;
+use std::time::Duration;
+
+use disruptor_api::Problem;
+use disruptor_cluster::replication::Replication;
+
+use super::Cluster;
+use crate::pipelines::Refusal;
+use crate::util::lock;
+
+const LEFT: &str = "this server has left the cluster";
+const LEFT_HELP: &str = "ask another one, or restart this one to join again";
+
+impl Cluster {
+    pub(crate) fn has_left(&self) -> bool {
+        lock(&self.state).has_left
+    }
+
+    pub(crate) fn ensure_running(&self) -> Result<(), Refusal> {
+        if lock(&self.state).is_stopping {
+            let problem = Problem::new(LEFT).help(LEFT_HELP);
+            return Err(Refusal::Later(problem));
+        }
+        Ok(())
+    }
+
+    /// Hands over all pipelines that this server leads, and stops replicating the remaining pipelines.
+    /// Returns the names of the pipelines that didn't finish in time.
+    pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
+        let busy = self.end(limit, Replication::stop);
+        self.membership.leave();
+        busy
+    }
+
+    /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas.
+    pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
+        self.backend().begin_leave()?;
+        let mut busy = self.end(limit, Replication::leave);
+        if !self.backend().leave(limit) {
+            busy.push("the pipeline list".to_owned());
+        }
+        self.membership.leave();
+        self.show_as_left();
+        Ok(busy)
+    }
+
+    fn show_as_left(&self) {
+        for name in self.replica_names() {
+            if self.pipelines.get(&name).is_none() {
+                self.pipelines.fail(&name, vec![Problem::new(LEFT).help(LEFT_HELP)]);
+            }
+        }
+        let mut state = lock(&self.state);
+        state.has_left = true;
+        state.problem = Some(format!("{LEFT}; {LEFT_HELP}"));
+    }
+
+    /// Ends all replications at the same time, and returns the pipelines that didn't finish in time.
+    fn end(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Vec<String> {
+        lock(&self.state).is_stopping = true;
+        self.save_records();
+        let mut threads = Vec::new();
+        for (name, replica) in lock(&self.replicas).iter_mut() {
+            if let Some(replication) = replica.replication.take() {
+                threads.push((name.clone(), thread::spawn(move || end(replication, limit))));
+            }
+        }
+        let mut busy = Vec::new();
+        for (name, thread) in threads {
+            // A thread that panicked has already printed its message.
+            let has_ended = thread.join().unwrap_or(true);
+            if !has_ended {
+                busy.push(name);
+            }
+        }
+        busy
+    }
+}

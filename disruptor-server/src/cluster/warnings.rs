@@ -1,0 +1,157 @@
+//! The alerts about the cluster that this server raises although its replicas work.
+//!
+//! To add one, add a variant to [`Warning`] with its text, and add its condition to [`Cluster::warnings`].
+//! The observer turns each warning into an alert of the kind `cluster`, and the cluster's status lists it
+//! too. A condition that is slow to check, or that must last for a while, belongs in
+//! [`Cluster::look_for_warnings`], which stores its result in [`Findings`].
+//!
+//! What keeps this server from using the list is its [`problem`](Cluster::problem) instead. The levels and
+//! the help of all alerts are in `observe/alerts/`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use std::{fmt, fs};
+
+use disruptor_api::Problem;
+use disruptor_cluster::replication;
+
+use super::{CHECK_INTERVAL, Cluster, Replica, describe};
+use crate::pipelines::moved_aside_from;
+use crate::util::lock;
+
+/// How long gossip may take to introduce a new voter.
+const INTRODUCTION_TIME: Duration = Duration::from_secs(10);
+
+/// Something in the cluster that needs an operator's attention.
+#[derive(Clone)]
+pub(super) enum Warning {
+    /// The backend reports what is wrong with the peers, or with the streams in NATS.
+    Backend(String),
+    /// This server has no replica of a pipeline in the list, because a local pipeline has the name.
+    LocalNamesake { pipeline: String },
+    /// A pipeline in the list belongs to another cluster that has the same name in NATS.
+    Foreign { pipeline: String },
+    /// Gossip doesn't know a server that votes.
+    Stranger { voter: String },
+}
+
+/// The text names the cause and the remedy. It also identifies the alert, so it must not change while the
+/// cause lasts.
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Backend(text) => f.write_str(text),
+            Self::LocalNamesake { pipeline } => write!(
+                f,
+                "this server has no replica of the cluster's pipeline `{pipeline}`, because it has a local \
+                 pipeline with the same name, which takes no events now; delete one of them"
+            ),
+            Self::Foreign { pipeline } => f.write_str(&describe(&[foreign(pipeline)])),
+            Self::Stranger { voter } => write!(
+                f,
+                "the voter `{voter}` isn't a member of this cluster; if it is running, check its `seeds`, or \
+                 give its cluster another `server.cluster.name`"
+            ),
+        }
+    }
+}
+
+/// Explains [`Warning::Foreign`]. A request for that pipeline is refused with the same words.
+pub(super) fn foreign(name: &str) -> Problem {
+    Problem::new(format!("the pipeline `{name}` in NATS belongs to servers with other secrets")).help(
+        "give each cluster its own `server.cluster.name`, or give this server one of the cluster's `secrets`",
+    )
+}
+
+/// What the rounds of reconciliation have found.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// What the backend reported at its last check.
+    pub(super) backend: Vec<Warning>,
+    /// When the streams in NATS were last checked.
+    nats_checked: Option<Instant>,
+    /// Why this server has no replica of some pipelines in the list.
+    pub(super) unfollowed: Vec<Warning>,
+    /// The voters that gossip doesn't know, and since when.
+    strangers: BTreeMap<String, Instant>,
+}
+
+impl Cluster {
+    /// Returns the text of each current [`Warning`]. Requests call this, so it must not block.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let state = lock(&self.state);
+        let findings = &state.findings;
+        let mut warnings = findings.backend.clone();
+        warnings.extend_from_slice(&findings.unfollowed);
+        for (voter, since) in &findings.strangers {
+            if since.elapsed() >= INTRODUCTION_TIME {
+                warnings.push(Warning::Stranger { voter: voter.clone() });
+            }
+        }
+        warnings.iter().map(Warning::to_string).collect()
+    }
+
+    /// Updates the [`Findings`]. Each round of reconciliation calls this, and says whether it has succeeded.
+    pub(super) fn look_for_warnings(&self, is_reconciled: bool) {
+        self.check_backend(is_reconciled);
+        self.find_strangers();
+    }
+
+    fn check_backend(&self, is_reconciled: bool) {
+        if self.is_raft() {
+            // A peer that is refused may be why the list can't be read.
+            let reported = self.backend().check_streams(&[]);
+            lock(&self.state).findings.backend = reported.into_iter().map(Warning::Backend).collect();
+            return;
+        }
+        let checked = lock(&self.state).findings.nats_checked;
+        if is_reconciled && checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL) {
+            let id = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.id);
+            let ids: Vec<_> = lock(&self.replicas).iter().map(id).collect();
+            let reported = self.backend().check_streams(&ids);
+            let findings = &mut lock(&self.state).findings;
+            findings.backend = reported.into_iter().map(Warning::Backend).collect();
+            findings.nats_checked = Some(Instant::now());
+        }
+    }
+
+    /// Notes the voters that aren't members. Without secrets, only this reveals that two clusters share a
+    /// name. A server without seeds may not use gossip at all.
+    fn find_strangers(&self) {
+        if self.is_raft() {
+            lock(&self.state).findings.strangers.clear();
+            return;
+        }
+        let details = |it: &Replica| Some(it.replication.as_ref()?.details().voters);
+        let mut voters: BTreeSet<_> = lock(&self.replicas).values().filter_map(details).flatten().collect();
+        let members = self.membership.members();
+        voters.retain(|voter| {
+            !self.settings.seeds.is_empty() && members.iter().all(|member| member.name != *voter)
+        });
+        let strangers = &mut lock(&self.state).findings.strangers;
+        strangers.retain(|name, _| voters.remove(name));
+        strangers.extend(voters.into_iter().map(|name| (name, Instant::now())));
+    }
+
+    /// Returns why no pipeline on this server can store events, if the disk is the cause.
+    pub(crate) fn disk_problem(&self) -> Option<String> {
+        self.disk.problem(Instant::now())
+    }
+
+    /// Returns the directories that were moved aside and still exist, each with the name of its pipeline.
+    pub(crate) fn moved_aside(&self) -> Vec<(String, PathBuf)> {
+        let mut all = Vec::new();
+        for entry in fs::read_dir(self.pipelines.directory()).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if let Some(pipeline) = moved_aside_from(&name) {
+                all.push((pipeline.to_owned(), entry.path()));
+            } else {
+                let streams = replication::moved_aside(&self.pipelines.stream_directory(&name));
+                all.extend(streams.into_iter().map(|path| (name.clone(), path)));
+            }
+        }
+        all.sort();
+        all
+    }
+}

@@ -1,0 +1,43 @@
+//! The kinds of requests between servers. The first byte of a request names its kind, and `dispatch` routes
+//! by that byte. The file of each kind describes the bytes that follow.
+//!
+//! Servers of different releases exchange these bytes, so a number never changes its meaning. A release that
+//! doesn't know a kind takes it for an unreadable [`RELAY`], and responds with that error.
+
+/// Events for a pipeline that the receiver leads: `relay`.
+pub(super) const RELAY: u8 = 1;
+
+/// A service's older outputs: `service/backfill`.
+pub(super) const BACKFILL: u8 = 2;
+
+/// Whether the receiver has a local pipeline of some name: `list/bootstrap`.
+pub(super) const HAS_PIPELINE: u8 = 3;
+
+/// The checksum of some events: `compare`.
+pub(super) const CHECKSUM: u8 = 4;
+
+/// The outputs in a gap: `service/outputs_gap`.
+pub(super) const OUTPUTS_GAP: u8 = 5;
+
+/// A change of the list: `list/announce`.
+pub(super) const ANNOUNCE: u8 = 6;
+
+/// The receiver's alerts: `leaders_alerts`.
+pub(super) const ALERTS: u8 = 7;
+
+/// Messages for a service that the receiver leads: `service/channels`.
+pub(super) const CHANNELS: u8 = 8;
+
+/// Returns the byte of a kind, followed by a value that is encoded with `postcard`.
+pub(super) fn message(kind: u8, value: &impl serde::Serialize) -> Vec<u8> {
+    append(value, vec![kind])
+}
+
+/// Returns a value that is encoded with `postcard`.
+pub(super) fn encode(value: &impl serde::Serialize) -> Vec<u8> {
+    append(value, Vec::new())
+}
+
+fn append(value: &impl serde::Serialize, into: Vec<u8>) -> Vec<u8> {
+    postcard::to_extend(value, into).expect("memory is the only limit")
+}

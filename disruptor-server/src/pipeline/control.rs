@@ -1,0 +1,118 @@
+//! Starts and stops a pipeline's stages and inputs, and remembers whether an operator has stopped the stages.
+
+use std::time::Duration;
+
+use disruptor_engine::{Error, system};
+
+use super::Pipeline;
+use crate::services::Link;
+use crate::util::lock;
+
+/// The name of the note that records whether an operator has stopped the stages, and the note's value when
+/// they are stopped.
+pub(crate) const STAGES_NOTE: &str = "stages";
+pub(crate) const STOPPED: &[u8] = b"stopped";
+
+impl Pipeline {
+    /// Starts any stages that aren't running. [`new`](Self::new) already starts the stages.
+    pub fn start(&self) {
+        self.inputs.start(&self.stream);
+        self.stages.start(&self.stream);
+    }
+
+    /// Stops all stages, and waits up to `limit` for them to finish. Clients can still publish and read.
+    /// Returns the names of the stages that are still handling an event.
+    pub fn stop(&self, limit: Duration) -> Vec<String> {
+        self.stages.stop(limit)
+    }
+
+    /// Starts the inputs. Also starts the stages, unless an operator has stopped them.
+    pub(crate) fn resume(&self) {
+        let _switch = lock(&self.switch);
+        if let Some(link) = &self.link {
+            link.lead();
+        }
+        self.inputs.start(&self.stream);
+        if !self.runs_stages() {
+            return;
+        }
+        match self.read_stop_note() {
+            Ok(true) => {}
+            Ok(false) => self.stages.start(&self.stream),
+            Err(error) => self.stages.fail_start(&self.stream, &system::explain(&error)),
+        }
+    }
+
+    /// Starts the stages whose start has failed, as on a full disk. A stage that runs retries by itself.
+    pub(crate) fn retry_failed_starts(&self) {
+        if !self.stages.await_retry() {
+            return;
+        }
+        // An operator's command may hold the lock for long, and the next round comes soon.
+        let Ok(_switch) = self.switch.try_lock() else { return };
+        match self.read_stop_note() {
+            Ok(true) => drop(self.stages.stop(Duration::ZERO)),
+            Ok(false) => self.stages.retry_starts(&self.stream),
+            // The stages' status names this error already.
+            Err(_) => {}
+        }
+    }
+
+    /// Returns false for a service's outputs while another server leads the service.
+    pub(crate) fn runs_stages(&self) -> bool {
+        self.link.as_ref().is_none_or(Link::runs_stages)
+    }
+
+    /// Starts the stages on an operator's request. The choice persists across restarts and failovers.
+    pub(crate) fn start_and_save(&self) -> Result<(), Error> {
+        let _switch = lock(&self.switch);
+        if self.is_stop_saved() {
+            self.stream.save_note(STAGES_NOTE, b"running")?;
+        }
+        self.crashes.release();
+        self.start();
+        Ok(())
+    }
+
+    /// Stops the stages on an operator's request. The choice persists across restarts and failovers. The
+    /// stages stop on this server even if the choice can't be saved, because the stages may be what is
+    /// filling the disk.
+    pub(crate) fn stop_and_save(&self, limit: Duration) -> Result<Vec<String>, Error> {
+        let _switch = lock(&self.switch);
+        let saved = self.stream.save_note(STAGES_NOTE, STOPPED);
+        let busy = self.stop(limit);
+        saved.map(|()| busy)
+    }
+
+    /// If the stages don't run on this server, as on a standby, the stored note says whether an operator has
+    /// stopped them.
+    pub(super) fn is_stopped(&self) -> bool {
+        match self.stages.is_stopped() {
+            Some(is_stopped) if self.runs_stages() => is_stopped,
+            _ => self.is_stop_saved(),
+        }
+    }
+
+    fn is_stop_saved(&self) -> bool {
+        self.read_stop_note().unwrap_or(true)
+    }
+
+    /// Returns whether an operator has stopped the stages. A damaged note counts as a stop. This raises an alert,
+    /// and starting the stages overwrites the note.
+    fn read_stop_note(&self) -> Result<bool, Error> {
+        match self.stream.note(STAGES_NOTE) {
+            Ok(note) => Ok(note.as_deref() == Some(STOPPED)),
+            Err(Error::Damaged { .. }) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Stops the inputs permanently, before the stream is closed or another server takes it over. A service
+    /// that owns the pipeline also stops.
+    pub(crate) fn stop_inputs(&self) {
+        if let Some(link) = &self.link {
+            link.release();
+        }
+        self.inputs.stop();
+    }
+}

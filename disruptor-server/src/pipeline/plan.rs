@@ -1,0 +1,116 @@
+//! Validates a definition, and derives the order of its stages and the options of its stream.
+
+use std::collections::BTreeMap;
+
+use disruptor_api::{Definition, Problem};
+use disruptor_engine::Options;
+use disruptor_engine::config::Keep;
+
+use super::definition::{self, DEFAULT_QUEUE_SLOTS};
+use super::flow::{Flow, JOURNAL};
+use super::kinds::StageKinds;
+use crate::stages::view::{PureStage, View};
+use crate::{services, stages};
+
+/// The validated stages of a definition.
+#[derive(Clone, Debug)]
+pub(super) struct Plan {
+    pub(super) flow: Flow,
+    /// All filters and maps.
+    pub(super) pure: BTreeMap<String, PureStage>,
+}
+
+impl Plan {
+    pub(super) fn new(definition: &Definition, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
+        let mut problems = definition::problems(definition);
+        problems.extend(kinds.services.problems(definition, &stages::targets(definition)));
+        for (name, input) in &definition.inputs {
+            let place = format!("/inputs/{name}");
+            problems.extend(
+                crate::inputs::check(input, name, &kinds.sources)
+                    .into_iter()
+                    .map(|problem| problem.within(&place)),
+            );
+        }
+        let (wrong, pure) = stages::check(definition, &kinds.stages);
+        problems.extend(wrong);
+        match Flow::read(definition, &kinds.stages.custom, &pure) {
+            Ok(flow) => {
+                problems.extend(example_problems(definition, &flow));
+                if problems.is_empty() { Ok(Self { flow, pure }) } else { Err(problems) }
+            }
+            Err(wrong) => {
+                problems.extend(wrong);
+                Err(problems)
+            }
+        }
+    }
+
+    /// `has_this_size` is true if the pipeline already exists with the queue size in this definition.
+    pub(super) fn stream_options(
+        &self,
+        definition: &Definition,
+        kinds: &StageKinds,
+        has_this_size: bool,
+    ) -> Result<Options, Vec<Problem>> {
+        let mut options = own_options(definition, &self.flow);
+        if let Some(host) = kinds.services.owner_of(&definition.name)
+            && !services::is_log(definition)
+        {
+            options = host.outputs_options(options);
+        }
+        // A service's streams never go idle, because the service keeps its publishers and its threads anyway.
+        if let Some(policy) = &kinds.idle
+            && definition.service.is_none()
+        {
+            options = options.idle(policy.clone());
+        }
+        let name = definition.name.as_str();
+        let existing = if has_this_size { Some(name) } else { None };
+        crate::memory::attach(options, kinds.memory().account(name), existing)
+            .map_err(|problem| vec![problem])
+    }
+
+    /// Returns the filters and maps upstream of a stage. With `with_itself`, the stage is included if it is a
+    /// filter or a map.
+    pub(super) fn view(&self, stage: &str, with_itself: bool) -> View {
+        let itself = if with_itself { Some(stage) } else { None };
+        let names = self.flow.before(stage).chain(itself);
+        View::new(names.filter_map(|name| self.pure.get(name).cloned()).collect())
+    }
+}
+
+/// Finds stages in the examples that the pipeline doesn't have.
+fn example_problems(definition: &Definition, flow: &Flow) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (index, example) in definition.examples.iter().enumerate() {
+        let passes = example.passes.keys().map(|stage| (stage, "passes"));
+        for (stage, key) in passes.chain(example.refuses.keys().map(|stage| (stage, "refuses"))) {
+            if stage == JOURNAL || flow.names().any(|name| name == stage) {
+                continue;
+            }
+            let names: Vec<_> = flow.names().map(|name| format!("`{name}`")).collect();
+            let problem = Problem::new(format!("there is no stage `{}`", stage.escape_debug()));
+            let help = format!("the stages are {}", names.join(", "));
+            problems.push(problem.at(format!("/examples/{index}/{key}/{stage}")).help(help));
+        }
+    }
+    problems
+}
+
+/// Returns the options that the definition itself sets.
+fn own_options(definition: &Definition, flow: &Flow) -> Options {
+    let mut options = Options::new()
+        .ring(definition.size.unwrap_or(DEFAULT_QUEUE_SLOTS))
+        .wait(definition.wait_strategy.unwrap_or_default().into());
+    if let Some(keep) = definition.retention {
+        options = options.keep(Keep::from(keep).0);
+    }
+    if let Some(size) = definition.max_event {
+        options = options.max_event(size.0 as usize);
+    }
+    if let Some(order) = flow.consumers() {
+        options = options.order(order);
+    }
+    options
+}

@@ -1,0 +1,214 @@
+//! Creates, changes and deletes pipelines. A request for a replicated pipeline is passed on to the cluster.
+//!
+//! The [change lock](Pipelines::lock_changes) lets one change run at a time. The cluster takes that lock
+//! itself, so it must be free when a request is passed on.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_api::{Definition, Problem};
+
+use super::refusal::{Refusal, lacks_room, needs_cluster};
+use super::replicas::{RECORD, is_replica};
+use super::{Created, Hosted, Instance, Pipelines};
+use crate::pipeline::{Pipeline, read_definition, remove_directory, targets};
+
+/// How long to wait for a pipeline's journal to be reopened when its definition changes.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
+const REOPEN_INTERVAL: Duration = Duration::from_millis(5);
+
+impl Pipelines {
+    /// Records in a user's definition which service owns the pipeline, if any.
+    fn adopt(&self, definition: Definition) -> Result<Definition, Vec<Problem>> {
+        let stored = self.get(&definition.name).and_then(|known| known.pipeline.spec().service.clone());
+        self.kinds().services.adopt(definition, stored).map_err(|problem| vec![problem])
+    }
+
+    /// Creates a pipeline, unless there is one with this name.
+    pub(crate) fn create(&self, definition: Definition) -> Result<Created, Refusal> {
+        let definition = self.adopt(definition)?;
+        if definition.is_replicated() {
+            return self.cluster().ok_or_else(|| vec![needs_cluster()])?.create(&definition);
+        }
+        let _one_at_a_time = self.lock_changes();
+        if let Some(known) = self.get(&definition.name) {
+            return Ok(Created::existing(known, &definition));
+        }
+        // Validate first, because validation also rejects names that would escape the directory.
+        let kinds = self.kinds();
+        let name = definition.name.clone();
+        Pipeline::validate(&definition, &kinds)?;
+        let directory = self.directory.join(&name);
+        // If a replica were opened as a local pipeline, it would accept events that the other replicas never
+        // receive.
+        if is_replica(&directory) || self.cluster().is_some_and(|cluster| cluster.has(&name)) {
+            let problem = Problem::new(format!("there is a replicated pipeline `{name}`"));
+            return Err(Refusal::Conflict(problem.help("choose another name")));
+        }
+        if self.failure(&name).is_none() || !Pipeline::exists(&directory) {
+            self.prepare_cycle_check(&definition);
+            return self.create_new(definition).map(Created::New);
+        }
+        // The pipeline exists on disk, but failed to open earlier. Try again with its stored definition.
+        Ok(Created::existing(self.open_stored(&name)?, &definition))
+    }
+
+    /// Creates a local pipeline that doesn't exist yet.
+    pub(super) fn create_new(&self, definition: Definition) -> Result<Arc<Hosted>, Refusal> {
+        self.capacity.check(&definition, None).map_err(Refusal::NoRoom)?;
+        let kinds = self.kinds();
+        // Validation also rejects names that would escape the directory.
+        Pipeline::validate(&definition, &kinds)?;
+        let directory = self.directory.join(&definition.name);
+        let is_new = !directory.exists();
+        let created = Pipeline::new(&directory, definition, &kinds);
+        if created.is_err() && is_new {
+            // The new pipeline has no events yet. Ignore a cleanup error, because the original error is more
+            // informative.
+            let _ = remove_directory(&directory);
+        }
+        Ok(self.add(created?))
+    }
+
+    /// Opens a local pipeline with the definition that is stored in its directory.
+    pub(super) fn open_stored(&self, name: &str) -> Result<Arc<Hosted>, Vec<Problem>> {
+        let directory = self.directory.join(name);
+        let stored = read_definition(&directory);
+        if directory.join(RECORD).exists() || stored.as_ref().is_ok_and(Definition::is_replicated) {
+            return Err(vec![needs_cluster()]);
+        }
+        let stored = stored?;
+        self.capacity.check(&stored, None).map_err(|problem| vec![problem])?;
+        let pipeline = Pipeline::open_with(&directory, stored.clone(), Some(stored), &self.kinds())?;
+        Ok(self.insert(name, pipeline, Instance::of_local(&directory)))
+    }
+
+    /// A definition that publishes to other pipelines may create a cycle. The cycle check only sees open
+    /// pipelines, so all pipelines must be opened first.
+    pub(super) fn prepare_cycle_check(&self, definition: &Definition) {
+        if !targets(definition).is_empty() {
+            self.open_all();
+        }
+    }
+
+    /// Changes a pipeline's definition, if it is still the `original` or that is `None`. The stages have up to
+    /// `limit` to finish their current event.
+    pub(crate) fn change(
+        &self,
+        definition: Definition,
+        original: Option<&Definition>,
+        limit: Duration,
+    ) -> Result<Arc<Hosted>, Refusal> {
+        let definition = self.adopt(definition)?;
+        if definition.is_replicated() {
+            return self.cluster().ok_or_else(|| vec![needs_cluster()])?.change(&definition, original, limit);
+        }
+        let _one_at_a_time = self.lock_changes();
+        let known = self.get(&definition.name).ok_or_else(Refusal::deleted_meanwhile)?;
+        let old = known.pipeline.spec().clone();
+        if old.is_replicated() {
+            let text = "a replicated pipeline can't become a local one";
+            let help = "keep its `consistency`, or publish the events to a pipeline with another name";
+            return Err(vec![Problem::new(text).at("/consistency").help(help)].into());
+        }
+        if old == definition {
+            return Ok(known);
+        }
+        if original.is_some_and(|original| *original != old) {
+            return Err(Refusal::Outdated);
+        }
+        Pipeline::validate(&definition, &self.kinds())?;
+        self.capacity.check(&definition, Some(&old)).map_err(Refusal::NoRoom)?;
+        self.prepare_cycle_check(&definition);
+        self.close_local(known, limit)?;
+        self.reopen_local(&definition).map_err(|problems| {
+            // If reopening the old definition also fails, the reason is reported to clients.
+            let _ = self.reopen_local(&old);
+            problems.into()
+        })
+    }
+
+    /// Closes a local pipeline whose definition is changing. The caller holds the [change
+    /// lock](Self::lock_changes).
+    pub(crate) fn close_local(&self, known: Arc<Hosted>, limit: Duration) -> Result<(), Refusal> {
+        self.stop_local(&known, limit)?;
+        known.pipeline.stream().clone().close();
+        Ok(())
+    }
+
+    /// Like [`close_local`](Self::close_local), but the caller has to close the stream.
+    pub(crate) fn stop_local(&self, known: &Hosted, limit: Duration) -> Result<(), Refusal> {
+        self.assert_changes_locked();
+        let busy = known.pipeline.stop(limit);
+        if !busy.is_empty() {
+            known.pipeline.resume();
+            let text = format!("these stages are still handling an event: {}", busy.join(", "));
+            let help = "try again, or delete the pipeline if a stage is stuck";
+            return Err(Refusal::Later(Problem::new(text).help(help)));
+        }
+        // In the meantime, requests fail with this reason, and clients retry.
+        let name = &known.pipeline.spec().name;
+        self.fail(name, vec![Problem::new("its definition is being changed").help("try again")]);
+        self.take_out(name);
+        known.drop_publishers();
+        known.pipeline.stop_inputs();
+        Ok(())
+    }
+
+    /// Opens a local pipeline that was just closed, with this definition.
+    pub(crate) fn reopen_local(&self, definition: &Definition) -> Result<Arc<Hosted>, Vec<Problem>> {
+        let directory = self.directory.join(&definition.name);
+        let deadline = Instant::now() + REOPEN_TIMEOUT;
+        loop {
+            match Pipeline::new(&directory, definition.clone(), &self.kinds()) {
+                Ok(pipeline) => return Ok(self.add(pipeline)),
+                // Retry, because the old journal is closed asynchronously on its own thread.
+                Err(problems) if Instant::now() < deadline && !lacks_room(&problems) => {
+                    std::thread::sleep(REOPEN_INTERVAL);
+                }
+                Err(problems) => {
+                    self.fail(&definition.name, problems.clone());
+                    return Err(problems);
+                }
+            }
+        }
+    }
+
+    fn add(&self, pipeline: Pipeline) -> Arc<Hosted> {
+        let name = pipeline.spec().name.clone();
+        self.insert(&name, pipeline, Instance::of_local(&self.directory.join(&name)))
+    }
+
+    /// Deletes a pipeline and its events. Returns false if the pipeline doesn't exist.
+    pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
+        let one_at_a_time = self.lock_changes();
+        if let Some(cluster) = self.cluster().filter(|cluster| cluster.has(name)) {
+            drop(one_at_a_time);
+            return cluster.delete(name);
+        }
+        self.open_on_demand(name);
+        let removed = self.take_out(name);
+        match removed {
+            Some(hosted) => {
+                hosted.deletion.begin();
+                hosted.drop_publishers();
+                // The failure keeps the pipeline known, so that the request can be repeated.
+                let removed = hosted.pipeline.remove().inspect_err(|it| self.fail(name, vec![it.clone()]));
+                removed.map_err(Refusal::Failed)?;
+                self.limit_active(&hosted);
+            }
+            // Failures are recorded only for names found in the data directory, so this path can't escape the
+            // directory.
+            None if self.failure(name).is_some() => self.remove(name)?,
+            None => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Removes the directory of a deleted pipeline that isn't open.
+    pub(crate) fn remove(&self, name: &str) -> Result<(), Refusal> {
+        remove_directory(&self.directory.join(name)).map_err(Refusal::Failed)?;
+        self.forget(name);
+        Ok(())
+    }
+}

@@ -1,0 +1,67 @@
+//! Why a pipeline isn't created, changed or deleted.
+
+use std::io;
+use std::path::Path;
+
+use disruptor_api::Problem;
+use disruptor_engine::system;
+
+pub(crate) const OUTDATED: &str = "the definition has changed since you read it";
+
+/// Why a pipeline isn't created, changed or deleted.
+#[derive(Debug)]
+pub(crate) enum Refusal {
+    /// The definition is invalid.
+    Wrong(Vec<Problem>),
+    /// Another pipeline has the name.
+    Conflict(Problem),
+    /// The definition isn't the one that the caller has edited.
+    Outdated,
+    /// The same request may succeed later.
+    Later(Problem),
+    /// NATS has no room for the pipeline, or an OS limit has been reached.
+    NoRoom(Problem),
+    /// A file can't be changed.
+    Failed(Problem),
+}
+
+impl Refusal {
+    pub(crate) fn problems(self) -> Vec<Problem> {
+        match self {
+            Self::Wrong(problems) => problems,
+            Self::Outdated => vec![Problem::new(OUTDATED)],
+            Self::Conflict(it) | Self::Later(it) | Self::NoRoom(it) | Self::Failed(it) => vec![it],
+        }
+    }
+
+    pub(crate) fn cannot_write_to(directory: &Path, error: &io::Error) -> Self {
+        Self::Failed(Problem::new(format!("cannot write to {}: {error}", directory.display())))
+    }
+
+    /// Returns the problems in one line, without their help.
+    pub(crate) fn into_text(self) -> String {
+        let texts: Vec<_> = self.problems().into_iter().map(|problem| problem.text).collect();
+        texts.join("; ")
+    }
+
+    pub(crate) fn deleted_meanwhile() -> Self {
+        Self::Later(Problem::new("the pipeline was deleted meanwhile"))
+    }
+}
+
+impl From<Vec<Problem>> for Refusal {
+    fn from(mut problems: Vec<Problem>) -> Self {
+        if lacks_room(&problems) { Self::NoRoom(problems.remove(0)) } else { Self::Wrong(problems) }
+    }
+}
+
+/// Whether the only problem is a full disk or a limit of the OS.
+pub(super) fn lacks_room(problems: &[Problem]) -> bool {
+    matches!(problems, [only] if system::advice_for(&only.text).is_some())
+}
+
+pub(super) fn needs_cluster() -> Problem {
+    Problem::new("the pipeline is replicated, but this server isn't part of a cluster")
+        .at("/consistency")
+        .help("start the server with --node and --peers, or leave `consistency` out")
+}

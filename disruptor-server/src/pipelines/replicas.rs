@@ -1,0 +1,86 @@
+//! The replicated pipelines among a server's pipelines. The cluster owns their streams, and lends them out
+//! here.
+
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use disruptor_api::{Definition, Problem};
+use disruptor_engine::{Options, Stream};
+
+use super::{Created, Hosted, Instance, Pipelines, Refusal};
+use crate::pipeline::{Pipeline, read_definition};
+
+/// How long stages have to finish their current event when another server takes over.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The file in a replicated pipeline's directory that stores the pipeline's entry from the cluster's list.
+pub(crate) const RECORD: &str = "declaration.json";
+
+/// Whether the directory belongs to a replicated pipeline.
+pub(crate) fn is_replica(directory: &Path) -> bool {
+    directory.join(RECORD).exists() || read_definition(directory).is_ok_and(|it| it.is_replicated())
+}
+
+/// Returns the pipeline whose directory was moved aside under this name.
+pub(crate) fn moved_aside_from(name: &str) -> Option<&str> {
+    name.split_once(".aside-").map(|(pipeline, _)| pipeline)
+}
+
+/// Manages the replicated pipelines. Every change to a replicated pipeline goes through the cluster.
+pub(crate) trait Replicated: Send + Sync {
+    /// Whether this server has a replica of the pipeline, even one that doesn't run now.
+    fn has(&self, name: &str) -> bool;
+    fn create(&self, definition: &Definition) -> Result<Created, Refusal>;
+    fn change(
+        &self,
+        definition: &Definition,
+        original: Option<&Definition>,
+        limit: Duration,
+    ) -> Result<Arc<Hosted>, Refusal>;
+    /// Keeps trying to replicate a restored pipeline that is still local.
+    fn finish_restore(&self, definition: Definition);
+    fn delete(&self, name: &str) -> Result<bool, Refusal>;
+}
+
+impl Pipelines {
+    /// Sets the cluster to which the server belongs.
+    pub(crate) fn join(&self, cluster: Weak<dyn Replicated>) {
+        self.cluster.set(cluster).expect("a server starts once");
+    }
+
+    /// Returns the cluster to which the server belongs.
+    pub(super) fn cluster(&self) -> Option<Arc<dyn Replicated>> {
+        self.cluster.get().and_then(Weak::upgrade)
+    }
+
+    /// Creates the directory of a replicated pipeline, and returns the options of its stream.
+    pub(crate) fn prepare(&self, definition: &Definition) -> Result<Options, Vec<Problem>> {
+        let options = Pipeline::stream_options(definition, &self.kinds())?;
+        let directory = self.stream_directory(&definition.name);
+        disruptor_engine::files::create_directories(&directory)
+            .map_err(|error| vec![Problem::new(format!("cannot create {}: {error}", directory.display()))])?;
+        Ok(options)
+    }
+
+    /// Serves a replicated stream as a pipeline. Its stages don't run.
+    pub(crate) fn host(&self, definition: &Definition, id: u64, stream: Stream) -> Result<(), Vec<Problem>> {
+        let directory = self.directory.join(&definition.name);
+        let opened = Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream);
+        let pipeline = opened.inspect_err(|problems| self.fail(&definition.name, problems.clone()))?;
+        self.insert(&definition.name, pipeline, Some(Instance::Replicated(id)));
+        Ok(())
+    }
+
+    /// Drops every handle of a replicated stream. Clients are asked to retry.
+    pub(crate) fn release(&self, name: &str) {
+        let removed = self.take_out(name);
+        self.fail(name, vec![Problem::new("another server is taking over the pipeline").help("try again")]);
+        if let Some(hosted) = removed {
+            hosted.drop_publishers();
+            hosted.pipeline.stop_inputs();
+            // Wait only for a limited time, so that a stuck stage can't block the handover.
+            hosted.pipeline.stop(RELEASE_TIMEOUT);
+        }
+    }
+}

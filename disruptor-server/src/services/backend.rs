@@ -1,0 +1,112 @@
+//! What the server can do with a service whose types it doesn't know.
+
+use std::fmt;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_engine::{Stream, WaitStrategy};
+use disruptor_runtime::{Monitor, Sequence};
+use disruptor_service::__private::{Hello, WriteJson};
+use disruptor_service::{
+    CallError, Caller, Channels, Error, Failure, FailureKind, Isolation, Phase, StageInfo, Status,
+};
+use disruptor_topology::Topology;
+use futures_util::future::BoxFuture;
+
+use super::calls::Calls;
+use super::contract::Published;
+use super::reply::{RequestError, Responding};
+
+pub(crate) type Connecting<'a> = BoxFuture<'a, Result<Box<dyn Calls>, CallError>>;
+
+/// Completes at the service's next progress or change of phase.
+pub(crate) type Changed = BoxFuture<'static, ()>;
+
+/// What a query waits for, and for how long.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueryLimits {
+    pub(crate) after: Sequence,
+    pub(crate) timeout: Duration,
+    /// When the request made its first attempt.
+    pub(crate) arrived: Instant,
+}
+
+/// What an operator can tell a service to do.
+#[derive(Clone, Debug)]
+pub(crate) enum Action {
+    Skip(Sequence),
+    AcceptDivergence(Sequence),
+    Restart,
+    Snapshot,
+    Upgrade(u32),
+    ResumeChannel(String),
+}
+
+/// Describes the completed action, for the server's log.
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Skip(sequence) => write!(f, "skipped sequence {sequence}"),
+            Self::AcceptDivergence(sequence) => write!(f, "accepted the divergence at sequence {sequence}"),
+            Self::Restart => f.write_str("restarted the service"),
+            Self::Snapshot => f.write_str("took a snapshot"),
+            Self::Upgrade(version) => write!(f, "upgraded the service to version {version}"),
+            Self::ResumeChannel(target) => write!(f, "resumed the channel to `{}`", target.escape_debug()),
+        }
+    }
+}
+
+/// A [`Served`](crate::Served) service with its types erased. Most methods forward to the
+/// [`Service`](disruptor_service::Service).
+pub(crate) trait Backend: fmt::Debug + Send + Sync {
+    fn topology(&self) -> &'static Topology;
+    fn stages(&self) -> &'static [StageInfo];
+    fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error>;
+    fn isolate(&self, isolation: Arc<dyn Isolation>);
+    fn place(&self, cores: Vec<usize>, wait: Option<WaitStrategy>) -> Result<(), Error>;
+    fn may_lead(&self) -> bool;
+    fn lead(&self);
+    fn detach(&self);
+    /// Answers the calls in flight, and writes a snapshot.
+    fn stop(&self);
+    fn phase(&self) -> (Phase, Option<FailureKind>);
+    fn status(&self) -> Status;
+    fn monitor(&self) -> Option<Monitor>;
+    /// Replays the log in this directory, and prints the result.
+    fn replay(&self, log: PathBuf, outputs: PathBuf, state_at: Option<Sequence>) -> ExitCode;
+    /// Blocks until the action is complete.
+    fn operate(&self, action: Action) -> Result<(), Error>;
+    /// Tries once to append a call to the log, without blocking. The returned future has no timeout.
+    fn call(
+        &self,
+        body: &[u8],
+        id: Option<&str>,
+        caller: Option<&Caller>,
+        arrived: Instant,
+    ) -> Result<Responding, RequestError>;
+    /// Opens a client's connection, once the calls of its earlier connection are processed or lost.
+    fn connect(&self, hello: Hello) -> Connecting<'_>;
+    fn hold_sessions(&self);
+    fn published(&self) -> Published;
+    fn output_as_json(&self) -> Option<WriteJson>;
+    fn expect_start(&self);
+    fn add_to(&self, channels: Channels, name: &str) -> Channels;
+    /// Answers the request of a courier on another server. It blocks for a few seconds at most.
+    fn receive(&self, request: &[u8]) -> Vec<u8>;
+    fn receivers(&self) -> Vec<String>;
+    fn hold_channels(&self, log: &Stream);
+    fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure>;
+    /// Call this before the attempt that may have to be repeated.
+    fn changed(&self) -> Changed;
+    fn query_names(&self) -> Vec<String>;
+    fn query(
+        &self,
+        name: Option<&str>,
+        body: &[u8],
+        caller: Option<&Caller>,
+        limits: QueryLimits,
+    ) -> Result<Responding, RequestError>;
+}

@@ -1,0 +1,81 @@
+//! Converts between what clients send and receive, and a service's own types.
+
+use std::any::{Any, TypeId};
+
+use disruptor_service::{BoxError, Declaration};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::binary::BinaryFormat;
+use super::reply::RequestError;
+
+type Parse<T> = Box<dyn Fn(&[u8]) -> Result<T, BoxError> + Send + Sync>;
+/// Appends a reply as JSON.
+type Show<T> = Box<dyn Fn(T, &mut Vec<u8>) -> serde_json::Result<()> + Send + Sync>;
+
+/// The conversions of one service.
+pub(super) struct Formats<D: Declaration> {
+    parse: Parse<D::Input>,
+    pub(super) syntax: Syntax,
+    pub(super) show: Show<D::Reply>,
+    /// `None` if the service's types may lack serde's traits.
+    pub(super) binary: Option<BinaryFormat<D>>,
+}
+
+/// What a request's body is to the service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Syntax {
+    /// JSON, so whitespace and the order of keys mean nothing.
+    Json,
+    /// The input itself, as the log stores it.
+    Encoded,
+    /// Whatever the user's function makes of it.
+    Custom,
+}
+
+impl<D: Declaration> Formats<D> {
+    /// Uses JSON and postcard. An input of bytes or text is the body itself.
+    pub(super) fn with_serde() -> Self
+    where
+        D::Input: DeserializeOwned,
+        D::Reply: Serialize,
+    {
+        let parse = |body: &[u8]| -> Result<D::Input, BoxError> {
+            let mut input = None::<D::Input>;
+            if let Some(bytes) = (&mut input as &mut dyn Any).downcast_mut() {
+                *bytes = Some(body.to_vec());
+            } else if let Some(text) = (&mut input as &mut dyn Any).downcast_mut() {
+                *text = Some(str::from_utf8(body)?.to_owned());
+            }
+            Ok(input.map_or_else(|| serde_json::from_slice(body), Ok)?)
+        };
+        let show = |reply: D::Reply, into: &mut Vec<u8>| match (&reply as &dyn Any).downcast_ref::<Vec<u8>>()
+        {
+            Some(bytes) => serde_json::to_writer(into, &crate::lines::data_as_json(bytes)),
+            None => serde_json::to_writer(into, &reply),
+        };
+        let is_encoded =
+            [TypeId::of::<Vec<u8>>(), TypeId::of::<String>()].contains(&TypeId::of::<D::Input>());
+        let syntax = if is_encoded { Syntax::Encoded } else { Syntax::Json };
+        Self { parse: Box::new(parse), syntax, show: Box::new(show), binary: Some(BinaryFormat::new()) }
+    }
+
+    /// Uses the user's own conversions.
+    pub(super) fn custom<R: Serialize>(
+        parse: impl Fn(&[u8]) -> Result<D::Input, BoxError> + Send + Sync + 'static,
+        show: impl Fn(D::Reply) -> R + Send + Sync + 'static,
+    ) -> Self {
+        let show = Box::new(move |reply, into: &mut Vec<u8>| serde_json::to_writer(into, &show(reply)));
+        Self { parse: Box::new(parse), syntax: Syntax::Custom, show, binary: None }
+    }
+
+    pub(super) fn parse(&self, body: &[u8]) -> Result<D::Input, String> {
+        (self.parse)(body).map_err(|error| format!("the input is invalid: {error}"))
+    }
+
+    #[inline]
+    pub(super) fn binary(&self) -> Result<&BinaryFormat<D>, RequestError> {
+        let reason = "this service has formats of its own, and takes no binary calls: send it JSON";
+        self.binary.as_ref().ok_or_else(|| RequestError::Invalid(reason.to_owned()))
+    }
+}

@@ -1,0 +1,122 @@
+//! Marks the pipelines that belong to a service in their definitions, and keeps other writers out of them.
+
+use std::collections::BTreeMap;
+
+use disruptor_api::{Consistency, Definition, Problem};
+
+use super::{Services, is_log, outputs_name};
+
+/// Explains why only the service may write to a pipeline. Returns `None` if no service owns the pipeline.
+pub(crate) fn write_protection(definition: &Definition) -> Option<Problem> {
+    Some(protection(&definition.name, definition.service.as_ref()?))
+}
+
+fn protection(pipeline: &str, service: &str) -> Problem {
+    let part = if pipeline == service { "log" } else { "outputs" };
+    Problem::new(format!("only the service `{service}` writes to `{pipeline}`, which holds its {part}"))
+        .help(format!("send inputs to the service with POST /api/v1/disruptor/{service}/call"))
+}
+
+impl Services {
+    /// Records in a user's definition which service owns the pipeline. `stored` is the owner in the
+    /// pipeline's stored definition. That owner applies even if this program doesn't run the service.
+    pub(crate) fn adopt(
+        &self,
+        mut definition: Definition,
+        stored: Option<String>,
+    ) -> Result<Definition, Problem> {
+        let owner = stored.or_else(|| Some(self.owner_of(&definition.name)?.name.clone()));
+        if definition.service.is_some() && definition.service != owner {
+            let problem = Problem::new("only the server sets the key `service`").at("/service");
+            return Err(problem.help("remove the key; a program adds a service with `Builder::service`"));
+        }
+        definition.service = owner;
+        if definition.service.is_some() && !is_log(&definition) {
+            // The outputs pipeline is never replicated, because each replica of the service computes the same
+            // outputs itself.
+            definition.consistency = None;
+        }
+        Ok(definition)
+    }
+
+    /// Adds the pipelines of all services to a configuration's pipelines. Each log comes before its outputs,
+    /// because the log determines the first sequence of new outputs.
+    pub(crate) fn add_pipelines(
+        &self,
+        pipelines: &mut Vec<Definition>,
+        is_cluster: bool,
+    ) -> Result<(), Problem> {
+        let mut owned = Vec::new();
+        for host in self.all() {
+            for name in [host.name.clone(), outputs_name(&host.name)] {
+                // If there are several definitions, prefer a definition with settings over one that has only a
+                // name.
+                let bare = Definition::new(&name);
+                let configured = pipelines.iter().find(|it| it.name == name && **it != bare).cloned();
+                pipelines.retain(|it| it.name != name);
+                let mut definition = self.adopt(configured.unwrap_or(bare), None)?;
+                if is_cluster && is_log(&definition) {
+                    definition.consistency.get_or_insert(Consistency::Quorum);
+                    if definition.is_replicated() {
+                        host.replica.set_needs_replication();
+                    }
+                }
+                owned.push(definition);
+            }
+        }
+        self.check_channels(&owned)?;
+        pipelines.splice(..0, owned);
+        Ok(())
+    }
+
+    /// Each server has a local service of its own, so a replicated one would have several peers under one name.
+    fn check_channels(&self, definitions: &[Definition]) -> Result<(), Problem> {
+        let is_replicated = |name: &str| definitions.iter().any(|it| it.name == name && it.is_replicated());
+        for host in self.all() {
+            let sender = &host.name;
+            let receivers = host.backend.receivers();
+            if let Some(receiver) = receivers.iter().find(|name| is_replicated(name) != is_replicated(sender))
+            {
+                let text = format!(
+                    "the service `{sender}` sends to `{receiver}`, but only one of them is replicated"
+                );
+                return Err(Problem::new(text).help("give both the same `consistency`"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the parts of a definition that would write to a service's pipelines, or that a service can't
+    /// use. `targets` lists the pipelines that the definition's stages publish to, each with its location.
+    pub(crate) fn problems(
+        &self,
+        definition: &Definition,
+        targets: &BTreeMap<String, String>,
+    ) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (target, place) in targets {
+            problems.extend(self.owner_of(target).map(|host| protection(target, &host.name).at(place)));
+        }
+        let name = &definition.name;
+        let owner = definition.service.as_ref().or_else(|| Some(&self.owner_of(name)?.name));
+        let Some(service) = owner else { return problems };
+        if !definition.inputs.is_empty() {
+            problems.push(protection(name, service).at("/inputs"));
+        }
+        if name != service {
+            return problems;
+        }
+        if definition.flow.is_some() || !definition.stages.is_empty() {
+            let text = format!("`{name}` is the log of a service, whose program declares its stages");
+            let place = if definition.flow.is_some() { "/flow" } else { "/stages" };
+            let help =
+                format!("add these stages to `{}`, which receives the output events", outputs_name(name));
+            problems.push(Problem::new(text).at(place).help(help));
+        }
+        if definition.consistency == Some(Consistency::Async) {
+            let text = "with `async`, a failover could lose calls that the service has already answered";
+            problems.push(Problem::new(text).at("/consistency").help("use `quorum` for a service"));
+        }
+        problems
+    }
+}

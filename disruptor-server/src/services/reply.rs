@@ -1,0 +1,61 @@
+//! The reply to a call or a query, or why there is none.
+
+use std::ops::Range;
+
+use disruptor_runtime::Sequence;
+use disruptor_service::{BoxError, CallError};
+use futures_util::future::BoxFuture;
+
+/// A request that the service has accepted.
+pub(crate) type Responding = BoxFuture<'static, Result<Replied, RequestError>>;
+
+/// The reply to a call or a query.
+#[derive(Debug)]
+pub(crate) struct Replied {
+    pub(crate) sequence: Sequence,
+    /// The body of an HTTP response.
+    pub(crate) text: Vec<u8>,
+    value: Range<usize>,
+}
+
+impl Replied {
+    pub(super) fn new(
+        sequence: Sequence,
+        show: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,
+    ) -> Result<Self, RequestError> {
+        let mut text = Vec::with_capacity(128);
+        text.extend_from_slice(b"{\"sequence\":");
+        text.extend_from_slice(itoa::Buffer::new().format(sequence).as_bytes());
+        text.extend_from_slice(b",\"reply\":");
+        let start = text.len();
+        show(&mut text).map_err(|error| RequestError::Reply(sequence, error.into()))?;
+        let value = start..text.len();
+        text.extend_from_slice(b"}\n");
+        Ok(Self { sequence, text, value })
+    }
+
+    /// Returns the JSON of the service's reply alone.
+    pub(crate) fn value(&self) -> &[u8] {
+        &self.text[self.value.clone()]
+    }
+}
+
+/// Why a call or a query has no reply.
+#[derive(Debug)]
+pub(crate) enum RequestError {
+    /// The body can't be parsed.
+    Invalid(String),
+    /// The service has no query with the requested name, or none without a name.
+    NoQuery,
+    /// The server stops before the entry for which a query waits.
+    Stopping,
+    Service(CallError),
+    /// The reply for this sequence can't be serialized.
+    Reply(Sequence, BoxError),
+}
+
+impl From<CallError> for RequestError {
+    fn from(error: CallError) -> Self {
+        Self::Service(error)
+    }
+}
