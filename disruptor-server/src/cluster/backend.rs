@@ -47,10 +47,10 @@ pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Op
         Ok(text) => serde_json::from_slice(&text)
             .map(Some)
             .map_err(|error| unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged: {error}"))),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             Err(unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged")))
         }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Err(_) if directory.join("list").exists() => Err(unknown(&"it has no peers")),
         Err(_) => Ok(None),
     }
