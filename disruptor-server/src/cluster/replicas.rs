@@ -62,8 +62,8 @@ impl Cluster {
         }
     }
 
-    /// Replicates a pipeline with this record. The caller has moved aside any replica with another id. It
-    /// holds the change lock, unless the server is starting.
+    /// Replicates a pipeline with this record. The caller holds the change lock, and has moved aside any
+    /// replica with another id.
     pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
         let mut has_led = false;
         if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {

@@ -62,8 +62,12 @@ impl Cluster {
             state: Mutex::new(state),
         });
         cluster.connect_pipelines();
+        // An announcement must wait until the replicas on disk are known, or it would start one of them
+        // twice, or start another pipeline in its directory.
+        let one_at_a_time = cluster.pipelines.lock_changes();
         dispatch::serve(&cluster).map_err(failed)?;
         cluster.open_replicas(records)?;
+        drop(one_at_a_time);
         cluster.start_threads(is_alone)?;
         Ok(cluster)
     }
@@ -76,7 +80,8 @@ impl Cluster {
         self.pipelines.kinds().relay_through(Box::new(Arc::downgrade(self)));
     }
 
-    /// Starts the replicas on this server's disk, without waiting for the list.
+    /// Starts the replicas on this server's disk, without waiting for the list. The caller holds the change
+    /// lock.
     fn open_replicas(&self, records: BTreeMap<String, Record>) -> Result<(), Error> {
         for name in self.pipelines.failures().into_keys() {
             if is_replica(&self.pipelines.directory().join(&name)) {
