@@ -1,6 +1,6 @@
 //! Fetches the alerts of the pipelines that other servers lead. Only a leader runs stages and inputs, so a
-//! standby's own alerts say nothing about them. No alert about the cluster's state is defined here: see
-//! `warnings`.
+//! standby's own alerts say nothing about them. The alerts that this server raises about the cluster's state
+//! are in `warnings`, except the one for a leader that doesn't respond.
 //!
 //! A request is [`wire::ALERTS`] and the caller's limits, and a response is that byte and the alerts, both in
 //! JSON.
