@@ -1,93 +1,120 @@
-//! Checks that a crate's top-level modules have no dependency cycles, so that every module can be read after
-//! its dependencies.
+//! Checks that the files and folders in each folder of a crate have no import cycles, so that every module can be
+//! read after its dependencies. A module and its own parts, such as `run/mod.rs` and `run/feeder.rs`, may use each
+//! other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// For each module, the modules that it uses.
-type Uses = BTreeMap<String, BTreeSet<String>>;
+use crate::imports::Imports;
 
-/// Records the modules that the sources in this directory use. `module` is the top-level module that these
-/// sources belong to.
-fn read(folder: &Path, module: Option<&str>, uses: &mut Uses) {
-    for entry in fs::read_dir(folder).expect("the folder is there") {
-        let path = entry.expect("readable").path();
-        let name = path.file_stem().expect("it has a name").to_string_lossy().into_owned();
-        let module = module.unwrap_or(&name);
-        // Models and tests may use any module, so ignore them.
-        if ["lib", "main", "model"].contains(&module) || name == "tests" {
-            continue;
-        }
-        if path.is_dir() {
-            read(&path, Some(module), uses);
-        } else {
-            let source = fs::read_to_string(&path).expect("readable");
-            uses.entry(module.to_owned()).or_default().extend(used(&source));
+/// The cycles that haven't been untangled yet: a crate, and what all their imports begin with.
+const TANGLED: [(&str, &str); 7] = [
+    ("disruptor-macros/frontend", "parse::"),
+    ("disruptor-runtime", "dynamic::"),
+    ("disruptor-runtime", "producer::"),
+    ("disruptor-runtime", "stage::"),
+    ("disruptor-topology", "check -> rules::presence"),
+    ("disruptor-topology", "parse::"),
+    ("disruptor-topology", "rules::presence -> check"),
+];
+
+/// For each module, the modules beside it that it uses, each with one import as an example.
+type Siblings = BTreeMap<String, BTreeMap<String, String>>;
+
+/// Counts each import for the two ancestors of its ends that have the same parent.
+fn siblings(imports: &Imports) -> Siblings {
+    let mut siblings = Siblings::new();
+    for (user, modules) in imports.uses() {
+        for used in modules {
+            let Some(depth) = user.iter().zip(&used).position(|(one, other)| one != other) else {
+                continue;
+            };
+            let example = format!("{} -> {}", user.join("::"), used.join("::"));
+            siblings.entry(user[..=depth].join("::")).or_default().insert(used[..=depth].join("::"), example);
         }
     }
+    siblings
 }
 
-/// Returns the names that follow `crate::` in a source, without its comments and tests.
-fn used(source: &str) -> BTreeSet<String> {
-    let shipped = source.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-    let lines = shipped.lines().filter(|line| !line.trim_start().starts_with("//"));
-    let text: String = lines.flat_map(|line| [line, "\n"]).collect();
-    let first = |path: &str| {
-        path.trim().split(|sign: char| !sign.is_alphanumeric() && sign != '_').next().map(str::to_owned)
-    };
-    let paths = text.split("crate::").skip(1);
-    paths
-        .flat_map(|path| match path.strip_prefix('{') {
-            Some(list) => {
-                list.split('}').next().unwrap_or_default().split(',').filter_map(first).collect::<Vec<_>>()
+fn reaches(siblings: &Siblings, from: &str, to: &str) -> bool {
+    let mut seen = BTreeSet::new();
+    let mut unread = vec![from];
+    while let Some(module) = unread.pop() {
+        if seen.insert(module)
+            && let Some(used) = siblings.get(module)
+        {
+            unread.extend(used.keys().map(String::as_str));
+        }
+    }
+    seen.contains(to)
+}
+
+/// Returns the imports that are part of a cycle.
+fn cycles(imports: &Imports) -> Vec<String> {
+    let siblings = siblings(imports);
+    let mut found = Vec::new();
+    for (user, modules) in &siblings {
+        for (used, example) in modules {
+            if reaches(&siblings, used, user) {
+                found.push(example.clone());
             }
-            None => first(path).into_iter().collect(),
-        })
-        .collect()
-}
-
-/// Returns the modules that are part of a cycle or lead to a cycle, and the dependencies between them.
-fn cycles(mut uses: Uses) -> Uses {
-    loop {
-        let left: BTreeSet<String> = uses.keys().cloned().collect();
-        uses.iter_mut()
-            .for_each(|(module, used)| used.retain(|other| other != module && left.contains(other)));
-        uses.retain(|_, used| !used.is_empty());
-        if uses.len() == left.len() {
-            return uses;
         }
     }
+    found
 }
 
-#[test]
-fn top_modules_have_no_import_cycle() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let children =
-        |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path());
-    let is_ours =
-        |path: &PathBuf| path.file_name().is_some_and(|it| it.to_string_lossy().starts_with("disruptor-"));
-    let crates = children(root).filter(is_ours).flat_map(|outer| children(outer.clone()).chain([outer]));
-    let crates: Vec<_> = crates.filter(|path| path.join("Cargo.toml").exists()).collect();
-    assert!(crates.len() > 15, "the crates are elsewhere");
-    for package in crates {
-        let mut uses = Uses::new();
-        read(&package.join("src"), None, &mut uses);
-        let cycles = cycles(uses);
-        assert!(cycles.is_empty(), "{package:?}: move what these share to a module of its own: {cycles:#?}");
+fn crates() -> Vec<PathBuf> {
+    let children = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten().map(|it| it.path());
+    let mut folders = Vec::new();
+    for folder in children(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")) {
+        if folder.file_name().is_some_and(|name| name.to_string_lossy().starts_with("disruptor-")) {
+            folders.extend(children(&folder));
+            folders.push(folder);
+        }
     }
+    folders.retain(|folder| folder.join("Cargo.toml").exists());
+    folders
 }
 
 #[test]
-fn a_cycle_is_found_through_lists_and_paths() {
-    let source = |source| used(source);
-    let uses = |second| {
-        Uses::from([
-            ("a".to_owned(), source("use crate::{Sequence, b::B};\n// use crate::c;")),
-            ("b".to_owned(), source("fn f() -> crate::c::C {}")),
-            ("c".to_owned(), source(second)),
-        ])
+fn modules_have_no_import_cycle() {
+    let crates = crates();
+    assert!(crates.len() > 15, "the crates are elsewhere");
+    let mut found = BTreeMap::new();
+    for package in crates {
+        let mut imports = Imports::default();
+        imports.read_folder(&package.join("src"), &[]);
+        let mut cycles = cycles(&imports);
+        for (_, start) in TANGLED.iter().filter(|(name, _)| package.ends_with(name)) {
+            let count = cycles.len();
+            cycles.retain(|import| !import.starts_with(start));
+            assert!(cycles.len() < count, "{package:?}: remove `{start}` from `TANGLED`");
+        }
+        found.insert(package, cycles);
+    }
+    found.retain(|_, cycles| !cycles.is_empty());
+    assert!(found.is_empty(), "move what these share to a module of its own: {found:#?}");
+}
+
+#[test]
+fn a_cycle_is_found_at_any_depth_and_through_reexports() {
+    let cycles_with = |last: &str| {
+        let sources = [
+            ("top", "pub use a::A;"),
+            ("top::a", "use super::{Shared, b::B};\n/// [`crate::top::c`]\npub struct A;"),
+            ("top::b", "fn f() { assert!(crate::top::c::inner::g()); }"),
+            ("top::c", ""),
+            ("top::c::inner", last),
+        ];
+        let mut imports = Imports::default();
+        for (module, source) in sources {
+            imports.read_source(module.split("::").map(str::to_owned).collect(), source);
+        }
+        cycles(&imports).len()
     };
-    assert!(cycles(uses("use super::a;")).is_empty());
-    assert_eq!(cycles(uses("use crate::a::A;")).len(), 3);
+    assert_eq!(cycles_with("use crate::top::Shared;"), 0);
+    assert_eq!(cycles_with("#[cfg(test)] mod tests { use crate::top::A; }"), 0);
+    assert_eq!(cycles_with("use crate::top::A;"), 3);
+    assert_eq!(cycles_with("use super::super::b as other;"), 2);
 }

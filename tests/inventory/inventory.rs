@@ -3,6 +3,7 @@
 
 mod cycles;
 mod growth;
+mod imports;
 mod orderings;
 mod source;
 
