@@ -40,6 +40,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_MINORITY_TIME: Duration = Duration::from_secs(2);
 const MAX_COMMIT_TIME: Duration = Duration::from_secs(10);
 
+/// A leader counts as available for this long, or for a lease, after its majority has stopped following it.
+const MAX_UNFOLLOWED_TIME: Duration = Duration::from_secs(1);
+
 /// A follower that lacks more than this would make a handover take long.
 const MAX_SUCCESSOR_LAG_BYTES: u64 = 4 << 20;
 
@@ -71,6 +74,8 @@ struct Leadership {
     /// The last applied entry, and when that last changed or was the last of the log.
     applied: Option<Id>,
     progress_at: Instant,
+    /// When the last applied entry changed.
+    applied_at: Instant,
     /// Why the stream refuses events.
     refusal: Option<String>,
 }
@@ -152,6 +157,7 @@ impl Leadership {
             majority_at: now,
             applied: None,
             progress_at: now,
+            applied_at: now,
             refusal: None,
         }
     }
@@ -167,11 +173,22 @@ impl Leadership {
         absence < MAX_ABSENCE && members.all.get(&id).is_some_and(|it| peers.get(it.disk).is_ok())
     }
 
+    /// Whether a majority has lately followed this leader, or stored an entry for it. A connection isn't
+    /// enough for that: its other end may follow a successor, of which this leader hasn't heard.
+    fn is_followed(&self, turn: &Turn) -> bool {
+        let limit = MAX_UNFOLLOWED_TIME.max(self.replica.endpoint.settings.lease);
+        let follows = |id| self.replica.absence(id, self.elected_at).is_none_or(|absence| absence < limit);
+        turn.now - self.applied_at < limit || turn.members.is_majority(follows)
+    }
+
     /// Notes what goes well in this turn. Fails if the leader has long had no majority, or no commit.
     fn note(&mut self, turn: &Turn, applied: Option<Id>) -> io::Result<()> {
         let now = turn.now;
         if turn.has_majority {
             self.majority_at = now;
+        }
+        if applied != self.applied {
+            self.applied_at = now;
         }
         if applied != self.applied || applied == self.replica.machine.log.state().last() {
             self.applied = applied;
@@ -427,7 +444,8 @@ impl Group {
             Some(rival) => (None, Some(rival.alert)),
             None => (None, leadership.refusal.clone()),
         };
-        let lacks_majority = turn.now - leadership.majority_at >= settings.lease;
+        let is_cut_off = turn.now - leadership.majority_at >= settings.lease;
+        let lacks_majority = is_cut_off || is_serving && !leadership.is_followed(&turn);
         let minority = if lacks_majority { Some(leadership.replica.describe_minority()) } else { prevailing };
         let is_available = is_serving && leadership.end.is_none() && minority.is_none();
         let is_ready = turn.fitness.is_ready();
