@@ -80,6 +80,8 @@ pub use setup::reshard::Workers;
 pub use simulation::Simulation;
 pub use snapshot::{first_output, first_output_for};
 pub use stored::contract::StoredSchema;
+#[doc(hidden)]
+pub use stored::decisions::accepted_below;
 pub use stored::entry::is_internal;
 
 // The expansion of a named pipeline finds this in the crate whose macro was called.

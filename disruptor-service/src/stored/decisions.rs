@@ -26,6 +26,12 @@ pub(crate) struct Decisions {
     pub(crate) new_stages: BTreeMap<String, Sequence>,
 }
 
+/// Returns where the log ended when a divergence was last accepted, or 0.
+#[doc(hidden)]
+pub fn accepted_below(log: &Stream) -> Result<Sequence, Failure> {
+    Ok(Decisions::load(log)?.accepted_below)
+}
+
 impl Decisions {
     pub(crate) fn load(log: &impl Source) -> Result<Self, Failure> {
         let Some(note) = log.note(NOTE).map_err(Failure::storage)? else { return Ok(Self::default()) };

@@ -3,19 +3,22 @@
 //! The other replicas may keep outputs of the former build, even if they never noticed the divergence. So the
 //! log notes each acceptance, each stream of outputs records the last one that it reflects, and a replica
 //! whose record is older fetches its outputs again.
+//!
+//! The service's own decision comes first, and makes all replicas run again. The note is a second write, which
+//! a crash can prevent. So every leader writes a note that is missing, and its outputs count then.
 
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
 use disruptor_engine::{BoxError, Reader, Sequence, Stream, files};
-use disruptor_service::{Error, FailureKind};
+use disruptor_service::{Error, FailureKind, accepted_below};
 
 use crate::cluster::Cluster;
 use crate::services::{Action, ServiceHost, outputs_name};
 use crate::util::log;
 
-/// Both have, as text, where the log ended at the acceptance.
+/// Both have an [`Acceptance`] as text.
 const NOTE: &str = "outputs-accepted";
 const FILE: &str = "accepted";
 
@@ -31,11 +34,11 @@ impl Cluster {
     pub(crate) fn accept_divergence(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
         let accept = || {
             host.backend.operate(Action::AcceptDivergence(sequence))?;
-            self.note_acceptance(&host.name).map_err(|error| {
+            self.announce_acceptance(&host.name).map_err(|error| {
                 let reason = format!(
                     "the other replicas can't be told of the acceptance: {error}; repeat this once a majority \
-                     responds. If it is then refused, and they keep their `{}` when they restart, stop each, and \
-                     move that aside",
+                     responds. If it is then refused, the acceptance stands, and all replicas copy the `{}` of \
+                     their leader",
                     outputs_name(&host.name)
                 );
                 log(format_args!("service `{}`: {reason}", host.name));
@@ -54,18 +57,58 @@ impl Cluster {
         })
     }
 
-    fn note_acceptance(&self, service: &str) -> Result<(), BoxError> {
+    fn announce_acceptance(&self, service: &str) -> Result<(), BoxError> {
         if !self.has(service) {
             return Ok(());
         }
+        let one_at_a_time = self.pipelines.lock_changes();
         let hosted = self.pipelines.get(service).ok_or("its log isn't open")?;
-        let journal = hosted.pipeline.stream();
-        let end = journal.committed().to_string();
-        // The file comes first, or these outputs would be outdated themselves.
-        files::replace(&self.pipelines.stream_directory(&outputs_name(service)).join(FILE), end.as_bytes())?;
-        journal.save_note(NOTE, end.as_bytes())?;
-        if journal.wait_for_notes(NOTE_TIMEOUT) { Ok(()) } else { Err("they don't respond".into()) }
+        let log = hosted.pipeline.stream();
+        self.note_acceptance(service, log)?;
+        drop(one_at_a_time);
+        if log.wait_for_notes(NOTE_TIMEOUT) { Ok(()) } else { Err("they don't respond".into()) }
     }
+
+    /// Makes this leader's outputs the right ones, if the log has an acceptance for which no server's are.
+    /// The caller holds the change lock, so no other thread notes the acceptance or moves the outputs.
+    pub(super) fn note_acceptance(&self, service: &str, log: &Stream) -> Result<(), BoxError> {
+        let Some(end) = unnoted_acceptance(log)? else { return Ok(()) };
+        tracing::debug!(service, end, "this server's outputs are the accepted ones");
+        let text = format!("{end} {}", self.node());
+        // The file comes first, or these outputs would be outdated themselves.
+        files::replace(&self.pipelines.stream_directory(&outputs_name(service)).join(FILE), text.as_bytes())?;
+        Ok(log.save_note(NOTE, text.as_bytes())?)
+    }
+}
+
+/// What the note or the file says. Without either, it is the default.
+#[derive(Default)]
+struct Acceptance {
+    /// Where the log ended at the acceptance.
+    end: Sequence,
+    /// The server whose outputs count.
+    node: String,
+}
+
+impl Acceptance {
+    fn parse(text: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(text);
+        let (end, node) = text.split_once(' ').unwrap_or((&text, ""));
+        Self { end: end.parse().unwrap_or(0), node: node.to_owned() }
+    }
+
+    /// A leader may fail between its file and its note. The next leader then notes the same acceptance, for
+    /// other outputs.
+    fn is_superseded_by(&self, noted: &Self) -> bool {
+        self.end < noted.end || self.end == noted.end && self.node != noted.node
+    }
+}
+
+/// Returns where the log ended at the last acceptance, unless the note already covers that one.
+pub(super) fn unnoted_acceptance(log: &Stream) -> Result<Option<Sequence>, BoxError> {
+    let end = accepted_below(log)?;
+    let noted = Acceptance::parse(&log.note(NOTE)?.unwrap_or_default());
+    Ok(if noted.end < end { Some(end) } else { None })
 }
 
 /// Records that new outputs reflect every acceptance so far.
@@ -84,9 +127,22 @@ pub(super) fn is_outdated(log: &Path, outputs: &Path) -> Result<bool, BoxError> 
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read?,
     };
-    Ok(parse(&recorded) < parse(&noted))
+    Ok(Acceptance::parse(&recorded).is_superseded_by(&Acceptance::parse(&noted)))
 }
 
-fn parse(text: &[u8]) -> Option<Sequence> {
-    str::from_utf8(text).ok()?.parse().ok()
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outputs_are_superseded_by_a_later_acceptance_or_by_another_servers_note_of_the_same() {
+        let is_superseded = |recorded: &str, noted: &str| {
+            Acceptance::parse(recorded.as_bytes()).is_superseded_by(&Acceptance::parse(noted.as_bytes()))
+        };
+        assert!(is_superseded("", "22 a"));
+        assert!(is_superseded("9 a", "22 a"));
+        assert!(is_superseded("22 b", "22 a"));
+        assert!(!is_superseded("22 a", "22 a"));
+        assert!(!is_superseded("22 b", "9 a"), "the file is written before the note");
+    }
 }

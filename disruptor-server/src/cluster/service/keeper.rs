@@ -106,6 +106,8 @@ struct Open {
     /// checked.
     is_outdated: bool,
     checked_acceptance: Option<Instant>,
+    /// When this leader last looked for an acceptance without a note.
+    noted_acceptance: Option<Instant>,
     backfill: Option<Backfill>,
     /// How many notes of the outputs the log has.
     exported_notes: u64,
@@ -279,6 +281,24 @@ impl Keeper {
         }
         if turn.is_replicated {
             self.look_for_older_outputs(turn)?;
+            self.finish_acceptance(turn)?;
+        }
+        Ok(())
+    }
+
+    /// Notes an acceptance whose command was interrupted, or that the program itself has made. A leader whose
+    /// outputs have a problem leaves that to its successor.
+    fn finish_acceptance(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+        let is_fit = turn.leads && self.open.problem().is_none();
+        if !is_fit || !is_due(self.open.noted_acceptance, DONOR_INTERVAL) {
+            return Ok(());
+        }
+        self.open.noted_acceptance = Some(Instant::now());
+        // The holder of the lock may be waiting for this turn to release the log.
+        if acceptance::unnoted_acceptance(turn.log)?.is_some()
+            && let Some(_one_at_a_time) = turn.cluster.pipelines.try_lock_changes()
+        {
+            turn.cluster.note_acceptance(&self.host.name, turn.log)?;
         }
         Ok(())
     }

@@ -87,17 +87,38 @@ impl Cluster {
 
     pub(super) async fn accept_divergence(&'static self, server: &'static Server) {
         let name = self.main_pipeline();
+        let disturbances = || self.members().iter().map(|it| it.disturbed_at.get()).collect::<Vec<_>>();
+        let before = disturbances();
+        let is_disturbed = || disturbances() != before;
+        let earlier = self.reflected_acceptance(server);
         self.await_that(async || {
             let status = self.service_status(server).await;
             if let Some(sequence) = status["failure"]["sequence"].as_u64() {
                 self.command(server, &format!("service accept-divergence {name} {sequence} --yes")).await;
             }
-            check!(status["phase"] == "live", Unavailable, "{server} doesn't take over: {status}")
+            // After a fault, the acceptance may stand although another server leads.
+            let has_handed_over = status["phase"] == "standby" && is_disturbed();
+            let works = status["phase"] == "live" || has_handed_over;
+            check!(works, Unavailable, "{server} doesn't take over: {status}")
         })
         .await;
         // The calls stay, but any server may have written other outputs for them.
         self.model.borrow_mut().log(&format!("{name}-outputs")).rewind(0);
         self.repair_diverged().await;
+        // Outputs differ only if a replica lacked some when the build changed, which few seeds bring about.
+        self.await_that(async || {
+            let all: Vec<_> = self.members().into_iter().map(|it| self.reflected_acceptance(it)).collect();
+            let is_reflected = all.iter().all(|it| *it == all[0] && *it != earlier);
+            let is_alone = !self.is_replicated.get();
+            check!(is_reflected || is_alone, Stuck, "the outputs don't all come from one server: {all:?}")
+        })
+        .await;
+    }
+
+    /// Returns the last acceptance that a server's outputs reflect.
+    fn reflected_acceptance(&self, server: &Server) -> String {
+        let file = format!("{}-outputs/stream/accepted", self.main_pipeline());
+        fs::read_to_string(server.host.path(DATA).join(file)).unwrap_or_default()
     }
 
     pub(super) async fn repair_diverged(&'static self) {
