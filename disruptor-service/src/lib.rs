@@ -81,7 +81,7 @@ pub use simulation::Simulation;
 pub use snapshot::{first_output, first_output_for};
 pub use stored::contract::StoredSchema;
 #[doc(hidden)]
-pub use stored::decisions::accepted_below;
+pub use stored::decisions::last_acceptance;
 pub use stored::entry::is_internal;
 
 // The expansion of a named pipeline finds this in the crate whose macro was called.

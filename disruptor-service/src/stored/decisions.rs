@@ -21,15 +21,19 @@ pub(crate) struct Decisions {
     pub(crate) skips: Vec<Skip>,
     /// Hashes that were written to the log before this sequence aren't compared.
     pub(crate) accepted_below: Sequence,
+    /// Whether that acceptance makes all replicas copy the outputs of one. Those of earlier releases don't.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    unifies_outputs: bool,
     /// For each stage that was added before there were manifests, the first sequence that the stage handles.
     #[serde(default)]
     pub(crate) new_stages: BTreeMap<String, Sequence>,
 }
 
-/// Returns where the log ended when a divergence was last accepted, or 0.
+/// Returns where the log ended when a divergence was last accepted, unless an earlier release did that.
 #[doc(hidden)]
-pub fn accepted_below(log: &Stream) -> Result<Sequence, Failure> {
-    Ok(Decisions::load(log)?.accepted_below)
+pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
+    let decisions = Decisions::load(log)?;
+    Ok(if decisions.unifies_outputs { Some(decisions.accepted_below) } else { None })
 }
 
 impl Decisions {
@@ -63,7 +67,10 @@ impl Decisions {
             Some(sequence) if kind != FailureKind::Diverged => {
                 self.skips.push(Skip { sequence, kind, stage: failure.stage.as_ref().map(id), reason })
             }
-            _ => self.accepted_below = end,
+            _ => {
+                self.accepted_below = end;
+                self.unifies_outputs = true;
+            }
         }
     }
 

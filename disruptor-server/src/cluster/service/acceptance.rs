@@ -5,21 +5,21 @@
 //! whose record is older fetches its outputs again.
 //!
 //! The service's own decision comes first, and makes all replicas run again. The note is a second write, which
-//! a crash can prevent. So every leader writes a note that is missing, and its outputs count then.
+//! a crash can prevent. So every live leader writes a missing note, and its outputs count then.
 
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
 use disruptor_engine::{BoxError, Reader, Sequence, Stream, files};
-use disruptor_service::{Error, FailureKind, accepted_below};
+use disruptor_service::{Error, FailureKind, last_acceptance};
 
 use crate::cluster::Cluster;
 use crate::services::{Action, ServiceHost, outputs_name};
 use crate::util::log;
 
-/// Both have an [`Acceptance`] as text.
-const NOTE: &str = "outputs-accepted";
+/// Both have an [`Acceptance`] as text. Backups would omit a note whose name begins with `outputs-`.
+const NOTE: &str = "accepted-outputs";
 const FILE: &str = "accepted";
 
 /// How long a diverged replica tries to become the leader.
@@ -34,11 +34,11 @@ impl Cluster {
     pub(crate) fn accept_divergence(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
         let accept = || {
             host.backend.operate(Action::AcceptDivergence(sequence))?;
-            self.announce_acceptance(&host.name).map_err(|error| {
+            self.announce_acceptance(host).map_err(|error| {
                 let reason = format!(
                     "the other replicas can't be told of the acceptance: {error}; repeat this once a majority \
                      responds. If it is then refused, the acceptance stands, and all replicas copy the `{}` of \
-                     their leader",
+                     this server, or of the next leader",
                     outputs_name(&host.name)
                 );
                 log(format_args!("service `{}`: {reason}", host.name));
@@ -57,13 +57,17 @@ impl Cluster {
         })
     }
 
-    fn announce_acceptance(&self, service: &str) -> Result<(), BoxError> {
+    fn announce_acceptance(&self, host: &ServiceHost) -> Result<(), BoxError> {
+        let service = &host.name;
         if !self.has(service) {
             return Ok(());
         }
         let one_at_a_time = self.pipelines.lock_changes();
         let hosted = self.pipelines.get(service).ok_or("its log isn't open")?;
         let log = hosted.pipeline.stream();
+        if !host.log_access().leads {
+            return Err("this server no longer leads".into());
+        }
         self.note_acceptance(service, log)?;
         drop(one_at_a_time);
         if log.wait_for_notes(NOTE_TIMEOUT) { Ok(()) } else { Err("they don't respond".into()) }
@@ -106,7 +110,7 @@ impl Acceptance {
 
 /// Returns where the log ended at the last acceptance, unless the note already covers that one.
 pub(super) fn unnoted_acceptance(log: &Stream) -> Result<Option<Sequence>, BoxError> {
-    let end = accepted_below(log)?;
+    let Some(end) = last_acceptance(log)? else { return Ok(None) };
     let noted = Acceptance::parse(&log.note(NOTE)?.unwrap_or_default());
     Ok(if noted.end < end { Some(end) } else { None })
 }

@@ -289,17 +289,18 @@ impl Keeper {
     /// Notes an acceptance whose command was interrupted, or that the program itself has made. A leader whose
     /// outputs have a problem leaves that to its successor.
     fn finish_acceptance(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
-        let is_fit = turn.leads && self.open.problem().is_none();
+        // Until the service is live, these outputs may still be replaced.
+        let (phase, _) = self.host.backend.phase();
+        let is_fit = turn.leads && phase == Phase::Live && self.open.problem().is_none();
         if !is_fit || !is_due(self.open.noted_acceptance, DONOR_INTERVAL) {
             return Ok(());
         }
-        self.open.noted_acceptance = Some(Instant::now());
-        // The holder of the lock may be waiting for this turn to release the log.
-        if acceptance::unnoted_acceptance(turn.log)?.is_some()
-            && let Some(_one_at_a_time) = turn.cluster.pipelines.try_lock_changes()
-        {
+        if acceptance::unnoted_acceptance(turn.log)?.is_some() {
+            // The holder of the lock may be waiting for this turn to release the log.
+            let Some(_one_at_a_time) = turn.cluster.pipelines.try_lock_changes() else { return Ok(()) };
             turn.cluster.note_acceptance(&self.host.name, turn.log)?;
         }
+        self.open.noted_acceptance = Some(Instant::now());
         Ok(())
     }
 

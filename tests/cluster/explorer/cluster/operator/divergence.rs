@@ -87,9 +87,7 @@ impl Cluster {
 
     pub(super) async fn accept_divergence(&'static self, server: &'static Server) {
         let name = self.main_pipeline();
-        let disturbances = || self.members().iter().map(|it| it.disturbed_at.get()).collect::<Vec<_>>();
-        let before = disturbances();
-        let is_disturbed = || disturbances() != before;
+        let before = self.disturbances();
         let earlier = self.reflected_acceptance(server);
         self.await_that(async || {
             let status = self.service_status(server).await;
@@ -97,7 +95,7 @@ impl Cluster {
                 self.command(server, &format!("service accept-divergence {name} {sequence} --yes")).await;
             }
             // After a fault, the acceptance may stand although another server leads.
-            let has_handed_over = status["phase"] == "standby" && is_disturbed();
+            let has_handed_over = status["phase"] == "standby" && self.disturbances() != before;
             let works = status["phase"] == "live" || has_handed_over;
             check!(works, Unavailable, "{server} doesn't take over: {status}")
         })
