@@ -130,7 +130,11 @@ fn a_failed_receiver_is_named_by_its_sender_which_refuses_clients_at_its_limit()
     for amount in [1, u64::MAX] {
         assert_eq!(run(&format!("service call till {amount}")).0, Some(0));
     }
-    testkit::until("the channel waits", || channel(&server)["state"] == "waiting");
+    // While the panic's backtrace is printed, the channel can already wait for a receiver that is only slow.
+    testkit::until("the channel names the failure", || {
+        channel(&server)["problem"].as_str().is_some_and(|problem| problem.contains("the total overflows"))
+    });
+    assert_eq!(channel(&server)["state"], "waiting");
     testkit::until("clients are refused", || call(1).status == 503);
     assert!(call(1).text().contains("wait for the service `counter`"));
     let (_, table) = run("service status till");
