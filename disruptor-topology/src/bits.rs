@@ -1,8 +1,11 @@
 //! Sets of stages, each stored in one machine word, and relations that are built from such sets.
 //!
-//! A set fits into a `u64` because a topology has at most [`MAX_STAGES`](crate::MAX_STAGES) stages.
+//! A set fits into a `u64` because a topology has at most [`MAX_STAGES`] stages.
 
 use std::ops::{BitAnd, BitOr, Not};
+
+/// The maximum number of stages in a topology. A set of stages is a machine word with one bit per stage.
+pub const MAX_STAGES: usize = 64;
 
 /// A set of indices below 64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,5 +1,6 @@
 //! Checks a whole graph against every rule, and computes the plan.
 
+pub use crate::bits::MAX_STAGES;
 use crate::{
     bits::Relation,
     finding::Finding,
@@ -7,9 +8,6 @@ use crate::{
     plan::{self, Plan},
     rules::{conflict, cycle, input, presence},
 };
-
-/// The maximum number of stages in a topology. A set of stages is a machine word with one bit per stage.
-pub const MAX_STAGES: usize = 64;
 
 /// Checks a graph against every rule, and computes its [`Plan`].
 ///

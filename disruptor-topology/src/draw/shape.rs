@@ -1,10 +1,7 @@
 //! The shape of a drawing as arrow chains.
 
 use super::Row;
-use crate::{
-    bits::{Bits, Relation},
-    check::MAX_STAGES,
-};
+use crate::bits::{Bits, MAX_STAGES, Relation};
 
 /// Returns chains, without their brackets, that declare exactly the order of the rows.
 ///

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{MAX_DEPTH, MAX_NAMES, Spanned, lexer::Token, parser};
+use super::{MAX_DEPTH, MAX_NAMES, Spanned, lexer::Token};
 use crate::finding::{Code, Concern, Finding};
 
 fn error(code: Code, places: &[&Range<usize>], text: impl Into<String>, help: impl Into<String>) -> Finding {
@@ -19,13 +19,9 @@ pub(super) fn no_chain(body: &Range<usize>) -> Finding {
     error(Code::EmptyTopology, &[body], "the pipeline has no stage", help)
 }
 
-/// `text` is outside of a chain.
-pub(super) fn expected_chain(place: &Range<usize>, text: &str) -> Finding {
-    let inner = text.trim_end_matches(|c: char| c == '>' || c.is_whitespace());
-    let suggestion = format!("< {inner} >");
-    // Suggest the user's own text between `<` and `>` only if that text is short and the result would be
-    // valid.
-    let help = if text.chars().count() <= 60 && parser::parse(&suggestion).1.is_empty() {
+/// `place` is outside of a chain. `suggestion` is its text as a valid chain, if there is one to suggest.
+pub(super) fn expected_chain(place: &Range<usize>, suggestion: Option<&str>) -> Finding {
+    let help = if let Some(suggestion) = suggestion {
         format!("put it between `<` and `>`, as in `{suggestion}`")
     } else {
         "write every stage and every arrow between `<` and `>`, as in `< journal -> business >`".to_owned()

@@ -13,6 +13,9 @@
 //! count is a positive integer. Any text is safe to parse, because nesting depth, length and the number of
 //! findings are limited.
 
+// The files can be read in this order, because each uses only those before it: `names` and `lexer`, then
+// `messages`, then `parser`. The limits and types that they share are in this file.
+
 mod lexer;
 mod messages;
 mod names;

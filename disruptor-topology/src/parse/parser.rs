@@ -33,6 +33,13 @@ pub(super) fn parse(body: &str) -> (Vec<Chain>, Vec<Finding>) {
     (chains, parser.findings)
 }
 
+/// Encloses the text in `<` and `>`. Returns `None` if it is too long to suggest, or if the chain is invalid.
+fn as_chain(text: &str) -> Option<String> {
+    let inner = text.trim_end_matches(|c: char| c == '>' || c.is_whitespace());
+    let chain = format!("< {inner} >");
+    (text.chars().count() <= 60 && parse(&chain).1.is_empty()).then_some(chain)
+}
+
 struct Parser<'a> {
     body: &'a str,
     tokens: Vec<Token<'a>>,
@@ -89,8 +96,8 @@ impl<'a> Parser<'a> {
             self.at += 1;
         }
         let place = start..self.last().end;
-        let text = &self.body[place.clone()];
-        self.report(messages::expected_chain(&place, text));
+        let suggestion = as_chain(&self.body[place.clone()]);
+        self.report(messages::expected_chain(&place, suggestion.as_deref()));
     }
 
     /// `"<" seq ">"`

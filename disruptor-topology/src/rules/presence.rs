@@ -2,7 +2,7 @@
 //! declared once and appear in a chain.
 
 use crate::{
-    check::MAX_STAGES,
+    bits::MAX_STAGES,
     finding::{Code, Concern, Finding},
     graph::{Graph, StageId},
 };
