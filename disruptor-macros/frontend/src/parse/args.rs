@@ -7,7 +7,7 @@ use disruptor_syntax::{
 use disruptor_topology::{Access, Mode, Target};
 use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
 
-use super::clause::is_path;
+use super::punctuation::is_path;
 
 const HELP: &str = "an argument is `&field`, `&mut field`, `&*` or `&mut *` (the whole event), \
                     `&[*]` or `&mut [*]` (the batch), `sequence` or `end_of_batch`";

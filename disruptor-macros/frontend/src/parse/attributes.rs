@@ -1,12 +1,7 @@
-//! Reads attributes, and reports those that mean nothing where they are.
-//!
-//! `conditional` has already decided every condition that is in a valid place.
+//! Reads attributes, and the conditions in `#[cfg]` and `#[cfg_attr]`.
 
-use disruptor_syntax::{Location, Report, is_punct};
+use disruptor_syntax::{Location, is_punct};
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
-
-use super::places::{self, Place};
-use super::{Tokens, conditional, named};
 
 /// An attribute or a doc comment.
 #[derive(Clone)]
@@ -40,6 +35,10 @@ impl Attribute {
         tokens
     }
 
+    pub(super) fn token_count(&self) -> usize {
+        self.signs.len() + 1
+    }
+
     /// Returns what is between the brackets.
     pub(super) fn contents(&self) -> Vec<TokenTree> {
         let mut tokens: Vec<_> = self.brackets.stream().into_iter().collect();
@@ -68,91 +67,46 @@ impl Attribute {
         self.is_named("cfg") || self.is_named("cfg_attr")
     }
 
-    fn is_named(&self, expected: &str) -> bool {
+    /// Returns true for a well-formed `#[cfg]` or `#[cfg_attr]`.
+    pub(super) fn is_valid_condition(&self) -> bool {
+        Condition::of(self).is_some()
+    }
+
+    pub(super) fn is_named(&self, expected: &str) -> bool {
         matches!(&self.contents()[..], [TokenTree::Ident(name), ..] if *name == expected)
     }
 
-    fn location(&self) -> Location {
+    pub(super) fn location(&self) -> Location {
         self.brackets.span().into()
     }
 }
 
-impl Tokens {
-    /// Skips the attributes of a setting, a stage or a chain, and reports those that mean nothing there. The
-    /// outer attributes of `struct Name;` stay.
-    pub(super) fn attributes(&mut self, report: &mut Report) {
-        let (attributes, rest) = Attribute::leading(&self.all[self.at..]);
-        let is_struct = named::begins(rest);
-        for attribute in attributes {
-            if is_struct && !attribute.is_inner() {
-                return;
-            }
-            self.at += attribute.signs.len() + 1;
-            // A well-formed condition gets here only if nothing follows it.
-            let is_known = attribute.is_named("doc") || conditional::is_valid(&attribute);
-            if attribute.is_inner() {
-                let help = "write `#[…]` before `struct Name;`, or before the statement that contains the \
-                            declaration";
-                report.error(attribute.location(), "a declaration can't have inner attributes", help);
-            } else if !is_known {
-                let text = "settings, stages and chains take only `///` and `#[cfg(…)]`";
-                report.error(attribute.location(), text, OTHER_ATTRIBUTE);
-            } else if rest.is_empty() {
-                let help = "put it before a setting, a stage or a chain; a plain comment begins with `//`";
-                report.error(attribute.location(), "nothing follows this attribute", help);
-                self.at = self.all.len();
-                return;
-            }
-        }
-    }
+/// A well-formed `#[cfg]` or `#[cfg_attr]`.
+pub(super) struct Condition {
+    pub(super) predicate: TokenStream,
+    /// The attributes that a `cfg_attr` stands for. `None` for a `cfg`.
+    pub(super) adds: Option<Vec<Attribute>>,
 }
 
-const OTHER_ATTRIBUTE: &str =
-    "put this attribute inside the handler, or on the function around the declaration";
-
-/// Returns a clause or a chain without the attributes inside it, except those that belong to the user's
-/// expressions. Reports the first attribute that is an error: the others usually are its alternatives.
-pub(super) fn refuse(item: &[TokenTree], report: &mut Report) -> Vec<TokenTree> {
-    let mut is_reported = false;
-    places::rewrite(item, &mut |place, attributes| {
-        let mut kept = vec![];
-        for attribute in attributes {
-            if place == Place::Parameter || place == Place::Value && !attribute.is_condition() {
-                kept.push(attribute.clone());
-                continue;
-            }
-            let is_comment = place == Place::Entry && attribute.is_named("doc");
-            if !is_comment && !is_reported {
-                report_misplaced(attribute, place, report);
-                is_reported = true;
-            }
+impl Condition {
+    pub(super) fn of(attribute: &Attribute) -> Option<Self> {
+        let [TokenTree::Ident(name), TokenTree::Group(list)] = &attribute.contents()[..] else { return None };
+        if attribute.is_inner() || !attribute.is_condition() {
+            return None;
         }
-        Some(kept)
-    })
-}
-
-fn report_misplaced(attribute: &Attribute, place: Place, report: &mut Report) {
-    let location = attribute.location();
-    if attribute.is_named("doc") {
-        return report.error(location, "a doc comment can't be here", "a plain comment begins with `//`");
-    }
-    if !attribute.is_condition() {
-        return report.error(location, "this attribute can't be here", OTHER_ATTRIBUTE);
-    }
-    match place {
-        Place::Chain => {
-            let help = "put it before the `<` of a chain for that case: \
-                        `< a -> c > #[cfg(…)] < a -> b -> c >`";
-            report.error(location, "`#[cfg]` can't apply to a part of a chain", help);
+        if *name == "cfg" {
+            return Some(Self { predicate: list.stream(), adds: None });
         }
-        Place::Entry | Place::Parameter | Place::Value => {
-            let help = "put it before the whole setting, stage, option or chain, and write another one for \
-                        the other case";
-            report.error(location, "`#[cfg]` can't remove a value", help);
+        let list: Vec<_> = list.stream().into_iter().collect();
+        let parts: Vec<_> = list.split(|token| is_punct(token, ',')).collect();
+        let [predicate, rest @ ..] = &parts[..] else { return None };
+        if rest.is_empty() {
+            return None;
         }
-        Place::Elsewhere => {
-            let help = "put it before the whole setting, stage, argument, option or `struct` line";
-            report.error(location, "`#[cfg]` can't be here", help);
+        let mut added = vec![];
+        for contents in rest.iter().filter(|contents| !contents.is_empty()) {
+            added.push(attribute.with_contents(contents.iter().cloned().collect()));
         }
+        Some(Self { predicate: predicate.iter().cloned().collect(), adds: Some(added) })
     }
 }

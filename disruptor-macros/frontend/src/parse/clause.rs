@@ -1,27 +1,15 @@
 //! Reads clauses: settings and stages.
 
 use disruptor_syntax::service::{Service, ServiceStage, split_returned};
-use disruptor_syntax::settings::{self, Key, Row, SETTINGS};
+use disruptor_syntax::settings::{self, Key, SETTINGS};
 use disruptor_syntax::{
-    Arg, Body, Expr, Location, Report, Settings, StageClause, bars, is_punct, position, suggest,
+    Arg, Body, Expr, Location, Report, Settings, StageClause, is_punct, position, suggest,
 };
-use proc_macro2::{Delimiter, Ident, Spacing, TokenTree};
+use proc_macro2::{Delimiter, Ident, TokenTree};
 
+use super::punctuation::is_path;
+use super::values::{finished, keep, known, once, twice, written};
 use super::{args, chain, event, named, next, options};
-
-/// Returns the names in a list of `name: value`.
-pub(super) fn written_names(tokens: &[TokenTree]) -> Vec<String> {
-    let mut written_names = vec![];
-    for pair in tokens.windows(2) {
-        if let [TokenTree::Ident(name), colon] = pair
-            && is_punct(colon, ':')
-            && !is_path(colon)
-        {
-            written_names.push(name.to_string());
-        }
-    }
-    written_names
-}
 
 /// Reads a clause, without its `;`, into the body. `written_names` has the names of all settings in the body.
 pub(super) fn parse(
@@ -73,11 +61,6 @@ fn one(
             );
         }
     }
-}
-
-/// Returns true for the first colon of `::`.
-pub(super) fn is_path(colon: &TokenTree) -> bool {
-    matches!(colon, TokenTree::Punct(punct) if punct.spacing() == Spacing::Joint)
 }
 
 /// Reads `name: value`.
@@ -166,92 +149,6 @@ pub(crate) fn setting(
         Key::Core | Key::Batch | Key::Shard | Key::Start | Key::Stop | Key::Timeout | Key::Poll => return,
     };
     once(place, value, name, &mut body.unused_exprs, report);
-}
-
-/// Returns the table row for a name. For an unknown name, reports an error and returns the row of the closest
-/// name that isn't used elsewhere.
-pub(super) fn known(
-    table: &'static [Row],
-    what: &str,
-    name: &Ident,
-    written_names: &[String],
-    report: &mut Report,
-) -> Option<&'static Row> {
-    let written = name.to_string();
-    match settings::find(table, &written) {
-        Some(row) => Some(row),
-        None => {
-            let mut free = vec![];
-            for row in table {
-                if !written_names.iter().any(|other| other == row.name) {
-                    free.push(row.name);
-                }
-            }
-            let guess = suggest::closest(&written, &free);
-            let suggestion = guess.map_or(String::new(), |guess| format!("did you mean `{guess}`? "));
-            let help = format!("{suggestion}the {what}s are {}", settings::names(table));
-            report.error(name.span(), format!("there is no {what} `{written}`"), help);
-            settings::find(table, guess?)
-        }
-    }
-}
-
-/// Returns the value of a setting or option, or reports an error that shows how to write it.
-pub(super) fn written(name: &Ident, row: &Row, value: &[TokenTree], report: &mut Report) -> Option<Expr> {
-    let value = Expr::of(value);
-    if value.is_none() {
-        let Row { doc, example, default, .. } = row;
-        let help = format!("write `{example}` ({doc}), or leave it out: the default is {default}");
-        report.error(name.span(), format!("`{name}` has no value"), help);
-    }
-    value.filter(|value| finished(value, report))
-}
-
-/// Reports an error and returns false if an expression ends with an operator. Without this check, rustc would
-/// report the error at the end of the expansion, not at the operator.
-fn finished(value: &Expr, report: &mut Report) -> bool {
-    let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
-    let [before @ .., last] = &tokens[..] else { return true };
-    let range = is_punct(last, '.') && before.last().is_some_and(|before| is_punct(before, '.'));
-    let text = match () {
-        () if is_punct(last, '|') && bars(before).is_none() => "this closure has no body",
-        () if is_operator(last) && !range => "this expression ends with an operator",
-        () => return true,
-    };
-    report.error(last.span(), text, "write the missing part after it");
-    false
-}
-
-/// Returns true for an operator that can't end an expression.
-pub(super) fn is_operator(token: &TokenTree) -> bool {
-    matches!(token, TokenTree::Punct(punct) if "+-*/%^&|=!<.:".contains(punct.as_char()))
-}
-
-/// Stores a value, or reports a duplicate.
-pub(super) fn once(
-    place: &mut Option<Expr>,
-    value: Option<Expr>,
-    name: &Ident,
-    unused_exprs: &mut Vec<Expr>,
-    report: &mut Report,
-) {
-    if place.is_some() {
-        twice(name, report);
-        keep(value, unused_exprs);
-    } else {
-        *place = value;
-    }
-}
-
-/// Keeps an unused expression, so that rustc checks it.
-fn keep(unused: Option<Expr>, unused_exprs: &mut Vec<Expr>) {
-    if let Some(unused) = unused {
-        unused_exprs.push(unused);
-    }
-}
-
-pub(super) fn twice(name: &Ident, report: &mut Report) {
-    report.error(name.span(), format!("`{name}` is given twice"), "leave one of them out");
 }
 
 fn producers(value: &Expr, settings: &mut Settings, report: &mut Report) {

@@ -5,7 +5,7 @@
 use disruptor_syntax::{Report, is_punct, normalize_spacing};
 use proc_macro2::{TokenStream, TokenTree};
 
-use super::attributes::Attribute;
+use super::attributes::{Attribute, Condition};
 use super::places::{self, Place, has_attribute};
 use super::{Tokens, depth, named};
 
@@ -36,11 +36,6 @@ pub fn conditional(input: &TokenStream) -> Option<Conditional> {
     let without = outcome.declaration(&items);
     let is_required = items.iter().any(Item::is_struct) && !without.iter().any(Item::is_struct);
     Some(Conditional { condition, with: tokens(with), without: tokens(without), is_required })
-}
-
-/// Returns true for a well-formed `#[cfg]` or `#[cfg_attr]`.
-pub(super) fn is_valid(attribute: &Attribute) -> bool {
-    Condition::of(attribute).is_some()
 }
 
 /// A clause or a chain.
@@ -154,35 +149,5 @@ impl Outcome {
     fn decides(&mut self, predicate: &TokenStream) -> bool {
         let first = self.condition.get_or_insert_with(|| predicate.clone());
         first.to_string() == predicate.to_string()
-    }
-}
-
-/// A well-formed `#[cfg]` or `#[cfg_attr]`.
-struct Condition {
-    predicate: TokenStream,
-    /// The attributes that a `cfg_attr` stands for. `None` for a `cfg`.
-    adds: Option<Vec<Attribute>>,
-}
-
-impl Condition {
-    fn of(attribute: &Attribute) -> Option<Self> {
-        let [TokenTree::Ident(name), TokenTree::Group(list)] = &attribute.contents()[..] else { return None };
-        if attribute.is_inner() || !attribute.is_condition() {
-            return None;
-        }
-        if *name == "cfg" {
-            return Some(Self { predicate: list.stream(), adds: None });
-        }
-        let list: Vec<_> = list.stream().into_iter().collect();
-        let parts: Vec<_> = list.split(|token| is_punct(token, ',')).collect();
-        let [predicate, rest @ ..] = &parts[..] else { return None };
-        if rest.is_empty() {
-            return None;
-        }
-        let mut added = vec![];
-        for contents in rest.iter().filter(|contents| !contents.is_empty()) {
-            added.push(attribute.with_contents(contents.iter().cloned().collect()));
-        }
-        Some(Self { predicate: predicate.iter().cloned().collect(), adds: Some(added) })
     }
 }

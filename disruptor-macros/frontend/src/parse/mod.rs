@@ -3,6 +3,21 @@
 //! The parser first splits the body into clauses and chains. A clause ends with `;`, and a chain is enclosed
 //! in `<` and `>`. An expression never has a `;` outside of brackets, so an error affects only one clause.
 //! Types and expressions are kept as tokens, because rustc checks them better.
+//!
+//! The files can be read in this order, because each uses only those in the rows above it.
+//!
+//! | files | purpose |
+//! |---|---|
+//! | `punctuation`, `depth`, `expression`, `attributes` | recognise Rust's syntax |
+//! | `chain`, `methods` | read chains |
+//! | `values`, `event`, `args` | read parts of a clause |
+//! | `options`, `named` | read a stage's options, and the `struct` line |
+//! | `next` | finds the end of a clause that lacks its `;` |
+//! | `clause` | reads settings and stages |
+//! | `places` | finds the attributes inside a clause or a chain |
+//! | `conditional`, `misplaced` | decide conditions, and report attributes that are errors |
+//!
+//! The last two also use [`Tokens`], which is in this file and splits the body.
 
 mod args;
 mod attributes;
@@ -13,10 +28,13 @@ mod depth;
 mod event;
 mod expression;
 mod methods;
+mod misplaced;
 mod named;
 mod next;
 mod options;
 mod places;
+mod punctuation;
+mod values;
 
 use disruptor_syntax::service::Service;
 use disruptor_syntax::{
@@ -46,7 +64,7 @@ pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut 
         return body;
     }
     let all = normalize_spacing(input);
-    let written_names = clause::written_names(&all);
+    let written_names = values::written_names(&all);
     let mut tokens = Tokens { all, at: 0 };
     let mut conditional_stages = vec![];
     while let Some(token) = tokens.item(report) {
@@ -54,7 +72,7 @@ pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut 
             let from = tokens.at;
             let Cut { open, inside, close } = tokens.chain();
             let errors = report.errors().count();
-            let bare = attributes::refuse(&tokens.all[from..tokens.at], report);
+            let bare = misplaced::refuse(&tokens.all[from..tokens.at], report);
             if report.errors().count() > errors {
                 // The chain may be valid only without some of its stages, so any other error could be false.
                 conditional_stages.extend(chain::names(&bare));
@@ -67,7 +85,7 @@ pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut 
             }
         } else {
             let clause = tokens.clause(report);
-            let clause = attributes::refuse(&clause, report);
+            let clause = misplaced::refuse(&clause, report);
             // Ignore a single word without a `;`. The user is probably still typing, so it isn't treated as a
             // stage.
             if clause.len() > 1 || is_punct(&tokens.all[tokens.at - 1], ';') {
@@ -124,11 +142,11 @@ pub fn clauses(input: TokenStream) -> Vec<Vec<TokenTree>> {
         if is_punct(token, '<') {
             let from = tokens.at;
             tokens.chain();
-            clauses.push(attributes::refuse(&tokens.all[from..tokens.at], &mut ignored));
+            clauses.push(misplaced::refuse(&tokens.all[from..tokens.at], &mut ignored));
             continue;
         }
         let clause = tokens.clause(&mut ignored);
-        let clause = attributes::refuse(&clause, &mut ignored);
+        let clause = misplaced::refuse(&clause, &mut ignored);
         let mut rest = &clause[..];
         while let Some((end, next)) = next::clause(rest, &mut ignored) {
             // Keep a single word even though it isn't a valid clause. The user may be typing it, and the
@@ -253,7 +271,7 @@ impl Tokens {
         }
         let clause = rest[..chain.unwrap_or(rest.len())].to_vec();
         // An unfinished value is reported separately.
-        let is_finished = clause.last().is_none_or(|last| !clause::is_operator(last));
+        let is_finished = clause.last().is_none_or(|last| !punctuation::is_operator(last));
         if !chain::is_outside(&clause) && is_finished {
             let name = &clause[0];
             let help = match chain {

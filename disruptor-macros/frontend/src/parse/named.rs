@@ -4,7 +4,6 @@ use disruptor_syntax::{Body, NamedPipeline, Report, is_punct};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 use super::attributes::Attribute;
-use super::conditional;
 
 /// Returns true for a clause that names the pipeline.
 pub(super) fn begins(tokens: &[TokenTree]) -> bool {
@@ -23,7 +22,7 @@ pub(super) fn parse(tokens: &[TokenTree], body: &mut Body, report: &mut Report) 
     let (mut attributes, rest) = Attribute::leading(tokens);
     // A valid condition gets here only if the declaration has an error. It must not remove the struct, which
     // the rest of the expansion needs.
-    attributes.retain(|attribute| !conditional::is_valid(attribute));
+    attributes.retain(|attribute| !attribute.is_valid_condition());
     let (visibility, rest) = visibility(rest);
     match rest {
         [TokenTree::Ident(word), TokenTree::Ident(name), rest @ ..] if *word == "struct" => {

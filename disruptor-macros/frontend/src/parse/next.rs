@@ -6,8 +6,8 @@ use disruptor_syntax::{Report, find, is_joint, is_punct, is_type, position};
 use disruptor_topology::parse::is_reserved;
 use proc_macro2::{Delimiter, Ident, Spacing, TokenTree};
 
-use super::clause::{is_operator, is_path};
 use super::expression::is_expression;
+use super::punctuation::{is_operator, is_path};
 
 /// Checks whether this clause runs into the next clause, and reports the missing `;`. Returns where this
 /// clause ends and where the next clause begins.

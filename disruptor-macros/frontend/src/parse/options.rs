@@ -9,7 +9,7 @@ use disruptor_syntax::{
 use proc_macro2::{Group, Ident, TokenTree};
 
 use super::args;
-use super::clause::{known, once, twice, written, written_names};
+use super::values::{known, once, twice, written, written_names};
 
 /// Reads the list in braces.
 pub(super) fn parse(

@@ -7,7 +7,7 @@ use disruptor_syntax::{Expr, bars, is_punct, normalize_spacing, position};
 use proc_macro2::{Delimiter, Group, TokenTree};
 
 use super::attributes::Attribute;
-use super::clause::is_path;
+use super::punctuation::is_path;
 use super::{args, named, options};
 
 /// Where attributes are written.
