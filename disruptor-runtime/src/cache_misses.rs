@@ -145,7 +145,8 @@ mod tests {
     /// Most virtual machines have no hardware counters. This one is the kernel's own, and is read the same way.
     const PAGE_FAULTS: PerfEvent = PerfEvent { kind: 1, config: 2 };
 
-    /// The allocator maps a block of this size anew. It has 32 of the largest usual pages.
+    /// The allocator gets fresh pages from the kernel for a block of this size. The block has 32 of the
+    /// largest usual pages.
     const TOUCHED_BYTES: usize = 64 << 20;
 
     #[test]
