@@ -7,6 +7,7 @@ use std::mem::ManuallyDrop;
 use std::ops::{Index, IndexMut, Range};
 use std::time::Duration;
 
+use super::cold::Open;
 use super::wait_for_space::granted;
 use super::{Batch, Producer, ProducerTypes};
 use crate::Sequence;
@@ -65,14 +66,6 @@ pub unsafe trait Claims {
     /// Aborts the open claim, if there is one.
     #[doc(hidden)]
     fn abort_claim(&mut self);
-}
-
-/// In a pipeline with several producers, a claim that hasn't been published or aborted yet. Also stores the
-/// producer's limit from before the claim.
-pub(super) struct Open {
-    pub(super) first: Sequence,
-    pub(super) count: usize,
-    pub(super) limit: Sequence,
 }
 
 /// The value to which a producer sets its limit while it holds an open claim. No sequence is below this

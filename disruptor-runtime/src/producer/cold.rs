@@ -2,9 +2,9 @@
 
 use crossbeam_utils::CachePadded;
 
-use super::claim::Open;
 use super::write::abort;
 use super::{Overflow, ProducerTypes};
+use crate::Sequence;
 use crate::publication::Claimant;
 
 /// The fields that publishing doesn't touch while there is room.
@@ -14,6 +14,14 @@ pub(super) struct ColdState<Types: ProducerTypes> {
     pub(super) overflow: Overflow,
     /// With several producers: the slots of a `Claim` that hasn't been published or aborted yet.
     pub(super) open: Option<Open>,
+}
+
+/// In a pipeline with several producers, a claim that hasn't been published or aborted yet. Also stores the
+/// producer's limit from before the claim.
+pub(super) struct Open {
+    pub(super) first: Sequence,
+    pub(super) count: usize,
+    pub(super) limit: Sequence,
 }
 
 impl<Types: ProducerTypes> ColdState<Types> {

@@ -1,4 +1,16 @@
 //! Publishing: claims a slot, writes the event in place, and makes it visible.
+//!
+//! This file has [`Producer`] and its basic methods. Each of the other files imports only from those before
+//! it in this table.
+//!
+//! | files | contents |
+//! |---|---|
+//! | `types`, `shared`, `overflow`, `batch` | the types that a producer holds or hands out |
+//! | `prefetch`, `write` | writing claimed slots, and making them visible |
+//! | `cold`, `wait_for_space`, `give_way` | the slow path, which gets room for a claim |
+//! | `timed`, `offer`, `claim`, `translate`, `each`, `batches` | the other ways to publish |
+//! | `future`, `without_async` | publishing from async tasks |
+//! | `query`, `publisher` | the state of the ring, and one trait for all producers |
 
 mod batch;
 mod batches;
@@ -9,6 +21,7 @@ mod each;
 mod future;
 mod give_way;
 mod offer;
+mod overflow;
 mod prefetch;
 mod publisher;
 mod query;
@@ -31,7 +44,8 @@ pub use batch::Batch;
 pub use claim::{Claim, Claims};
 #[cfg(feature = "async")]
 pub use future::{Publishing, PublishingBatch};
-pub use offer::{Offered, Overflow};
+pub use offer::Offered;
+pub use overflow::Overflow;
 pub use publisher::Publisher;
 pub use translate::{Translate, TranslateEach};
 pub use types::ProducerTypes;

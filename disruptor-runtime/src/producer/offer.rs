@@ -2,27 +2,12 @@
 
 use std::ops::Range;
 
-use super::{Batch, Producer, ProducerTypes, SlowPath};
+use super::{Batch, Overflow, Producer, ProducerTypes, SlowPath};
 use crate::Sequence;
 use crate::error::{TryBatchError, TryPublishError};
 use crate::memory::Memory;
 use crate::notes::Notes;
 use crate::publication::{Publication, Refused};
-
-/// What happens to an event that is offered while the ring is full.
-///
-/// Set this rule with the `overflow` setting, or with [`Pipeline::overflow`](crate::Pipeline::overflow).
-/// [`Producer::offer`] and [`Producer::offer_batch`] apply the rule, and read it only when the ring is full.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Overflow {
-    /// The producer waits, as in [`publish`](Producer::publish).
-    #[default]
-    Block,
-    /// The producer gets [`Full`](TryPublishError::Full), as from [`try_publish`](Producer::try_publish).
-    Error,
-    /// The new event is dropped and counted; the events in the ring stay. Use this for feeds that can't wait.
-    DropNewest,
-}
 
 /// The result of an offer.
 #[derive(Clone, Debug, PartialEq, Eq)]
