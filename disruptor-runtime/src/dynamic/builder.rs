@@ -5,12 +5,13 @@ use std::marker::PhantomData;
 
 use disruptor_topology::parse;
 
+use super::built::Built;
 use super::erased::AnyWait;
-use super::launch::Built;
 use super::memory::Dynamic;
+use super::new_stage::new_stage;
 use super::problem::{self, BuildError, MAX_SLOTS, Problem};
-use super::registry::{NewStage, Registry};
-use super::stage::{Role, Stage};
+use super::registry::Registry;
+use super::stage::Stage;
 use super::{Many, One};
 use crate::Sequence;
 use crate::memory::begin_at;
@@ -269,18 +270,6 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
         let wait = self.wait.in_pipeline(wakes);
         let producer_wait = self.producer_wait.in_pipeline(wakes);
         Ok(Built::new(memory, stages, wait, producer_wait, self.overflow, self.settings, pages.made()))
-    }
-}
-
-/// Returns what the registry needs to know about a new stage.
-pub(super) fn new_stage<E: 'static>(stage: &Stage<E>, after: &[String]) -> NewStage {
-    NewStage {
-        name: stage.name.clone(),
-        writes: stage.writes,
-        poller: matches!(stage.role, Role::Poller(_)),
-        workers: stage.workers(),
-        by_key: matches!(stage.role, Role::Pool(_, super::pool::Share::Key(_))),
-        after: after.to_vec(),
     }
 }
 

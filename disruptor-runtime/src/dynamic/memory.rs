@@ -1,11 +1,18 @@
 //! The memory of a pipeline that is built at run time: the same words and ring as in a declared pipeline, but
 //! sized at run time.
+//!
+//! The list of [`gates`] is a private part of the memory. It alone keeps producers from overwriting events
+//! that a stage still needs, so no other module may reach the list, its lock or its version.
+
+mod gates;
 
 use std::mem::MaybeUninit;
 
 use crossbeam_utils::CachePadded;
 
-use super::gates::GateList;
+use gates::GateList;
+pub(super) use gates::Gates;
+
 use super::registry::Registry;
 use crate::control::Control;
 use crate::memory::end::drop_rest;
@@ -21,9 +28,9 @@ use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, MutexGuard, Ordering, Unsaf
 pub struct Dynamic<E, P> {
     head: P,
     hot: CachePadded<Hot<E>>,
-    pub(super) gates: Mutex<GateList>,
+    gates: Mutex<GateList>,
     /// Counts the changes of the gates.
-    pub(super) gates_version: AtomicU64,
+    gates_version: AtomicU64,
     cold: Cold,
     published: Waiting,
     registry: Arc<Mutex<Registry>>,

@@ -78,15 +78,27 @@
 //! Stage names, and every topology that you query, stay allocated for the life of the process. A pipeline
 //! that keeps adding stages under new names therefore keeps using more memory.
 
+// Each file imports only from those before it in this table.
+//
+// | files | contents |
+// |---|---|
+// | `erased`, `pool`, `stage` | the description of a stage, with its types erased |
+// | `new_stage`, `problem`, `names`, `registry` | the current stages, and the checks for new ones |
+// | `memory`, `barrier` | the ring with its gates, and what a stage waits for |
+// | `launch`, `pollers`, `handlers` | a stage's threads or its poller, and the handlers that it returns |
+// | `joining`, `stages` | adding and removing stages while the pipeline runs |
+// | `built`, `builder`, `tasks` | starting a pipeline, describing it, and its producer for async tasks |
+
 mod barrier;
 mod builder;
+mod built;
 mod erased;
-mod gates;
 mod handlers;
 mod joining;
 mod launch;
 mod memory;
 mod names;
+mod new_stage;
 mod pollers;
 mod pool;
 mod problem;
@@ -96,8 +108,8 @@ mod stages;
 mod tasks;
 
 pub use builder::{Builder, Group};
+pub use built::Built;
 pub use handlers::Handlers;
-pub use launch::Built;
 #[cfg(feature = "async")]
 pub use pollers::Polling;
 pub use pollers::{Poller, Pollers, Take};
@@ -123,4 +135,4 @@ pub type Many = Stamped<Box<[AtomicU32]>>;
 /// The producer of a pipeline that was built at run time. A `DynamicProducer<Event>` is its pipeline's only
 /// producer. A `DynamicProducer<Event, Many>` can be cloned.
 pub type DynamicProducer<E, P = One> =
-    Producer<(memory::Dynamic<E, P>, gates::Gates, erased::AnyWait, erased::AnyWait)>;
+    Producer<(memory::Dynamic<E, P>, memory::Gates, erased::AnyWait, erased::AnyWait)>;

@@ -5,7 +5,7 @@ use std::fmt;
 
 use disruptor_topology::{Code, Concern, Finding, Graph};
 
-use super::registry::NewStage;
+use super::new_stage::NewStage;
 
 /// An error in the description of a pipeline, or of a stage that is added to one.
 #[derive(Clone, Debug, PartialEq, Eq)]

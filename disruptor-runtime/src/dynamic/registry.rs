@@ -6,6 +6,7 @@ use disruptor_topology::{Access, Graph, Plan, Producers, StageId, StageRow, Targ
 
 use super::erased::AnyHandler;
 use super::names::{intern, intern_topology};
+use super::new_stage::NewStage;
 use super::problem::{self, Problem};
 use crate::stage::launch::Slot;
 use crate::stage_list::{BuiltStages, Row, reached};
@@ -51,17 +52,6 @@ pub(super) enum State {
     Live,
     /// It is being removed.
     Leaving,
-}
-
-/// The description of a new stage.
-pub(super) struct NewStage {
-    pub(super) name: String,
-    pub(super) writes: bool,
-    pub(super) poller: bool,
-    pub(super) workers: usize,
-    /// True if workers share events by key, in which case they must not write.
-    pub(super) by_key: bool,
-    pub(super) after: Vec<String>,
 }
 
 /// A new stage in the registry: its words, and the words that it waits for.

@@ -7,12 +7,12 @@ use disruptor_topology::Topology;
 use thiserror::Error;
 
 use super::One;
-use super::builder::new_stage;
 use super::erased::AnyWait;
 use super::handlers::Handlers;
 use super::joining::Joining;
 use super::launch::launch;
 use super::memory::Dynamic;
+use super::new_stage::new_stage;
 use super::pollers::{Poller, poller};
 use super::problem::{self, Problem};
 use super::registry::{Joined, State};

@@ -3,8 +3,7 @@
 use std::fmt;
 
 use super::erased::{AnyWait, WakingWait};
-use super::gates::Gates;
-use super::memory::Dynamic;
+use super::memory::{Dynamic, Gates};
 use super::{DynamicProducer, One};
 use crate::memory::Memory;
 use crate::producer::Producer;

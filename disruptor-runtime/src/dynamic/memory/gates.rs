@@ -14,7 +14,7 @@
 //!   are removed.
 //! - When a stage has ended, its word in the list is replaced by the words of its upstream stages.
 
-use super::memory::Dynamic;
+use super::Dynamic;
 use crate::Sequence;
 use crate::barrier::{Barrier, Visit, has_progress};
 use crate::control::State;
@@ -95,12 +95,12 @@ impl GateList {
 impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
     /// Initializes the `floor` of the gate list to the stream's first sequence. Called before any gate is
     /// added.
-    pub(super) fn begin_gates(&self) {
+    pub(in crate::dynamic) fn begin_gates(&self) {
         lock(&self.gates).floor = self.head().claimed();
     }
 
     /// Adds gates for new stages. Returns the first sequence that these stages are guaranteed to receive.
-    pub(super) fn add_gates(&self, own: &[usize], gates: &[usize]) -> Sequence {
+    pub(in crate::dynamic) fn add_gates(&self, own: &[usize], gates: &[usize]) -> Sequence {
         let mut list = lock(&self.gates);
         let from = progress::count(list.published(self));
         for &word in own {
@@ -114,7 +114,7 @@ impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
 
     /// Marks the stage with this word as being removed, so that its end doesn't count as the end of the
     /// pipeline.
-    pub(super) fn mark_leaving(&self, word: usize) {
+    pub(in crate::dynamic) fn mark_leaving(&self, word: usize) {
         let mut list = lock(&self.gates);
         if let Some(gate) = list.gates.iter_mut().find(|gate| gate.word == word) {
             gate.leaving = true;
@@ -124,7 +124,7 @@ impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
     /// Replaces the gate `own` with the words of its upstream stages. First calls `end`, while holding the
     /// list's lock. When `end` returns, the stage must have stopped accessing events, and its word must no
     /// longer change.
-    pub(super) fn replace_gate(&self, own: usize, upstreams: &[usize], end: impl FnOnce()) {
+    pub(in crate::dynamic) fn replace_gate(&self, own: usize, upstreams: &[usize], end: impl FnOnce()) {
         let mut list = lock(&self.gates);
         end();
         let Some(at) = list.gates.iter().position(|gate| gate.word == own) else { return };
