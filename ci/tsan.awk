@@ -15,11 +15,11 @@
 }
 /^SUMMARY/ {
   reports++
-  locked = "^<?disruptor_runtime::(stage::launch::(Start|Slot)|control::Control|memory::end::(check|leave))"
+  locked = "^<?disruptor_runtime::(stage::(launch::Start|give_back::Slot)|control::Control|memory::end::(check|leave))"
   modules = "stage|producer|publication|dynamic|barrier|memory|progress|observe"
   ring = "ci/sanitized/races[.]rs|disruptor-runtime/src/(" modules ")"
   owners = owner[1] owner[2]
-  gsub(/disruptor-runtime\/src\/stage\/launch[.]rs/, "", owners) # starts and ends threads
+  gsub(/disruptor-runtime\/src\/stage\/(launch|give_back)[.]rs/, "", owners) # they start and end threads
   if (owner[1] !~ locked && owner[2] !~ locked && owners ~ ring) {
     print "  " owner[1] "\n    and " owner[2]
     findings++

@@ -49,7 +49,7 @@ impl Handlers {
 
     fn add(&mut self, member: &mut Member) {
         if !member.poller {
-            let taken = member.handlers.drain(..).map(crate::stage::launch::Slot::take);
+            let taken = member.handlers.drain(..).map(crate::stage::Slot::take);
             self.0.insert(member.name, taken.collect());
         }
     }

@@ -8,8 +8,8 @@ use super::registry::Joined;
 use super::stage::{Role, Stage};
 use crate::memory::Memory;
 use crate::publication::Publication;
-use crate::stage::launch::{Launch, Slot};
-use crate::stage::{Apply, Bound, Stop};
+use crate::stage::launch::Launch;
+use crate::stage::{Apply, Bound, Slot, Stop};
 
 /// Plans the threads of a stage. Returns the slots that will contain its handlers.
 pub(super) fn launch<E: Send + Sync + 'static, P: Publication + 'static>(

@@ -8,7 +8,7 @@ use super::erased::AnyHandler;
 use super::names::{intern, intern_topology};
 use super::new_stage::NewStage;
 use super::problem::{self, Problem};
-use crate::stage::launch::Slot;
+use crate::stage::Slot;
 use crate::stage_list::{BuiltStages, Row, reached};
 use crate::sync::{Mutex, lock};
 

@@ -13,6 +13,7 @@ use std::ops::Range;
 
 use super::outcome::Verdict;
 use super::recovery::{Recovery, Resume};
+use super::stopped::Stopped;
 use super::{Apply, At, Failed, OnError, Release, Stage};
 use crate::Sequence;
 use crate::marks::{MIN_MARKS, Marks};
@@ -129,13 +130,6 @@ impl Place {
             words.counters.withheld(std::mem::take(&mut self.withheld));
         }
     }
-}
-
-/// Why a stage handles no more events.
-pub(super) enum Stopped {
-    Drained,
-    Halted,
-    Failed(Failed),
 }
 
 /// The range of a batch.

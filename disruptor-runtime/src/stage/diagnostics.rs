@@ -7,9 +7,8 @@
 use std::hash::Hash;
 
 use super::outcome::Returns;
-use super::per_event::HandleMut;
-use super::share::ShardKey;
-use super::{Handler, OnError, Outcome};
+use super::shard_key::ShardKey;
+use super::{HandleMut, Handler, OnError, Outcome};
 use crate::type_tokens::Ring;
 use crate::wait::Wait;
 

@@ -3,76 +3,17 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use super::batch::{Extent, Place, Stopped, batch, batch_with_gaps};
-use super::run::{At, advancing, caught, end, stop};
+use super::batch::{Extent, Place, batch, batch_with_gaps};
+use super::run::{advancing, caught, end, stop};
 use super::silence::Silence;
-use super::{Apply, HandlerSlot, OnError, Stage};
+use super::stopped::Stopped;
+use super::{Apply, At, HandlerSlot, OnError, Slot, Stage, Tail};
 use crate::Sequence;
 use crate::memory::Memory;
 use crate::panics::drop_quietly;
 use crate::progress;
-use crate::stage::launch::Slot;
 use crate::sync::Ordering;
 use crate::wait::Waiters;
-
-/// The list of fused stages that run after a given stage, on the same thread.
-///
-/// # Safety
-/// [`follow`](Self::follow) may access only the events that it is given, and only the parts of those events
-/// that the fused stages declare.
-pub unsafe trait Tail<M>: Send {
-    /// True if any of the handlers is notified of the end of each batch.
-    const ATOMIC_BATCHES: bool;
-
-    /// Called before the first event.
-    ///
-    /// # Safety
-    /// From now on, the fused stages stay on this thread until they are dropped or have returned their
-    /// handlers.
-    unsafe fn start(&mut self, memory: &M);
-
-    /// Handles every event below `to`. The previous stage has already handled these events. `gaps` is true if
-    /// there may be gaps among them.
-    fn follow(&mut self, memory: &M, to: Sequence, gaps: bool);
-
-    /// Calls the handlers whose timeouts are due, by the `limit` of the first stage's wait strategy. Returns
-    /// when the next one is.
-    fn timeouts(&mut self, memory: &M, limit: Option<Duration>) -> Option<Instant>;
-
-    /// Called after the last event.
-    fn end(&mut self, memory: &M, halted: bool);
-
-    /// Stores the handlers in the slots from which a join collects them.
-    fn give_back(self);
-
-    /// Appends the progress words of the stages to `words`.
-    fn words(&self, words: &mut Vec<usize>);
-
-    /// Appends the progress words of the stages whose handlers mark them as running in another process.
-    fn elsewhere(&mut self, words: &mut Vec<usize>);
-}
-
-// SAFETY: touches nothing.
-unsafe impl<M> Tail<M> for () {
-    const ATOMIC_BATCHES: bool = false;
-
-    unsafe fn start(&mut self, _: &M) {}
-
-    #[cfg_attr(not(debug_assertions), inline(always))]
-    fn follow(&mut self, _: &M, _: Sequence, _: bool) {}
-
-    fn timeouts(&mut self, _: &M, _: Option<Duration>) -> Option<Instant> {
-        None
-    }
-
-    fn end(&mut self, _: &M, _: bool) {}
-
-    fn give_back(self) {}
-
-    fn words(&self, _: &mut Vec<usize>) {}
-
-    fn elsewhere(&mut self, _: &mut Vec<usize>) {}
-}
 
 /// A fused stage, and the stages fused to it. `F` lists the wait strategies of its waiters.
 pub struct Fused<A, W, X, H, F, T> {

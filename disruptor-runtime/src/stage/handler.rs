@@ -156,3 +156,28 @@ pub trait HandlerMut<E> {
         false
     }
 }
+
+/// A handler of a stage declared with `(&mut *)` alone: a function or a [`HandlerMut`]. `Kind` keeps the
+/// two implementations, which are in `per_event.rs`, from overlapping.
+pub trait HandleMut<E, Kind> {
+    /// Returns false if it never withholds an event.
+    #[inline(always)]
+    fn may_withhold(&self) -> bool {
+        true
+    }
+    /// Returns true if the stage runs in another process.
+    fn is_elsewhere(&self) -> bool {
+        false
+    }
+    /// Called before the first event.
+    fn start(&mut self) {}
+    /// Called before a batch.
+    #[inline(always)]
+    fn batch_start(&mut self, _size: usize, _backlog: usize) {}
+    /// Called for each event.
+    fn event(&mut self, event: &mut E, sequence: Sequence, end_of_batch: bool) -> Result<Verdict, BoxError>;
+    /// Called when no event has arrived for a while.
+    fn timeout(&mut self, _next: Sequence) {}
+    /// Called after the last event.
+    fn stop(&mut self) {}
+}

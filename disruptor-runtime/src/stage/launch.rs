@@ -15,7 +15,7 @@ use crate::run_plan::{RunPlan, Scheduling, ThreadPlan, Warning};
 use crate::self_publish::OwnThread;
 use crate::stage::guests::{self, Driven, Guest, Host};
 use crate::stage::places::Places;
-use crate::stage::{self, Apply, At, Fused, HandlerSlot, OnError, Options, Stage, Tail};
+use crate::stage::{self, Apply, At, Fused, HandlerSlot, OnError, Options, Slot, Stage, Tail};
 use crate::stage_list::StageList;
 use crate::sync::{Arc, Cell, Condvar, Mutex, Ordering, PoisonError, lock, thread};
 use crate::wait::{self, Wait, Waiters, Wake};
@@ -77,34 +77,6 @@ pub fn collected_beside<'a, H, L>(
     collect: impl FnOnce() -> H + Send + 'a,
 ) -> (Collect<'a, H>, L) {
     (Box::new(collect), pollers)
-}
-
-/// Holds a stage's handler after the stage's thread has ended.
-pub(crate) struct Slot<H>(Arc<Mutex<Option<H>>>);
-
-impl<H> Clone for Slot<H> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
-}
-
-impl<H> Slot<H> {
-    pub(crate) fn new() -> Self {
-        Self(Arc::new(Mutex::new(None)))
-    }
-
-    pub(crate) fn put(&self, handler: H) {
-        *lock(&self.0) = Some(handler);
-    }
-
-    /// Returns the handler.
-    ///
-    /// # Panics
-    /// If the stage's thread has not ended. Only this crate calls the method, and only after the thread has
-    /// ended.
-    pub(crate) fn take(self) -> H {
-        lock(&self.0).take().expect("the thread has ended and left its handler")
-    }
 }
 
 impl<'a, M: Memory, All> Launch<'a, M, All> {

@@ -5,7 +5,9 @@ use std::marker::PhantomData;
 use super::apply::{Bound, for_each, handler_slot_in};
 use super::diagnostics::{Handles, HandlesMut, Movable, MovableFactory, Returned};
 use super::outcome::Verdict;
-use super::{Apply, Failed, Handler, HandlerMut, HandlerSlot, Lazy, Outcome, Ready, Stage, given, made};
+use super::{
+    Apply, Failed, HandleMut, Handler, HandlerMut, HandlerSlot, Lazy, Outcome, Ready, Stage, given, made,
+};
 use crate::Sequence;
 use crate::failure::BoxError;
 use crate::type_tokens::{Events, Ring};
@@ -334,30 +336,6 @@ impl<K: HandlerSlot, Kind> Bound for ByMut<K, Kind> {
 pub enum IsFunction {}
 /// Marks a handler that is a [`HandlerMut`].
 pub enum IsHandler {}
-
-/// A handler of a stage declared with `(&mut *)` alone.
-pub trait HandleMut<E, Kind> {
-    /// Returns false if it never withholds an event.
-    #[inline(always)]
-    fn may_withhold(&self) -> bool {
-        true
-    }
-    /// Returns true if the stage runs in another process.
-    fn is_elsewhere(&self) -> bool {
-        false
-    }
-    /// Called before the first event.
-    fn start(&mut self) {}
-    /// Called before a batch.
-    #[inline(always)]
-    fn batch_start(&mut self, _size: usize, _backlog: usize) {}
-    /// Called for each event.
-    fn event(&mut self, event: &mut E, sequence: Sequence, end_of_batch: bool) -> Result<Verdict, BoxError>;
-    /// Called when no event has arrived for a while.
-    fn timeout(&mut self, _next: Sequence) {}
-    /// Called after the last event.
-    fn stop(&mut self) {}
-}
 
 impl<E, R: Outcome, F: FnMut(&mut E) -> R> HandleMut<E, IsFunction> for F {
     #[inline(always)]

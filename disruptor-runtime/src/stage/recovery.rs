@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::batch::Stopped;
+use super::stopped::Stopped;
 use super::{At, Decision, Failed, Fault, OnError};
 use crate::Sequence;
 use crate::control::State;

@@ -5,10 +5,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use super::adaptive_pause::{AdaptivePause, Source};
-use super::batch::{Extent, Place, Stopped, batch, batch_with_gaps};
+use super::batch::{Extent, Place, batch, batch_with_gaps};
 use super::silence::Silence;
+use super::stopped::Stopped;
 use super::waiting::wait_for_more;
-use super::{Apply, HandlerSlot, OnError, Stage, Tail};
+use super::{Apply, At, HandlerSlot, OnError, Stage, Tail};
 use crate::Sequence;
 use crate::barrier::Barrier;
 use crate::control::State;
@@ -19,13 +20,6 @@ use crate::publication::Publication;
 use crate::sync::Ordering;
 use crate::wait;
 use crate::wait::{Wait, Waiters};
-
-/// A stage's name, and the index of its progress word.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct At {
-    pub(crate) name: &'static str,
-    pub(crate) word: usize,
-}
 
 /// Runs a stage, and the stages fused to it, until its stream ends, it fails, or the pipeline is halted. When
 /// this function returns, their progress words have the end flag.

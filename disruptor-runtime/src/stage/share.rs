@@ -4,6 +4,7 @@ use std::hash::{Hash, Hasher};
 
 use super::apply::{Bound, inside};
 use super::diagnostics::{EventKey, HashedKey, KeyFunction, PlainKey, SeenByAll};
+use super::shard_key::ShardKey;
 use super::{Apply, Events};
 use crate::Sequence;
 use crate::panics::drop_quietly;
@@ -116,44 +117,6 @@ unsafe impl<E: Sync, K: Hash, F: Fn(&E) -> K + Clone + Send> Share<E> for ByEven
         spread(hash(&(self.0)(unsafe { &*event })), workers)
     }
 }
-
-/// A type that can be the shard key when the workers write. Every worker gets the same bits from the key,
-/// because reading the bits runs no user code.
-///
-/// # Safety
-/// [`bits`](Self::bits) depends on the value alone.
-pub unsafe trait ShardKey: Copy + Sync {
-    /// Returns the value's bits.
-    fn bits(self) -> u64;
-}
-
-macro_rules! shard_keys {
-    ($($kind:ty)*) => {$(
-        // SAFETY: returns the value itself.
-        unsafe impl ShardKey for $kind {
-            #[inline(always)]
-            fn bits(self) -> u64 {
-                self as u64
-            }
-        }
-    )*};
-}
-
-shard_keys!(u8 u16 u32 u64 usize i8 i16 i32 i64 isize bool char);
-
-macro_rules! wide_shard_keys {
-    ($($kind:ty)*) => {$(
-        // SAFETY: returns the value itself, folded.
-        unsafe impl ShardKey for $kind {
-            #[inline(always)]
-            fn bits(self) -> u64 {
-                (self as u64) ^ ((self >> 64) as u64)
-            }
-        }
-    )*};
-}
-
-wide_shard_keys!(u128 i128);
 
 /// Spreads keys evenly over the workers, even if the keys are consecutive. This is Fibonacci hashing (Knuth,
 /// The Art of Computer Programming, 6.4): it multiplies the key by 2⁶⁴ divided by the golden ratio, and
@@ -284,12 +247,5 @@ mod tests {
         assert_eq!(hashes.len(), 9000);
         let shares = shares((0..9000).map(|key| hash(&format!("key {key}"))), 4);
         assert!(shares.iter().all(|share| *share > 1500), "{shares:?}");
-    }
-
-    #[test]
-    fn bits_exist_for_negative_and_wide_keys() {
-        assert_eq!((-1_i8).bits(), u64::MAX);
-        assert_eq!((5_u128 << 64 | 3).bits(), 6);
-        assert_eq!('a'.bits(), 97);
     }
 }
