@@ -8,17 +8,6 @@ use std::path::{Path, PathBuf};
 
 use crate::imports::Imports;
 
-/// The cycles that haven't been untangled yet: a crate, and what all their imports begin with.
-const TANGLED: [(&str, &str); 7] = [
-    ("disruptor-macros/frontend", "parse::"),
-    ("disruptor-runtime", "dynamic::"),
-    ("disruptor-runtime", "producer::"),
-    ("disruptor-runtime", "stage::"),
-    ("disruptor-topology", "check -> rules::presence"),
-    ("disruptor-topology", "parse::"),
-    ("disruptor-topology", "rules::presence -> check"),
-];
-
 /// For each module, the modules beside it that it uses, each with one import as an example.
 type Siblings = BTreeMap<String, BTreeMap<String, String>>;
 
@@ -85,13 +74,7 @@ fn modules_have_no_import_cycle() {
     for package in crates {
         let mut imports = Imports::default();
         imports.read_folder(&package.join("src"), &[]);
-        let mut cycles = cycles(&imports);
-        for (_, start) in TANGLED.iter().filter(|(name, _)| package.ends_with(name)) {
-            let count = cycles.len();
-            cycles.retain(|import| !import.starts_with(start));
-            assert!(cycles.len() < count, "{package:?}: remove `{start}` from `TANGLED`");
-        }
-        found.insert(package, cycles);
+        found.insert(package, cycles(&imports));
     }
     found.retain(|_, cycles| !cycles.is_empty());
     assert!(found.is_empty(), "move what these share to a module of its own: {found:#?}");
