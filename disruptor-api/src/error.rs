@@ -237,6 +237,26 @@ pub struct Problem {
     /// The byte offset of the error within the value.
     #[serde(skip)]
     pub offset: Option<u32>,
+    /// What the server that has found the problem decides by. It is never sent.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub cause: ProblemCause,
+}
+
+/// The causes of a [`Problem`] to which a server reacts.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ProblemCause {
+    /// Any other cause, such as a wrong definition.
+    #[default]
+    Other,
+    /// The disk is full, or the process has reached a limit of the OS.
+    NoRoom,
+    /// The disk has reported an I/O error, which may pass.
+    DiskError,
+    /// The pipeline's stream is damaged.
+    Damage,
 }
 
 impl Problem {

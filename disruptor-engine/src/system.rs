@@ -103,7 +103,7 @@ impl LimitUse {
 /// Returns advice if this error message comes from a limit of the OS.
 ///
 /// This inspects the message text, because most errors have been converted to strings by the time they get
-/// here.
+/// here. The advice is for people, so no decision may depend on it.
 #[must_use]
 pub fn advice_for(message: &str) -> Option<String> {
     let has = |number| message.contains(&io::Error::from_raw_os_error(number).to_string());

@@ -418,11 +418,26 @@ fn cause(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }
 
+/// Whether a connection has failed because of the other server's certificate.
+fn is_certificate_error(error: &(dyn Error + 'static)) -> bool {
+    if let Some(error) = error.downcast_ref::<rustls::Error>() {
+        return matches!(
+            error,
+            rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented
+        );
+    }
+    // The `source` of an I/O error skips the error that it wraps.
+    if let Some(wrapped) = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
+        return is_certificate_error(wrapped);
+    }
+    error.source().is_some_and(is_certificate_error)
+}
+
 /// Returns the error for a leader that this server can't connect to. The request wasn't sent, so the client
 /// can safely retry it.
 fn unreachable(node: &str, error: &(dyn Error + 'static)) -> ApiError {
     let reason = cause(error);
-    let help = if reason.contains("certificate") {
+    let help = if is_certificate_error(error) {
         "its certificate must name the host in its `server.cluster.url`, and a private CA must be in \
          `server.cluster.ca_file`"
     } else {

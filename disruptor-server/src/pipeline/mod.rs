@@ -13,6 +13,7 @@
 //! | `examples` | tries the examples of a definition |
 //! | `stored` | the definition in the pipeline's directory |
 //! | `removal` | removes the files of a deleted pipeline |
+//! | `problems` | the errors of files and streams, as problems |
 //! | `groups` | the status of consumer groups |
 //! | `topology` | the order as data and as drawings |
 //! | `released` | the functions that take or return frozen views |
@@ -25,6 +26,7 @@ mod flow;
 pub(crate) mod groups;
 mod kinds;
 mod plan;
+mod problems;
 mod released;
 mod removal;
 mod runner;
@@ -43,7 +45,7 @@ pub use disruptor_api::{Consistency, Example, Producers, Secret, Topology, Topol
 pub use disruptor_engine::config::Problem;
 use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
-use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream, system};
+use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream};
 
 pub(crate) use control::{STAGES_NOTE, STOPPED};
 pub(crate) use definition::problems as own_problems;
@@ -76,9 +78,6 @@ pub(crate) use crate::stages::{Delivery, Relay, check_together, targets};
 
 /// The file in a pipeline's directory that has its definition.
 const DEFINITION: &str = "pipeline.json";
-
-/// The help of a problem that is caused by damage in the pipeline's stream.
-const DAMAGE_HELP: &str = "check the disk";
 
 /// The directory of a pipeline's stream.
 pub(crate) const STREAM: &str = "stream";
@@ -132,10 +131,8 @@ impl Pipeline {
         let plan = Plan::new(&definition, kinds)?;
         let has_this_size = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
         let options = plan.stream_options(&definition, kinds, has_this_size)?;
-        let stream = options.open(directory.join(STREAM)).map_err(|error| match error.damage() {
-            Some(damage) => vec![api::Problem::new(damage.message).help(DAMAGE_HELP)],
-            None => failed(&error),
-        })?;
+        let stream =
+            options.open(directory.join(STREAM)).map_err(|error| vec![problems::unopened(&error)])?;
         let rolled_back = stream.rolled_back();
         if !rolled_back.is_empty() {
             let name = &definition.name;
@@ -172,7 +169,8 @@ impl Pipeline {
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
         write_definition(directory, &definition).map_err(|error| {
-            failed(&format_args!("cannot write {}: {error}", directory.join(DEFINITION).display()))
+            let context = format!("cannot write {}", directory.join(DEFINITION).display());
+            vec![problems::file_failed(&context, &error)]
         })?;
         let crashes = kinds.stages.crashes.of(&definition.name);
         if before.as_ref() != Some(&definition) {
@@ -190,7 +188,8 @@ impl Pipeline {
         // Remove the consumers of old stages only after everything else has succeeded. If the change fails,
         // the old definition is restored, and its stages still need their positions.
         if let Some(before) = before.filter(|before| *before != definition) {
-            change::apply(&stream, &before, &definition, &plan.flow).map_err(|error| failed(&error))?;
+            change::apply(&stream, &before, &definition, &plan.flow)
+                .map_err(|error| vec![problems::stream_failed(&error)])?;
         }
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
@@ -387,15 +386,6 @@ impl Pipeline {
         self.stream.clone().close();
         remove_directory(&self.directory)
     }
-}
-
-/// Whether a pipeline didn't open because its stream is damaged. A problem has only its help to say so.
-pub(crate) fn is_damage(problem: &api::Problem) -> bool {
-    problem.help.as_deref() == Some(DAMAGE_HELP)
-}
-
-fn failed(error: &dyn std::fmt::Display) -> Vec<api::Problem> {
-    vec![api::Problem::new(system::explain(error))]
 }
 
 /// Tells the stages to stop, but doesn't wait for them, because a stage may be stuck.

@@ -11,7 +11,7 @@ use disruptor_api::Problem;
 use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{files, system};
 
-use super::DEFINITION;
+use super::{DEFINITION, problems};
 use crate::util::{if_there, log};
 
 const EXTENSION: &str = "deleted";
@@ -31,8 +31,8 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     let deleted = remove(&files::witness(&definition))
         .and_then(|()| remove(&definition))
         .and_then(|()| if_there(fs::rename(directory, &renamed)));
-    let cannot = |error| format!("cannot remove {}: {}", directory.display(), system::explain(&error));
-    deleted.map_err(|error| Problem::new(cannot(error)))?;
+    deleted
+        .map_err(|error| problems::file_failed(&format!("cannot remove {}", directory.display()), &error))?;
     // This needs a file descriptor, and deleting a pipeline is how an operator frees some.
     if let Err(error) = files::sync_parent(directory) {
         let cause = system::explain(&error);

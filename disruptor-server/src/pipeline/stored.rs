@@ -6,31 +6,33 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use disruptor_api as api;
-use disruptor_engine::config::Problem;
+use disruptor_engine::config::{Document, Problem};
 use disruptor_engine::files;
 
-use super::{DEFINITION, Pipeline};
+use super::{DEFINITION, Pipeline, problems};
 use crate::inputs::export_positions;
 use crate::stages;
 
 pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
+    let help = "correct or restore this file, or make the server's user its owner; the pipeline's events are \
+                intact";
     let path = directory.join(DEFINITION);
-    if let Err(error) = files::read_sealed(&path)
-        && error.kind() == ErrorKind::InvalidData
-    {
-        let problem = api::Problem::new(format!("cannot use {}: {error}", path.display()));
-        return Err(vec![problem.help("correct or restore this file; the pipeline's events are intact")]);
-    }
-    let document = disruptor_engine::config::Document::open(path);
-    document.and_then(|document| document.get()).map_err(|error| {
+    let name = path.display().to_string();
+    let bytes = match files::read_sealed(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == ErrorKind::InvalidData => {
+            let problem = api::Problem::new(format!("cannot use {name}: {error}"));
+            return Err(vec![problem.help("correct or restore this file; the pipeline's events are intact")]);
+        }
+        Err(error) => {
+            let problem = problems::file_failed(&format!("{name}: cannot open the file"), &error);
+            return Err(vec![problem.help(help)]);
+        }
+    };
+    Document::parse(&name, &bytes).and_then(|document| document.get()).map_err(|error| {
         // The error is in the server's stored file rather than in the user's definition, so put the file and
         // line into the message text.
-        let named = |problem| {
-            let text = Problem { help: None, ..problem }.to_string();
-            let help = "correct or restore this file, or make the server's user its owner; the pipeline's \
-                        events are intact";
-            api::Problem::new(text).help(help)
-        };
+        let named = |problem| api::Problem::new(Problem { help: None, ..problem }.to_string()).help(help);
         error.problems.into_iter().map(named).collect()
     })
 }

@@ -16,7 +16,7 @@ use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
-use disruptor_api::{Definition, Problem};
+use disruptor_api::{Definition, ProblemCause};
 use tokio::sync::watch;
 
 use super::refusal::needs_cluster;
@@ -220,7 +220,7 @@ impl Pipelines {
     /// operator, who may be in the middle of restoring the files.
     pub(crate) fn retry_after_disk_errors(&self) {
         for (name, problems) in self.failures() {
-            if !problems.iter().any(is_disk_error) {
+            if !problems.iter().any(|problem| problem.cause == ProblemCause::DiskError) {
                 continue;
             }
             let Some(_one_at_a_time) = self.try_lock_changes() else { return };
@@ -261,11 +261,6 @@ impl Pipelines {
         }
         self.create_new(definition).ok()
     }
-}
-
-/// Whether a problem was caused by an I/O error of the disk. A problem keeps only the text of its cause.
-fn is_disk_error(problem: &Problem) -> bool {
-    problem.text.contains(&std::io::Error::from(rustix::io::Errno::IO).to_string())
 }
 
 /// The threads that open pipelines in the background. Dropping this value stops them.

@@ -3,8 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use disruptor_api::Problem;
-use disruptor_engine::system;
+use disruptor_api::{Problem, ProblemCause};
 
 pub(crate) const OUTDATED: &str = "the definition has changed since you read it";
 
@@ -57,7 +56,7 @@ impl From<Vec<Problem>> for Refusal {
 
 /// Whether the only problem is a full disk or a limit of the OS.
 pub(super) fn lacks_room(problems: &[Problem]) -> bool {
-    matches!(problems, [only] if system::advice_for(&only.text).is_some())
+    matches!(problems, [only] if only.cause == ProblemCause::NoRoom)
 }
 
 pub(super) fn needs_cluster() -> Problem {

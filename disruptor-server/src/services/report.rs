@@ -37,7 +37,12 @@ impl ServiceHost {
     pub(crate) fn complete(&self, pipeline: &mut PipelineStatus, log: &Stream) {
         let status = self.backend.status();
         let service = self.describe(&status);
-        self.log_failure(&service);
+        // A handover closes the log, and is logged already.
+        let is_handover =
+            self.replica.is_clustered() && status.failure.as_ref().is_some_and(Failure::is_log_closed);
+        if !is_handover {
+            self.log_failure(&service);
+        }
         if let Some(reason) = self.outage_in(&service) {
             pipeline.state = PipelineState::Unavailable;
             pipeline.problem.get_or_insert(reason);
@@ -211,9 +216,6 @@ impl ServiceHost {
     fn log_failure(&self, status: &ServiceStatus) {
         let mut logged = lock(&self.logged);
         match &status.failure {
-            // A handover closes the log, and is logged already.
-            Some(failure)
-                if self.replica.is_clustered() && failure.reason.ends_with("the log was closed") => {}
             Some(failure) if *logged != failure.reason => {
                 log(format_args!(
                     "service `{}`: {}; {}",

@@ -22,6 +22,8 @@ pub struct Failure {
     pub(crate) is_refusal: bool,
     /// True if the stored data shows that an earlier run has handled the input.
     pub(crate) is_answered: bool,
+    /// True if the run has ended because its log was closed.
+    pub(crate) is_log_closed: bool,
 }
 
 /// The kinds of [`Failure`].
@@ -69,11 +71,16 @@ impl Failure {
             reason: reason.to_string(),
             is_refusal: false,
             is_answered: false,
+            is_log_closed: false,
         }
     }
 
     pub(crate) fn storage(reason: impl fmt::Display) -> Self {
         Self::new(FailureKind::Storage, reason)
+    }
+
+    pub(crate) fn log_closed() -> Self {
+        Self { is_log_closed: true, ..Self::storage("the log was closed") }
     }
 
     /// For an entry that a newer build has written.
@@ -99,6 +106,13 @@ impl Failure {
         matches!(self.kind, FailureKind::Input | FailureKind::Timer(_) | FailureKind::Effect)
             && self.sequence.is_some()
             && !self.is_answered
+    }
+
+    /// Returns true if the service has stopped because its log was closed, as it is in a handover.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_log_closed(&self) -> bool {
+        self.is_log_closed
     }
 
     /// Returns a hint that tells the operator how to fix the failure.

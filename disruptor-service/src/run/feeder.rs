@@ -189,7 +189,7 @@ impl<D: Declaration> Feeder<D> {
                     now_committed > committed || reads_ahead && now_synced > next
                 };
                 if !self.wait_for_log(has_moved) {
-                    return Err(Failure::storage("the log was closed").into());
+                    return Err(Failure::log_closed().into());
                 }
             }
         }

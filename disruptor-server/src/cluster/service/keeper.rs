@@ -23,6 +23,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use disruptor_api::ProblemCause;
 use disruptor_api::Retention;
 use disruptor_engine::replica::Mirror;
 use disruptor_engine::{BoxError, Sequence, Stream, files};
@@ -34,7 +35,7 @@ use super::origin::{DIVERGED, has_origin};
 use super::repair::{Cure, DONOR_INTERVAL, Repairer};
 use super::stage_progress::{StageProgress, export_groups};
 use crate::cluster::{Cluster, describe};
-use crate::pipeline::{Pipeline, is_damage};
+use crate::pipeline::Pipeline;
 use crate::pipelines::Hosted;
 use crate::services::{LogAccess, LogState, OutputsState, ServiceHost, outputs_name};
 use crate::util::log;
@@ -190,7 +191,7 @@ impl Keeper {
     fn check_unopened(&mut self, cluster: &Cluster, name: &str) -> Result<(), BoxError> {
         let Some(problems) = cluster.pipelines.failure(name) else { return Ok(()) };
         let unknown_file = Path::new("");
-        if problems.iter().any(is_damage)
+        if problems.iter().any(|problem| problem.cause == ProblemCause::Damage)
             && let Some(cure) = self.repairer.find_cure(cluster, unknown_file)
         {
             return self.repairer.repair(cluster, None, unknown_file, cure);

@@ -160,6 +160,9 @@ struct FailureFields {
     reason: String,
     is_refusal: bool,
     is_answered: bool,
+    /// A stage process has no log.
+    #[serde(skip)]
+    is_log_closed: bool,
 }
 
 /// Appends a frame.

@@ -1,0 +1,55 @@
+//! Turns the errors of files and streams into problems. A problem keeps its [cause](ProblemCause) beside its
+//! text, because the server's reaction depends on it.
+
+use std::io;
+
+use disruptor_api::{Problem, ProblemCause, build};
+use disruptor_engine::{Error, system};
+use rustix::io::Errno;
+
+/// Returns the problem of a pipeline whose stream can't be opened.
+pub(super) fn unopened(error: &Error) -> Problem {
+    let Some(damage) = error.damage() else { return stream_failed(error) };
+    let problem = Problem::new(damage.message).help("check the disk");
+    build!(Problem { cause: ProblemCause::Damage, ..problem })
+}
+
+pub(super) fn stream_failed(error: &Error) -> Problem {
+    use disruptor_journal::Error as JournalError;
+    let cause = match error {
+        Error::Io { error, .. } | Error::Journal(JournalError::Io { source: error, .. }) => cause_of(error),
+        // The OS has refused to start a thread.
+        Error::Thread(_) | Error::Journal(JournalError::Helper(_)) => ProblemCause::NoRoom,
+        _ => ProblemCause::Other,
+    };
+    build!(Problem { cause, ..Problem::new(system::explain(error)) })
+}
+
+/// `context` says what has failed, such as "cannot write FILE".
+pub(super) fn file_failed(context: &str, error: &io::Error) -> Problem {
+    let text = format!("{context}: {}", system::explain(error));
+    build!(Problem { cause: cause_of(error), ..Problem::new(text) })
+}
+
+fn cause_of(error: &io::Error) -> ProblemCause {
+    match Errno::from_io_error(error) {
+        Some(Errno::NOSPC | Errno::MFILE | Errno::NFILE | Errno::NOMEM) => ProblemCause::NoRoom,
+        Some(Errno::IO) => ProblemCause::DiskError,
+        _ => ProblemCause::Other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cause_is_that_of_the_error_whatever_the_path_says() {
+        let cause = |path: &str, errno: Errno| {
+            stream_failed(&Error::Io { action: "open", path: path.into(), error: errno.into() }).cause
+        };
+        assert_eq!(cause("orders", Errno::NOSPC), ProblemCause::NoRoom);
+        assert_eq!(cause("orders", Errno::IO), ProblemCause::DiskError);
+        assert_eq!(cause(&io::Error::from(Errno::IO).to_string(), Errno::ACCESS), ProblemCause::Other);
+    }
+}
