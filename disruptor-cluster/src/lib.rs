@@ -65,7 +65,6 @@ mod cluster;
 mod declarations;
 mod error;
 mod listing;
-mod lock;
 pub mod membership;
 mod nats;
 mod raft;

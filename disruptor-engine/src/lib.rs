@@ -77,6 +77,8 @@ pub use group::{
 };
 pub use idempotency::{IdempotencyKey, Next};
 pub use idle::{Alarm, IdlePolicy};
+#[doc(hidden)]
+pub use lock::lock;
 pub use options::Options;
 pub use reader::Reader;
 pub use registry::{ConsumerInfo, HOLD_PREFIX, Outcome};

@@ -1,9 +1,9 @@
 //! Shared helpers: the log, locks that ignore poisoning, and blocking work.
 
 use std::io::{self, Write};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
+pub(crate) use disruptor_engine::lock;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Writes a line to the log, which is the standard error.
@@ -11,10 +11,6 @@ pub(crate) fn log(line: std::fmt::Arguments<'_>) {
     // There is nowhere to report a failure to write the log.
     let _ =
         writeln!(std::io::stderr().lock(), "{} {line}", humantime::format_rfc3339_millis(SystemTime::now()));
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Calls a function that blocks. On a tokio worker, that worker's other requests continue meanwhile.

@@ -6,12 +6,13 @@ use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
+use disruptor_engine::lock;
+
 use super::clock::Clock;
 use super::node::Node;
 use super::seal::Seal;
 use super::traffic::Traffic;
 use super::{Error, Member, Members, State};
-use crate::lock::lock;
 
 /// The maximum time that the thread sleeps. It bounds how late the thread notices shutdown and callers'
 /// requests.

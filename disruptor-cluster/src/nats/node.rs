@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::{Options, Sequence};
+use disruptor_engine::{Options, Sequence, lock};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -14,7 +14,6 @@ use super::election::Standing;
 use super::room::Room;
 use super::rpc::{RETRY_DELAY, Rpc};
 use crate::Error;
-use crate::lock::lock;
 use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::checkpoint::term::History;
 use crate::replication::{Command, Consistency, Host, Readiness, Status, StatusPublisher};

@@ -4,12 +4,12 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
+use disruptor_engine::lock;
 use disruptor_engine::memory::{Account, Reservation, Use};
 use futures_util::StreamExt;
 
 use super::log::{Log, Stored};
 use crate::Error;
-use crate::lock::lock;
 use crate::replication::Task;
 
 const MAX_RECORDS: usize = 256;

@@ -4,13 +4,13 @@ use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use disruptor_engine::lock;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use super::{Details, Role, Status, StatusPublisher};
 use crate::Error;
 use crate::blocking::{outside_runtime, unblock};
-use crate::lock::lock;
 
 /// A replicated stream on this node. Dropping it stops replication immediately, without a handover.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 //! needs the next segment early, it gets a segment in which at least one piece is zeroed. The helper then
 //! zeroes the rest ahead of the writer.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::segment::{Draft, FIRST_SEGMENT_BYTES, Segment, SegmentFactory};
 use crate::error::Error;
@@ -27,7 +27,7 @@ impl Ready {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Segment>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        crate::sync::lock(&self.0)
     }
 }
 

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Buf;
+use disruptor_engine::lock;
 use foca::{BroadcastHandler, Invalidates};
 
 use super::Node;
-use crate::lock::lock;
 use crate::membership::identity::Identity;
 use crate::membership::packet::{Head, Kind, OVERHEAD_BYTES};
 use crate::membership::services::{Ask, Copied};

@@ -10,11 +10,10 @@ use std::time::Duration;
 use async_nats::Client;
 use async_nats::connection::State;
 use bytes::{Buf, Bytes};
+use disruptor_engine::lock;
 use futures_util::StreamExt;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, MissedTickBehavior};
-
-use crate::lock::lock;
 
 const ECHO_INTERVAL: Duration = Duration::from_millis(200);
 

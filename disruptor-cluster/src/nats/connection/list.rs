@@ -14,6 +14,7 @@ use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
 use async_nats::jetstream::stream::{Info, LastRawMessageErrorKind};
 use async_nats::jetstream::{self, ErrorCode};
+use disruptor_engine::lock;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -23,7 +24,6 @@ use super::api::explain;
 use super::provision::{PARALLEL_REQUESTS, list_name, list_subject};
 use crate::Error;
 use crate::listing::{Content, List, Listing, Slot, Version};
-use crate::lock::lock;
 
 /// The key prefix of tombstones.
 const TOMBSTONE: &str = "deleted/";

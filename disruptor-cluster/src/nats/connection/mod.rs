@@ -24,6 +24,7 @@ use async_nats::jetstream::context::ContextBuilder;
 use async_nats::{
     Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr, ServerError, jetstream,
 };
+use disruptor_engine::lock;
 use disruptor_engine::supervise::Backoff;
 use futures_util::StreamExt;
 use tokio::runtime::{Handle, Runtime};
@@ -31,7 +32,6 @@ use tokio::sync::watch;
 
 use crate::blocking::outside_runtime;
 use crate::listing::List;
-use crate::lock::lock;
 use crate::{Access, Error, Settings};
 use echo::Echo;
 use presence::Presence;

@@ -14,13 +14,13 @@ use std::time::Duration;
 use async_nats::connection::State;
 use async_nats::{Client, StatusCode};
 use bytes::Bytes;
+use disruptor_engine::lock;
 use futures_util::StreamExt;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::Settings;
-use crate::lock::lock;
 
 /// How often a watched node is pinged.
 const PING_INTERVAL: Duration = Duration::from_millis(40);

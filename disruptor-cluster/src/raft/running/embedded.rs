@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use disruptor_engine::{Options, Scrub, Sequence};
+use disruptor_engine::{Options, Scrub, Sequence, lock};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -14,7 +14,6 @@ use super::node::{Node, Relay};
 use super::recovery::{Recovered, RecoveryPlan};
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
-use crate::lock::lock;
 use crate::raft::formats::message::{Call, Reply, Request};
 use crate::raft::formats::types::Key;
 use crate::raft::settings::RaftSettings;

@@ -6,11 +6,11 @@
 
 use std::io;
 
+use disruptor_engine::lock;
 use openraft::ReadPolicy;
 use tokio::time::{Instant, timeout};
 
 use super::replica::{LEADER_TIMEOUT, Replica};
-use crate::lock::lock;
 
 impl Replica {
     /// Notes that a majority has accepted a message that this leader sent at this time. Followers wait for a

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
+use disruptor_engine::lock;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
 use tokio::time::timeout;
 
 use super::node::Node;
 use super::replica::{LEADER_TIMEOUT, Replica};
-use crate::lock::lock;
 use crate::raft::formats::message::Request;
 use crate::raft::formats::types::DiskId;
 use crate::raft::transport::link::decode_reply;

@@ -4,11 +4,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use disruptor_engine::lock;
+
 use super::node::Node;
 use super::registry::Folded;
 use super::replica::LEADER_TIMEOUT;
 use crate::listing::{List, Listing, Slot};
-use crate::lock::lock;
 use crate::raft::formats::edit::{Edit, Founding};
 use crate::raft::formats::message::Call;
 use crate::raft::formats::types::Key;

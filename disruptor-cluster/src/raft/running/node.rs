@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
 
+use disruptor_engine::lock;
 use openraft::Config;
 use tokio::runtime::Handle;
 
@@ -11,7 +12,6 @@ use super::registry::Registry;
 use super::replica::Replica;
 use super::returns::Returns;
 use super::turns::Turns;
-use crate::lock::lock;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::settings::RaftSettings;
 use crate::raft::storage::site::{Site, Storage};

@@ -13,13 +13,12 @@ use std::io;
 use std::sync::Weak;
 use std::time::Duration;
 
-use disruptor_engine::Sequence;
+use disruptor_engine::{Sequence, lock};
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::node::Node;
 use super::replica::{Following, Replica};
-use crate::lock::lock;
 use crate::raft::decisions::recovery::{best_survivor, is_led};
 use crate::raft::formats::message::{Call, Reply, Request, Standing};
 use crate::raft::formats::types::Key;

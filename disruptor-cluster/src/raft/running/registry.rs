@@ -6,10 +6,9 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::UNIX_EPOCH;
 
-use disruptor_engine::{Options, Scrub, Sequence, Start, Stream};
+use disruptor_engine::{Options, Scrub, Sequence, Start, Stream, lock};
 
 use crate::listing::{Content, List, Slot};
-use crate::lock::lock;
 use crate::raft::formats::edit::{Edit, Founding};
 use crate::raft::formats::types::Key;
 use crate::raft::storage::wal::closed;

@@ -5,13 +5,12 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::Sequence;
+use disruptor_engine::{Sequence, lock};
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 use super::turns::Turns;
-use crate::lock::lock;
 use crate::raft::decisions::rivals::Rival;
 use crate::raft::formats::message::{Call, Past, Report, Request, Standing, View};
 use crate::raft::formats::types::{Ballot, DiskId, History, Key, Member, Members, ReplicaId, Types};

@@ -3,12 +3,12 @@
 use std::io;
 use std::sync::Arc;
 
+use disruptor_engine::lock;
 use openraft::ReadPolicy;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 
 use super::node::Node;
 use super::replica::{Order, Replica, SUPERSEDED, not_leader};
-use crate::lock::lock;
 use crate::raft::formats::message::{Call, Protocol, Reply, Request};
 use crate::raft::formats::types::{Ballot, History, Id, Key, Member, Types, next_index};
 use crate::raft::storage::store::Repair;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use crate::lock::lock;
 use crate::raft::formats::message::Request;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::transport::endpoint::Endpoint;

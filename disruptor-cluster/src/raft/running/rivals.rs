@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use tokio::time::sleep_until;
 
 use super::node::Node;
 use super::replica::{Replica, SUPERSEDED};
-use crate::lock::lock;
 use crate::raft::decisions::rivals::{Rival, find, has_replaced};
 use crate::raft::formats::types::Key;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use disruptor_engine::Options;
+use disruptor_engine::{Options, lock};
 use openraft::{Config, SnapshotPolicy};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -14,7 +14,6 @@ use super::group::Group;
 use super::node::Node;
 use super::registry;
 use super::respond::respond;
-use crate::lock::lock;
 use crate::raft::formats::types::Key;
 use crate::raft::settings::RaftSettings;
 use crate::raft::storage::site::Site;

@@ -14,14 +14,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::files;
+use disruptor_engine::{files, lock};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::file::{read_file, write_file};
-use crate::lock::lock;
 use crate::raft::formats::types::DiskId;
 use crate::raft::world::World;
 

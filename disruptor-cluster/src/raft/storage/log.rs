@@ -17,9 +17,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use disruptor_engine::Sequence;
 use disruptor_engine::memory::Reservation;
 use disruptor_engine::replica::WriteAhead;
+use disruptor_engine::{Sequence, lock};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, LogIdOptionExt};
 use tokio::runtime::Handle;
@@ -27,7 +27,6 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::wal::{Record, Wal, closed};
-use crate::lock::lock;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{
     Ballot, Change, Content, Entry, History, Id, LogId, StoredEntry, Types, Vote, content_bytes, next_index,

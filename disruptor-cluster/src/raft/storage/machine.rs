@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io};
 
 use disruptor_engine::replica::{self, Progress, SavedState, Source, WriteAhead};
-use disruptor_engine::{Sequence, files};
+use disruptor_engine::{Sequence, files, lock};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -27,7 +27,6 @@ use tokio::sync::watch;
 use super::file::write_file;
 use super::log::Log;
 use super::wal::closed;
-use crate::lock::lock;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::Past;
 use crate::raft::formats::types::{Applied, Ballot, Change, Content, Id, LogId, Part, StoredEntry, Types};

@@ -12,12 +12,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::Options;
+use disruptor_engine::{Options, lock};
 use tokio::time::Instant;
 
 use super::file::{read_file, write_file};
 use super::identity::Identity;
-use crate::lock::lock;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{Key, ReplicaId};
 use crate::raft::world::World;

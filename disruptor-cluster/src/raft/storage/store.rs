@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use disruptor_engine::replica::{self, NoteWatch, Source, WriteAhead};
-use disruptor_engine::{Sequence, Stream, files};
+use disruptor_engine::{Sequence, Stream, files, lock};
 use tokio::sync::watch;
 
 use super::file::read_file;
@@ -19,7 +19,6 @@ use super::log::Log;
 use super::machine::{Machine, Shared, State};
 use super::salvage::SalvagedEnd;
 use super::site::{Site, Storage, log_name};
-use crate::lock::lock;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::Past;
 use crate::raft::formats::types::{

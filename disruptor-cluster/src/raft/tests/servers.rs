@@ -6,13 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::{Options, Publisher, Retention, Sequence, Start, Stream};
+use disruptor_engine::{Options, Publisher, Retention, Sequence, Start, Stream, lock};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::machines::{Disk, Machine, Network, Weather};
-use crate::lock::lock;
 use crate::raft::formats::message::Call;
 use crate::raft::running::node::Node;
 use crate::raft::{Key, RaftSettings};

@@ -5,13 +5,13 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 
 use super::machines::Disk;
 use super::seeded::{own_seed, run_again};
 use super::servers::Servers;
-use crate::lock::lock;
 use crate::raft::formats::message::{Call, Protocol, Reply};
 use crate::raft::formats::types::{Ballot, Id, Key, Member};
 use crate::replication::Role;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use disruptor_engine::lock;
 use disruptor_engine::supervise::Backoff;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
@@ -17,7 +18,6 @@ use super::endpoint::Endpoint;
 use super::greeting::{Greeting, read_greeting, write_greeting};
 use super::link::{Link, PING, lost};
 use super::peers::{Address, Peer};
-use crate::lock::lock;
 use crate::raft::formats::types::Member;
 use crate::raft::world::{Opening, Socket};
 

@@ -3,13 +3,13 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use disruptor_engine::lock;
 use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::addresses::Learned;
 use super::peers::Peers;
-use crate::lock::lock;
 use crate::raft::formats::message::{Call, Reply, Request, Standing};
 use crate::raft::formats::types::{DiskId, History, Key, Member};
 use crate::raft::settings::RaftSettings;

@@ -12,11 +12,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use disruptor_engine::lock;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, oneshot};
 
-use crate::lock::lock;
 use crate::raft::formats::message::{Reply, Request};
 use crate::raft::formats::types::encode;
 use crate::raft::world::Socket;

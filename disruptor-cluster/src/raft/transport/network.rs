@@ -5,6 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use disruptor_engine::supervise::Backoff;
 use openraft::RaftNetworkFactory;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -17,7 +18,6 @@ use tokio::sync::Semaphore;
 use super::endpoint::Endpoint;
 use super::link::{Link, Pending, lost, unexpected};
 use super::watchers::{Watcher, Watchers};
-use crate::lock::lock;
 use crate::raft::formats::message::{Call, Protocol, Reply, Request};
 use crate::raft::formats::types::{Ballot, DiskId, Id, Key, Member, ReplicaId, Types, Vote, next_index};
 use crate::raft::storage::log::Log;

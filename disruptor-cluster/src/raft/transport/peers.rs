@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex};
 
+use disruptor_engine::lock;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::link::{Link, lost};
-use crate::lock::lock;
 use crate::raft::formats::types::{DiskId, Member};
 
 /// A node that this one can call.

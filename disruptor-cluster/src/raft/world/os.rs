@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use disruptor_engine::lock;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select_ok};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -13,7 +14,6 @@ use tokio::runtime::Handle;
 
 use super::tls::Tls;
 use super::{Opening, Socket, World};
-use crate::lock::lock;
 
 pub(crate) struct Os {
     listener: TcpListener,

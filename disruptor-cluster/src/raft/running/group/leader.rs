@@ -15,12 +15,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use tokio::time::Instant;
 
 use super::fitness::Fitness;
 use super::run::{Run, Woken};
 use super::{Group, Next};
-use crate::lock::lock;
 use crate::raft::decisions::rivals::Rival;
 use crate::raft::decisions::voters::MAX_ABSENCE;
 use crate::raft::formats::types::{Ballot, Id, Key, Members, ReplicaId, next_index};

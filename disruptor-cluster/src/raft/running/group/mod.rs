@@ -19,13 +19,13 @@ mod run;
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use disruptor_engine::supervise::Backoff;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::heal::{Case, Healer};
 use super::node::Node;
-use crate::lock::lock;
 use crate::raft::decisions::voters::MIN_VOTERS;
 use crate::raft::formats::types::Key;
 use crate::raft::storage::site::Site;

@@ -5,15 +5,14 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::Error;
 use disruptor_engine::memory::Use;
+use disruptor_engine::{Error, lock};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::fitness::STALLED;
 use super::run::Run;
 use super::{Group, Next};
-use crate::lock::lock;
 use crate::raft::formats::message::Report;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::running::node::Node;

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
@@ -11,7 +12,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::{Group, Next};
-use crate::lock::lock;
 use crate::raft::formats::types::{DiskId, ReplicaId, Types, next_index};
 use crate::raft::running::node::Node;
 use crate::raft::running::replica::{Order, Replica};
