@@ -12,6 +12,8 @@
 //! | repeated calls, in `quick/repeat.rs` | for the first call, which earns a [`Pass`] | for each call |
 //! | a service's WebSocket, in `service/connect/inbox.rs` | for the handshake | for all calls and queries |
 //!
+//! A CORS preflight from an allowed origin reaches neither function: `listen/cors.rs` answers it from the settings.
+//!
 //! Repeated calls differ in their `Idempotency-Key` and their `Content-Length`, so `check` must not depend on
 //! those two values. A forwarded request is admitted only by the server that its client has called. The
 //! frames of a relayed WebSocket are admitted by the leader, because the relay doesn't parse them.

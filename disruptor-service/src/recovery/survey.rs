@@ -87,8 +87,7 @@ pub(crate) fn survey<D: Declaration>(
             Err(failure) if failure.kind == FailureKind::Version && config.ignores_snapshots => continue,
             decoded => decoded?,
         };
-        let changes =
-            |_, entry: Entry<'_>| matches!(entry, Entry::Call { .. } | Entry::Tick | Entry::Session(..));
+        let changes = |_, entry: Entry<'_>| entry.can_change_state();
         let next = snapshot.cursor.next;
         let next_change = if next < sequences.end { log.find(next, changes)? } else { None };
         snapshots.push(Candidate { snapshot: snapshot.into(), bytes: bytes.len(), next_change });

@@ -104,7 +104,13 @@ impl<D: Declaration> Pass<D> {
                     }
                     snapshot_hashes.verify(hash)
                 }
-                _ => Ok(()),
+                Entry::SnapshotHash(_)
+                | Entry::Call { .. }
+                | Entry::Tick
+                | Entry::Version(_)
+                | Entry::Session(..)
+                | Entry::Received(_)
+                | Entry::Channel(_) => Ok(()),
             };
             if sequence >= compared.accepted_below {
                 divergence = verified.err();

@@ -421,7 +421,15 @@ impl<D: Declaration> Feeder<D> {
             {
                 lock(&self.snapshot_hashes).verify(hash)?;
             }
-            _ => {}
+            // The sequencer has done all that these need.
+            Entry::Call { .. }
+            | Entry::Tick
+            | Entry::Snapshot
+            | Entry::SnapshotHash(_)
+            | Entry::Version(_)
+            | Entry::Session(..)
+            | Entry::Received(_)
+            | Entry::Channel(_) => {}
         }
         Ok(true)
     }

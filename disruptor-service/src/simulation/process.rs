@@ -18,7 +18,7 @@ use crate::base::declaration::Declaration;
 use crate::base::identity::Caller;
 use crate::base::stamp::Stamp;
 use crate::stages::machine::Results;
-use crate::stored::entry::{Entry, Origin};
+use crate::stored::entry::{ChannelEntry, Entry, Origin};
 use crate::stored::position::Position;
 
 /// Set in the second process, to the number of the simulation that it repeats.
@@ -180,7 +180,15 @@ fn decode(bytes: &[u8]) -> Option<(Disk, &[u8])> {
                 Entry::Tick => Written::Other(Entry::Tick),
                 Entry::Session(entry, _) => Written::Session(entry, caller),
                 Entry::Received(pairs) => Written::Received(pairs.to_vec()),
-                _ => Written::Other(Entry::Snapshot),
+                Entry::Snapshot => Written::Other(Entry::Snapshot),
+                Entry::Channel(ChannelEntry::Delivered { target, count, .. }) => {
+                    Written::Delivered(target.to_owned(), count)
+                }
+                // These have no results, so another entry without results can stand in for them.
+                Entry::Hashes(_) | Entry::SnapshotHash(_) | Entry::Channel(ChannelEntry::Resume { .. }) => {
+                    Written::Other(Entry::Snapshot)
+                }
+                Entry::Call { .. } => unreachable!("a call isn't an internal entry"),
             },
         };
         disk.log.push(Logged { time, written, results: Results::default() });

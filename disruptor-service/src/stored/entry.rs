@@ -41,6 +41,9 @@ pub fn is_internal(event: &Event<'_>) -> bool {
 }
 
 /// An entry of the log.
+///
+/// The matches that a new kind may concern have no wildcard, so the compiler points to them. It can't point to
+/// [`decode_internal`](Self::decode_internal).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry<'a> {
     Call {
@@ -237,6 +240,19 @@ impl<'a> Entry<'a> {
         Some(Self::Call { input, has_id: false, origin, caller: Some(sender) })
     }
 
+    /// Whether applying the entry can change the state of a stage.
+    pub(crate) fn can_change_state(&self) -> bool {
+        match self {
+            Self::Call { .. } | Self::Tick | Self::Session(..) => true,
+            Self::Hashes(_)
+            | Self::Snapshot
+            | Self::SnapshotHash(_)
+            | Self::Version(_)
+            | Self::Received(_)
+            | Self::Channel(_) => false,
+        }
+    }
+
     pub(crate) fn concerns_channel(&self) -> bool {
         matches!(self, Self::Channel(_) | Self::Call { origin: Origin::Message(_), .. })
     }
@@ -298,7 +314,13 @@ impl<'a> Entry<'a> {
     pub(crate) fn caller(&self) -> Option<&'a str> {
         match *self {
             Self::Call { caller, .. } | Self::Session(_, caller) => caller,
-            _ => None,
+            Self::Tick
+            | Self::Hashes(_)
+            | Self::Snapshot
+            | Self::SnapshotHash(_)
+            | Self::Version(_)
+            | Self::Received(_)
+            | Self::Channel(_) => None,
         }
     }
 

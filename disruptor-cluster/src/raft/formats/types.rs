@@ -182,6 +182,9 @@ impl From<Members> for Membership {
 }
 
 /// What an entry does to a stream.
+///
+/// A variant is encoded as its position, so a new one goes last. A cluster upgrades one server at a time, so
+/// one release must decode and apply a variant before the next release may propose it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Change {
     /// One batch, as the publishers have filled it.
@@ -212,7 +215,9 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Events(events) => write!(f, "{events:?}"),
-            _ => write!(f, "{} bytes for consumers", self.bytes()),
+            Self::Begin(_) | Self::Progress(_) | Self::State(_) | Self::DeadLetter(_) | Self::Removed(_) => {
+                write!(f, "{} bytes for consumers", self.bytes())
+            }
         }
     }
 }

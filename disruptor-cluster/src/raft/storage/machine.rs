@@ -155,7 +155,7 @@ impl Applied {
                 self.positions.remove(consumer);
                 self.large_states.remove(consumer);
             }
-            _ => {}
+            Change::Events(_) | Change::Begin(_) | Change::State(_) | Change::DeadLetter(_) => {}
         }
     }
 
@@ -366,7 +366,9 @@ impl Machine {
     async fn apply_to_consumers(&self, change: &Change) -> io::Result<()> {
         let parts = match change {
             Change::State(part) | Change::DeadLetter(part) => self.state().assemble(part),
-            _ => Some(Vec::new()),
+            Change::Events(_) | Change::Begin(_) | Change::Progress(_) | Change::Removed(_) => {
+                Some(Vec::new())
+            }
         };
         let Some(parts) = parts else { return Ok(()) };
         let change = change.clone();
