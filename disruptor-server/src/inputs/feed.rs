@@ -59,6 +59,7 @@ impl Progress {
         self.is_stopped()
     }
 
+    /// Records the address on which the input listens.
     pub(super) fn listens(&self, address: String) {
         self.shown().address = Some(address);
     }
@@ -212,6 +213,8 @@ impl Feed {
         Ok(outcomes)
     }
 
+    /// Publishes a part, and retries until the pipeline accepts it or refuses it for good. `ids` has one id
+    /// for each event, or is empty.
     fn send(&mut self, part: Part<'_>, ids: &[String]) -> Result<Outcome, Stop> {
         loop {
             let messages = messages(part).enumerate().map(|(index, message)| match ids.get(index) {

@@ -151,7 +151,8 @@ impl Inputs {
         pairs.map(|((name, definition), progress)| Running { name, definition, progress })
     }
 
-    /// Stops all inputs. After this returns, no input writes to the pipeline's directory.
+    /// Tells all inputs to stop, and waits up to [`STOP_TIMEOUT`] for those that write to the pipeline's
+    /// directory.
     pub(crate) fn stop(&self) {
         for input in self.running() {
             input.progress.stop();

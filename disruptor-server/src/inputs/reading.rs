@@ -13,11 +13,11 @@ pub(super) const CHUNK_BYTES: usize = 256 << 10;
 #[deny(clippy::wildcard_enum_match_arm)]
 pub(super) fn options(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> Options {
     let named = Format::of_file(file);
-    let is_table = *csv != api::CsvOptions::default();
+    let has_csv_options = *csv != api::CsvOptions::default();
     let mut options = Options::new(match form {
         Some(Form::Text) => Format::Text,
         Some(Form::Csv) => Format::Csv,
-        None | Some(Form::Json) if is_table => Format::Csv,
+        None | Some(Form::Json) if has_csv_options => Format::Csv,
         Some(Form::Json) => named.filter(|it| *it != Format::Csv).unwrap_or(Format::JsonOrNdjson),
         None => named.unwrap_or(Format::JsonOrNdjson),
         Some(_) => unreachable!("the server has every format that its API has"),
@@ -46,7 +46,8 @@ pub(super) fn options(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> 
 
 /// Returns the error in an input's CSV options.
 pub(super) fn check(csv: &api::CsvOptions) -> Option<Problem> {
-    let cause = disruptor_decode::CsvOptions::default().set_separator(csv.separator.as_ref()?).err()?;
+    let separator = csv.separator.as_ref()?;
+    let cause = disruptor_decode::CsvOptions::default().set_separator(separator).err()?;
     Some(Problem::new(cause).at("/csv/separator"))
 }
 
@@ -116,21 +117,23 @@ impl Reading {
                     continue;
                 }
                 Err(error) => {
-                    self.fail(error.is_fatal, with_formats(error).to_string(), feed)?;
+                    self.skip_or_stop(error.is_fatal, with_formats(error).to_string(), feed)?;
                     continue;
                 }
             };
-            let known = self.published.saturating_sub(self.events).min(events.len() as u64);
-            self.checksum = checksum(self.checksum, events.iter().take(known as usize));
-            events.skip(known as usize);
-            self.events += known;
+            // The events that an earlier pass has published are only counted.
+            let repeated = self.published.saturating_sub(self.events).min(events.len() as u64);
+            self.checksum = checksum(self.checksum, events.iter().take(repeated as usize));
+            events.skip(repeated as usize);
+            self.events += repeated;
             let ids = self.id.as_deref().map(|prefix| Ids { prefix, next: self.events });
             let mut payloads = events.iter();
             for outcome in feed.publish(&events, ids, self.skips_errors)? {
                 let count = match outcome {
                     Outcome::Published { events, .. } => events,
                     Outcome::Refused(reason) => {
-                        self.fail(false, format!("event {}: {reason}", self.events + 1), feed)?;
+                        let is_fatal = false;
+                        self.skip_or_stop(is_fatal, format!("event {}: {reason}", self.events + 1), feed)?;
                         1
                     }
                 };
@@ -154,8 +157,9 @@ impl Reading {
         Ok(())
     }
 
-    /// Skips an error if that is allowed and possible.
-    fn fail(&self, is_fatal: bool, reason: String, feed: &Feed) -> Result<(), Stop> {
+    /// Counts an invalid event as skipped. Fails instead if the input doesn't skip errors, or if the decoder
+    /// can't get past the error (`is_fatal`).
+    fn skip_or_stop(&self, is_fatal: bool, reason: String, feed: &Feed) -> Result<(), Stop> {
         let reason = format!("{}: {reason}", self.name);
         if is_fatal && self.skips_errors {
             return Err(Stop::Error(format!(

@@ -152,7 +152,9 @@ fn admit(
     connections: &Arc<()>,
 ) {
     let progress = &feed.progress;
-    if Arc::strong_count(connections) > input.connections as usize {
+    // One reference belongs to the listener.
+    let open_connections = Arc::strong_count(connections) - 1;
+    if open_connections >= input.connections as usize {
         let text =
             format!("there are {} connections already: close one, or raise `connections`", input.connections);
         turn_away(stream, input, &text);
@@ -287,10 +289,12 @@ fn publish(decoder: &mut Decoder, feed: &mut Feed, mut responses: Option<&mut Ve
                 continue;
             }
         };
-        for outcome in feed.publish(&events, None, responds)? {
+        let skips_errors = responds;
+        for outcome in feed.publish(&events, None, skips_errors)? {
             match outcome {
                 Outcome::Published { events, last } => {
-                    for sequence in last + 1 - events as Sequence..=last {
+                    let first = last + 1 - events as Sequence;
+                    for sequence in first..=last {
                         respond(format_args!("{{\"sequence\":{sequence}}}"));
                     }
                 }

@@ -197,6 +197,7 @@ impl Observer {
     }
 }
 
+/// Adds what the cluster knows to an observation: its problems, and which pipelines other servers lead.
 fn observe_cluster(cluster: &Cluster, observed: &mut Observed) {
     let members = cluster.membership.members();
     let down = members.iter().filter(|member| member.state == membership::State::Down);

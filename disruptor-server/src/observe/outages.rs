@@ -69,7 +69,7 @@ impl Detector {
             (name, problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; "))
         });
         let mut outages = self.judge(replicated, unopened.collect(), Instant::now());
-        // This is no handover, so it gets no grace period.
+        // Leaving the cluster isn't a handover, so that outage gets no grace period.
         if let Some(cluster) = cluster
             && cluster.has_left()
             && let Some(reason) = cluster.problem()
@@ -90,7 +90,9 @@ impl Detector {
         outages
     }
 
-    /// Omits the problems of replicated pipelines that are still within their grace period.
+    /// Returns the outages, without those of replicated pipelines that are still within their grace period.
+    /// `replicated` has each replica's problem, or `None` if it works, and `unopened` says why pipelines are
+    /// closed.
     fn judge(
         &self,
         mut replicated: BTreeMap<String, Option<String>>,
@@ -101,6 +103,7 @@ impl Detector {
         // A server that has just started gets no grace period, so that it receives no requests until it is
         // ready.
         let grace = if deadlines.is_some() { GRACE_TIME } else { Duration::ZERO };
+        // The map is filled anew, which drops the pipelines that no longer exist.
         let before = deadlines.take().unwrap_or_default();
         let deadlines = deadlines.insert(BTreeMap::new());
         let mut outages = BTreeMap::new();
@@ -133,7 +136,7 @@ impl Detector {
 /// Returns for each replicated pipeline why it takes no events, or `None` if it works.
 fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
     let mut replicated = BTreeMap::new();
-    // Ask first, so that the statuses include every replica that the answer implies.
+    // Check this before reading the statuses. If the server has reconciled, they then include every replica.
     if !cluster.has_reconciled() {
         replicated.insert(CLUSTER.to_owned(), Some("the server is opening its replicas".to_owned()));
     }

@@ -55,6 +55,8 @@ pub(super) struct Record {
 const MAX_FAILED_PASSES: u32 = 3;
 
 impl Record {
+    /// Records that a pass has ended with an error, so that the next one follows soon. Only repeated errors
+    /// are reported here: the stream reports damage itself, and a fenced stream has merely been closed.
     fn add_failure(&mut self, error: &Error) {
         self.rests_since = None;
         if error.damage().is_some() || matches!(error, Error::Fenced) {
@@ -87,7 +89,7 @@ impl Record {
             log(format_args!("{}: {repair}", subject(name)));
             self.add_repairs(1, repair);
         }
-        // The count begins again with each change of the definition.
+        // The replica's count of repairs begins again with each change of the definition.
         let known = std::mem::replace(&mut self.replica_repairs, details.repairs);
         let added = details.repairs.checked_sub(known).unwrap_or(details.repairs);
         if added > 0
@@ -157,6 +159,7 @@ struct Found {
 /// The server is stopping.
 struct Stopped;
 
+/// Sleeps for `time`, and fails as soon as the server stops.
 fn pause(stopped: &Receiver<()>, time: Duration) -> Result<(), Stopped> {
     if stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout) { Ok(()) } else { Err(Stopped) }
 }
@@ -218,6 +221,8 @@ impl Observer {
         }
     }
 
+    /// Reads all files of a pipeline, or of the cluster's list, at the configured rate. Compares the events
+    /// with another replica, and updates the pipeline's record.
     fn pass(&self, name: &str, stopped: &Receiver<()>) -> Result<(), Stopped> {
         let Some(mut scrub) = self.begin_pass(name) else { return Ok(()) };
         let began = Instant::now();
@@ -259,7 +264,8 @@ impl Observer {
             if other_damage.is_none() {
                 record.checked_at = Some(began_at);
             }
-            record.rests_since = record.difference.is_none().then_some(began);
+            // While the replicas differ, the next pass follows soon.
+            record.rests_since = if record.difference.is_none() { Some(began) } else { None };
             record.failures = 0;
             record.uncompared_events = uncompared_events;
             record.other_damage = other_damage;
@@ -267,7 +273,8 @@ impl Observer {
         Ok(())
     }
 
-    /// Waits as long as the rate demands, which a reload may change meanwhile. Returns false if it is now 0.
+    /// Waits as long as reading `bytes` may take at the configured rate, which a reload may change meanwhile.
+    /// Returns false if the rate is now 0, which turns the scrub off.
     fn pause_after(&self, mut bytes: u64, stopped: &Receiver<()>) -> Result<bool, Stopped> {
         while bytes > 0 {
             self.retry_failed_pipelines();
@@ -282,6 +289,7 @@ impl Observer {
         Ok(true)
     }
 
+    /// Tries again to open pipelines and to start stages that have failed, at most once in [`POLL_INTERVAL`].
     fn retry_failed_pipelines(&self) {
         let mut retried = lock(&self.scrubs.retried);
         if retried.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
@@ -293,6 +301,7 @@ impl Observer {
         }
     }
 
+    /// Returns a scrub of a pipeline's stream or of the cluster's list, or `None` if that isn't open.
     fn begin_pass(&self, name: &str) -> Option<Scrub> {
         if name == CLUSTER {
             return self.cluster.as_ref()?.scrub_list();
@@ -303,7 +312,8 @@ impl Observer {
         Some(Scrub::new(self.pipelines.get(name)?.pipeline.stream()))
     }
 
-    /// Returns whether the pass can go on in a stream that has been opened again.
+    /// Waits for a replica that was closed during a pass to be opened again, and moves `scrub` to its new
+    /// stream. Returns false if the replica doesn't come back in time.
     fn resume(&self, name: &str, scrub: &mut Scrub, stopped: &Receiver<()>) -> Result<bool, Stopped> {
         let deadline = Instant::now() + REOPEN_TIMEOUT;
         while Instant::now() < deadline && self.cluster.as_ref().is_some_and(|cluster| cluster.has(name)) {
@@ -318,7 +328,7 @@ impl Observer {
 
     /// Checks the files of a pipeline that aren't part of its stream.
     fn check_other_files(&self, name: &str) -> Result<(), String> {
-        // Otherwise this could write the definition of a pipeline that has just been changed or deleted.
+        // Without the lock, a repair could rewrite a definition that was just changed or deleted.
         let Some(_one_at_a_time) = self.pipelines.try_lock_changes() else { return Ok(()) };
         let Some(hosted) = self.pipelines.get(name) else { return Ok(()) };
         if let Some(repair) = hosted.pipeline.scrub().map_err(|error| error.to_string())? {

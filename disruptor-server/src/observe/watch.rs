@@ -51,6 +51,7 @@ impl Watch {
         Ok(watch)
     }
 
+    /// Starts a thread. Its receiver is disconnected when this value is dropped, which tells `run` to return.
     fn spawn(
         &mut self,
         name: &str,
@@ -84,6 +85,8 @@ struct Files {
 }
 
 impl Observer {
+    /// Records the history, evaluates the alerts and looks for outages, each at its own interval, until the
+    /// server stops.
     fn watch(&self, stopped: &Receiver<()>) {
         let start = Instant::now();
         let mut recorded = start;
@@ -134,9 +137,12 @@ impl Observer {
         lock(&self.history).record(SystemTime::now(), elapsed, &samples);
     }
 
+    /// Measures the free space and the size of each source. A source that has been idle since the last
+    /// measurement keeps its size, except that all sources are measured once in [`IDLE_DISK_INTERVAL`].
     fn measure_disk(&self) {
         let now = Instant::now();
         let before = lock(&self.disk).clone();
+        // This is `None` if all sources must be measured.
         let began = before.began.filter(|began| now - began.complete < IDLE_DISK_INTERVAL);
         // Drop the sources before reading the disk, so that a pipeline that is deleted in the meantime can
         // close.

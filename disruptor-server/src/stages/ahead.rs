@@ -25,7 +25,7 @@ pub(super) struct Ahead {
     note: Note,
 }
 
-/// The stage's name may be too long for a note.
+/// Returns the name of a stage's note. It has a hash of the stage's name, which itself may be too long.
 fn note_name(stage: &str) -> String {
     format!("route-{}", &digest(stage.as_bytes())[..32])
 }
@@ -37,7 +37,8 @@ fn fingerprint(target: &str, id: &str) -> u64 {
 /// Forgets what a removed stage has routed. Another stage with its name starts from scratch.
 pub(crate) fn forget_routed(stream: &Stream, stage: &str) -> Result<(), Error> {
     let name = note_name(stage);
-    if stream.note(&name).is_ok_and(|note| note.is_none()) { Ok(()) } else { stream.save_note(&name, b"") }
+    let has_no_note = stream.note(&name).is_ok_and(|note| note.is_none());
+    if has_no_note { Ok(()) } else { stream.save_note(&name, b"") }
 }
 
 impl Ahead {
@@ -54,11 +55,13 @@ impl Ahead {
         Ok(Self { stream, name, note })
     }
 
+    /// Whether the target has got the event with this id. The id is computed only if the note lists any
+    /// events.
     pub(super) fn has(&self, target: &str, id: impl FnOnce() -> String) -> bool {
         !self.note.delivered.is_empty() && self.note.delivered.contains(&fingerprint(target, &id()))
     }
 
-    /// Adds the targets and ids of delivered events, up to the sequence `last`.
+    /// Records delivered events, each as its target and its id. `last` is the last event of their batch.
     pub(super) fn add<'a>(&mut self, delivered: impl Iterator<Item = (&'a str, &'a str)>, last: Sequence) {
         let mut note = self.note.clone();
         note.delivered.extend(delivered.map(|(target, id)| fingerprint(target, id)));
@@ -68,14 +71,15 @@ impl Ahead {
         }
     }
 
-    /// Takes note that the stored position has passed this event.
-    pub(super) fn pass(&mut self, finished: Sequence) {
+    /// Empties the note if its batch ends at or before `finished`, an event that the stored position has
+    /// passed.
+    pub(super) fn forget_up_to(&mut self, finished: Sequence) {
         if !self.note.delivered.is_empty() && self.note.last <= finished {
             self.save(Note::default());
         }
     }
 
-    /// After a failure, the next call tries again.
+    /// Replaces the note. After a failure the old note stays in memory too, so the next change tries again.
     fn save(&mut self, note: Note) {
         let text = serde_json::to_vec(&note).expect("it has only numbers");
         if self.stream.save_note(&self.name, &text).is_ok() {

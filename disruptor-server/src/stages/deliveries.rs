@@ -71,7 +71,8 @@ impl Deliveries {
 
     /// Adds an event that gets its data from [`replace`](Self::replace).
     pub(super) fn add_without_data(&mut self, target: &str, event: &Event<'_>) {
-        self.add_with_data(target, event, &[], false);
+        let is_json = false;
+        self.add_with_data(target, event, &[], is_json);
     }
 
     fn add_with_data(&mut self, target: &str, event: &Event<'_>, data: &[u8], is_json: bool) {
@@ -138,18 +139,20 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Whether the stage's position must be stored now.
+    /// Whether the stage's position must be stored now, because a target may otherwise forget the ids of
+    /// events that a restart would send again. That is so after the first delivery of a run, and whenever a
+    /// target has grown by [`MAX_UNSTORED_EVENTS`].
     pub(super) fn must_store(&self) -> bool {
-        let is_far = |target: &Target| {
-            target
-                .first_unstored
-                .is_some_and(|first| !self.has_stored || target.last - first > MAX_UNSTORED_EVENTS)
+        let may_forget_ids = |target: &Target| {
+            let Some(first) = target.first_unstored else { return false };
+            !self.has_stored || target.last - first > MAX_UNSTORED_EVENTS
         };
-        self.targets.values().any(is_far)
+        self.targets.values().any(may_forget_ids)
     }
 
     /// Records that the stage's position was stored.
     pub(super) fn stored(&mut self) {
+        // A store before the first delivery doesn't count, because the resent events are still to come.
         self.has_stored |= self.targets.values().any(|target| target.first_unstored.is_some());
         for target in self.targets.values_mut() {
             target.first_unstored = None;

@@ -11,6 +11,9 @@ use disruptor_engine::{BoxError, Event, Outcome, Sequence, Stopper};
 
 use super::view::View;
 
+/// Stands for the last event while there is none yet. It is below every sequence.
+pub(super) const NO_EVENT: Sequence = -1;
+
 /// A stage that handles events in batches.
 pub(crate) trait Handler: Send {
     /// Returns the maximum number of events in a batch.

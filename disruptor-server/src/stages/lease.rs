@@ -37,6 +37,7 @@ impl Lease {
         let Some(pipeline) = &self.pipeline else { return Ok(()) };
         let Some(cluster) = self.neighbours.relay.get() else { return Ok(()) };
         if self.until.is_none_or(|until| Instant::now() >= until) {
+            // The cluster returns `None` for a pipeline that Raft doesn't replicate.
             let until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
             self.until = Some(until.unwrap_or_else(|| Instant::now() + RECHECK_INTERVAL));
         }

@@ -155,8 +155,8 @@ pub(crate) fn check(
         let mut check = Check::new(environment, name);
         check.secrets(&kind.secrets());
         kind.check(&mut check);
-        let place = format!("/stages/{name}/{}", kind.name());
-        problems.extend(check.problems.into_iter().map(|problem| problem.within(&place)));
+        let stage_pointer = format!("/stages/{name}/{}", kind.name());
+        problems.extend(check.problems.into_iter().map(|problem| problem.within(&stage_pointer)));
         if let Some(compiled) = check.pure {
             pure.insert(name.clone(), compiled);
         }
@@ -193,26 +193,26 @@ pub(crate) fn check_scope(
     covers: &dyn Fn(&str) -> bool,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut forbid = |place: String, text: String| {
+    let mut forbid = |pointer: String, text: String| {
         let help = "ask the holder of an admin token without `pipelines` to add it";
-        problems.push(Problem::new(text).at(place).help(help).code(disruptor_api::Code::Forbidden));
+        problems.push(Problem::new(text).at(pointer).help(help).code(disruptor_api::Code::Forbidden));
     };
     for (name, stage) in &definition.stages {
         if existing.is_some_and(|it| it.stages.get(name) == Some(stage)) {
             continue;
         }
         let kind = kind(stage);
-        let place = format!("{}/{}", pointer("stages", name), kind.name());
+        let stage_pointer = format!("{}/{}", pointer("stages", name), kind.name());
         if kind.uses_host() {
             let text = format!(
                 "a scoped token can't add or change this `{}` stage, because it uses shared resources",
                 kind.name()
             );
-            forbid(place.clone(), text);
+            forbid(stage_pointer.clone(), text);
         }
         for (pointer, target) in kind.targets().into_iter().filter(|(_, target)| !covers(target)) {
             let text = format!("the token doesn't cover the target pipeline `{}`", target.escape_debug());
-            forbid(format!("{place}{pointer}"), text);
+            forbid(format!("{stage_pointer}{pointer}"), text);
         }
     }
     for (name, input) in &definition.inputs {
@@ -236,17 +236,18 @@ pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::
     let old = disruptor_api::with_secrets(original)?;
     for (name, stage) in &edited.stages {
         let kind = kind(stage);
-        let place = format!("{}/{}", pointer("stages", name), kind.name());
-        let url = format!("{place}/url");
+        let stage_pointer = format!("{}/{}", pointer("stages", name), kind.name());
+        let url = format!("{stage_pointer}/url");
         if new.pointer(&url) != old.pointer(&url) {
             continue;
         }
-        for (secret, _) in kind.secrets().iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
-            let secret = format!("{place}{secret}");
+        for (relative, _) in kind.secrets().iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
+            let secret_pointer = format!("{stage_pointer}{relative}");
             // A rotation moves a webhook's masked secret to `previous_secret`.
-            let rotated = || old.pointer(&format!("{}/secret", secret.strip_suffix("/previous_secret")?));
-            if let Some(masked) = new.pointer_mut(&secret)
-                && let Some(stored) = old.pointer(&secret).or_else(rotated)
+            let rotated =
+                || old.pointer(&format!("{}/secret", secret_pointer.strip_suffix("/previous_secret")?));
+            if let Some(masked) = new.pointer_mut(&secret_pointer)
+                && let Some(stored) = old.pointer(&secret_pointer).or_else(rotated)
             {
                 masked.clone_from(stored);
             }

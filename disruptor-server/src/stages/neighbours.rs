@@ -121,32 +121,36 @@ pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)
         .iter()
         .map(|definition| (definition.name.as_str(), targets(definition).into_keys().collect()))
         .collect();
+    let hides_names = false;
     let mut problems = Vec::new();
     for (index, definition) in definitions.iter().enumerate() {
-        if let Err(problem) = check(definition, false, |name| all.get(name)) {
+        if let Err(problem) = check(definition, hides_names, |name| all.get(name)) {
             problems.push((index, problem));
         }
     }
     problems
 }
 
+/// Fails if events could return to a definition's pipeline. `targets_of` returns the pipelines to which
+/// another pipeline publishes.
 fn check<'a>(
     definition: &Definition,
     hides_names: bool,
     targets_of: impl Fn(&str) -> Option<&'a BTreeSet<String>>,
 ) -> Result<(), Problem> {
-    for (target, place) in targets(definition) {
+    for (target, pointer) in targets(definition) {
         let Some(path) = find_path(&target, &definition.name, &targets_of) else { continue };
         let mut path: Vec<_> =
             [&definition.name].into_iter().chain(&path).map(|name| format!("`{name}`")).collect();
         if hides_names && path.len() > 3 {
+            // Show only the names that the definition itself has: `own -> target -> … -> own`.
             path.drain(3..path.len() - 1);
             path[2] = "…".to_owned();
         }
         let text = format!("the pipelines would form a cycle: {}", path.join(" -> "));
         let help = "change or remove one of these routes, so that no event can return to a pipeline that it \
                     has left";
-        return Err(Problem::new(text).at(place).help(help));
+        return Err(Problem::new(text).at(pointer).help(help));
     }
     Ok(())
 }

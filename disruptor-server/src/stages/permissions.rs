@@ -106,8 +106,9 @@ pub(crate) fn is_below_any<'a>(
     let existing = ancestors.find_map(|part| part.canonicalize().ok());
     let is_below = |allowed: &PathBuf| {
         let real = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
-        let is_real = existing.as_ref().is_some_and(|it| it.starts_with(&real) || real.starts_with(it));
-        path.starts_with(allowed) && is_real
+        // If the allowed directory doesn't exist yet, the existing ancestor lies above it.
+        let stays_inside = existing.as_ref().is_some_and(|it| it.starts_with(&real) || real.starts_with(it));
+        path.starts_with(allowed) && stays_inside
     };
     is_plain && directories.iter().any(is_below)
 }

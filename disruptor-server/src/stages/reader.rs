@@ -104,6 +104,7 @@ impl Reader {
     /// Returns the sequence of the next event.
     #[must_use]
     pub fn next_sequence(&self) -> Sequence {
+        // The consumer is already past an undecided event.
         self.consumer.next_sequence() - Sequence::from(self.is_undecided)
     }
 
@@ -171,8 +172,13 @@ impl Reader {
     /// Frees the reader's buffers. With `repeats`, the reader then receives its last event again.
     pub(crate) fn release_memory(&mut self, repeats: bool) {
         self.view.free_result();
-        let repeats = repeats | std::mem::take(&mut self.is_undecided);
-        if repeats { self.consumer.release_and_repeat() } else { self.consumer.release_memory() }
+        // An undecided event hasn't been returned yet, so it must be read again in any case.
+        let was_undecided = std::mem::take(&mut self.is_undecided);
+        if repeats || was_undecided {
+            self.consumer.release_and_repeat()
+        } else {
+            self.consumer.release_memory()
+        }
     }
 
     /// Moves to the next event that passes.
@@ -206,6 +212,8 @@ impl Reader {
         }
     }
 
+    /// Counts an event, and returns whether the reader must yield. The next call then begins a new time
+    /// slice.
     fn is_slice_over(&mut self) -> bool {
         let Slice { began, events } =
             self.slice.get_or_insert_with(|| Slice { began: Instant::now(), events: 0 });

@@ -8,12 +8,16 @@ use disruptor_engine::{Event, Sequence};
 
 use super::ahead::Ahead;
 use super::deliveries::Deliveries;
-use super::handler::{Failure, Handler, Recipe, Taken};
+use super::handler::{Failure, Handler, NO_EVENT, Recipe, Taken};
 use super::view::{Passage, PureStage, View};
 use super::{Check, Context, Kind, MAX_BATCH_BYTES, pointer};
 
 /// The maximum number of events in a batch.
 const MAX_BATCH_EVENTS: usize = 1_024;
+
+/// The values of `is_map`. `when` only decides about an event, while `by` computes a value.
+const AS_FILTER: bool = false;
+const AS_MAP: bool = true;
 
 /// Chooses the pipeline for each event.
 #[derive(Clone, Debug)]
@@ -32,10 +36,10 @@ impl<'a> Kind<'a> for &'a RouteStage {
 
     fn check(&self, check: &mut Check<'_>) {
         if let Some(when) = &self.when {
-            check.filter("/when", when, false);
+            check.filter("/when", when, AS_FILTER);
         }
         if let Some(by) = &self.by {
-            check.filter("/by", by, true);
+            check.filter("/by", by, AS_MAP);
         }
         if self.by.is_some() && self.cases.is_empty() {
             let help = "add the pipeline for each value, as in `cases: {eu: orders-eu}`";
@@ -52,7 +56,7 @@ impl<'a> Kind<'a> for &'a RouteStage {
             let compiled = PureStage::compile(context.name, text.as_ref()?, is_map);
             Some(View::new(vec![compiled.expect("the filter was checked")]))
         };
-        let views = [view(&self.when, false), view(&self.by, true)].map(Option::unwrap_or_default);
+        let views = [view(&self.when, AS_FILTER), view(&self.by, AS_MAP)].map(Option::unwrap_or_default);
         let router = Router { views, cases: self.cases.clone(), otherwise: self.to.clone() };
         let neighbours = Arc::clone(&context.environment.neighbours);
         let source = context.source();
@@ -61,7 +65,7 @@ impl<'a> Kind<'a> for &'a RouteStage {
         Recipe::new(move || {
             let ahead = Ahead::load(stream.clone(), &name)?;
             let deliveries = Deliveries::new(Arc::clone(&neighbours), source.clone());
-            Ok(Route { router: router.clone(), deliveries, ahead, taken: -1, finished: -1 })
+            Ok(Route { router: router.clone(), deliveries, ahead, taken: NO_EVENT, finished: NO_EVENT })
         })
     }
 
@@ -86,7 +90,7 @@ enum Unrouted {
     Failed(String),
 }
 
-/// Returns whether a filter of a router has passed the event.
+/// Returns whether a filter of a router has passed the event. `key` names the filter in an error.
 fn passes(key: &str, view: &mut View, event: &Event<'_>) -> Result<bool, Unrouted> {
     match view.pass(event) {
         Passage::Passed => Ok(true),
@@ -99,6 +103,7 @@ fn passes(key: &str, view: &mut View, event: &Event<'_>) -> Result<bool, Unroute
 }
 
 impl Router {
+    /// Returns the pipeline for an event: the case that `by` selects, or else the default.
     fn choose(&mut self, event: &Event<'_>) -> Result<&str, Unrouted> {
         let [when, by] = &mut self.views;
         if !passes("when", when, event)? {
@@ -146,6 +151,7 @@ impl Handler for Route {
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         match self.router.choose(event) {
+            // Skip an event that an earlier attempt has delivered, in this run or before a restart.
             Ok(target) if self.deliveries.has_delivered(target, event.sequence) => {}
             Ok(target) if self.ahead.has(target, || self.deliveries.id_of(event)) => {}
             Ok(target) => self.deliveries.add(target, event),
@@ -161,6 +167,7 @@ impl Handler for Route {
         let sent = self.deliveries.send();
         match sent {
             Ok(()) => self.finished = self.taken,
+            // Some targets may have got their events, and must not get them again after a restart.
             Err(_) => self.ahead.add(self.deliveries.ahead(), self.taken),
         }
         sent
@@ -172,6 +179,6 @@ impl Handler for Route {
 
     fn stored(&mut self) {
         self.deliveries.stored();
-        self.ahead.pass(self.finished);
+        self.ahead.forget_up_to(self.finished);
     }
 }

@@ -32,6 +32,8 @@ enum Host {
 }
 
 impl Target {
+    /// Parses an entry of `allow.targets`: a network, an address or a name, which may begin with `*.`. A
+    /// scheme implies its port, unless the entry has a port or is a network.
     fn read(text: &str) -> Option<Self> {
         let rest = text.trim();
         let (rest, scheme_port) = match rest.split_once("://") {

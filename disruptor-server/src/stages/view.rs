@@ -47,6 +47,8 @@ impl PureStage {
         Ok(Self { name: name.to_owned(), program: Arc::new(program), is_map })
     }
 
+    /// Returns what a filter can read of an event besides its data. It stays empty if the filter reads none
+    /// of it.
     fn metadata<'e>(&self, event: &'e Event<'_>) -> Metadata<'e> {
         let mut metadata = Metadata::default();
         if self.program.uses_metadata() {
@@ -188,7 +190,8 @@ impl View {
                 self.free_large_result();
             }
             self.memory.resize(0);
-            if !matches!(passage, Passage::TooLarge(..)) || grant >= self.max_grant() {
+            let may_fit_larger_grant = matches!(passage, Passage::TooLarge(..)) && grant < self.max_grant();
+            if !may_fit_larger_grant {
                 return Some(passage);
             }
             grant = self.allowance.granted_bytes * GRANT_FACTOR;
@@ -198,8 +201,9 @@ impl View {
     /// Returns the filter's memory limit. If a large event raises that limit above half of the server's
     /// budget, returns half of the budget instead.
     fn max_grant(&self) -> usize {
-        let share = self.memory.account().share(Use::Filters).saturating_mul(2);
-        self.allowance.max_memory_bytes().min(share.max(Allowance::new(USUAL_EVENT_BYTES).max_memory_bytes()))
+        let half_of_budget = self.memory.account().share(Use::Filters).saturating_mul(2);
+        let usual_limit = Allowance::new(USUAL_EVENT_BYTES).max_memory_bytes();
+        self.allowance.max_memory_bytes().min(half_of_budget.max(usual_limit))
     }
 
     /// Blocks until the memory that [`try_pass`](Self::try_pass) wanted is reserved. Returns false if the
@@ -253,6 +257,7 @@ impl View {
         }
     }
 
+    /// Runs an event through all stages once, within the memory that is granted now.
     fn apply(&mut self, event: &Event<'_>) -> Passage {
         // Each filter or map parses the JSON text that the previous map produced. The stages' own threads do
         // the same, so the results are identical.

@@ -91,6 +91,7 @@ impl Content {
                 tail: sample(length.saturating_sub(SAMPLE_BYTES))?,
             });
         }
+        // An archive can only be read from its start. The window keeps the last bytes that were read.
         let mut reader = self.reader(0)?.take(max_bytes);
         let mut window = Vec::new();
         let mut length = reader.by_ref().take(SAMPLE_BYTES).read_to_end(&mut window)? as u64;

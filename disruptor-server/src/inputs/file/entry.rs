@@ -127,7 +127,7 @@ impl Entry {
         }
     }
 
-    /// Fails with [`ErrorKind::NotFound`] if the file was renamed since the scan.
+    /// Opens the file. Fails with [`ErrorKind::NotFound`] if the file was renamed since the scan.
     pub(super) fn open(&self) -> io::Result<Content> {
         if let Role::Held { file, .. } = &self.role {
             return Content::new(Arc::clone(file));
@@ -151,6 +151,8 @@ impl Entry {
         Ok(self.cache.start.get_or_init(|| start))
     }
 
+    /// Returns the fingerprint of the whole content, which is computed once for each version. An archive's
+    /// damage is cached too, but not an error of the OS or a lack of memory, which may be temporary.
     pub(super) fn fingerprint(&self) -> io::Result<Fingerprint> {
         if self.cache.fingerprint.get().is_none() {
             let content = self.open()?;
@@ -169,6 +171,7 @@ impl Entry {
     pub(super) fn starts_with(&self, fingerprint: &Fingerprint) -> io::Result<bool> {
         let content = self.open()?;
         match self.cache.fingerprint.get() {
+            // An archive that isn't longer must be equal, which saves decompressing it again.
             Some(Ok(own)) if content.is_compressed && own.length <= fingerprint.length => {
                 Ok(own == fingerprint)
             }

@@ -119,15 +119,17 @@ impl Known {
         if differs(self.first_line, 1) || differs(self.first_two_lines, 2) { Some(false) } else { None }
     }
 
-    /// Whether `entry`, which begins with `start`, may be a short copy. In doubt, the same inode means that the
-    /// file was truncated. It proves no more, because disks get cloned.
+    /// Whether `entry`, which begins with `start`, may be a short copy of this content. If `start` is too
+    /// short to tell, the inode decides: the same inode suggests a truncated file, and not a copy. The inode
+    /// counts only in that case, because a cloned disk has the same inodes.
     pub(super) fn may_begin_with(&self, start: &[u8], entry: &Entry) -> bool {
         self.has_head(start).unwrap_or(!self.id.is_same(&entry.id))
     }
 
     /// Whether another server may have read the file, and may still have it.
     pub(super) fn is_inheritable(&self) -> bool {
-        !self.is_left_out && (!self.is_gone || self.is_elsewhere && !self.is_replaced)
+        let is_gone_only_here = self.is_elsewhere && !self.is_replaced;
+        !self.is_left_out && (!self.is_gone || is_gone_only_here)
     }
 
     /// Returns the number of bytes that don't have to be read again.
@@ -140,6 +142,7 @@ impl Known {
         self.fingerprint.map_or(self.consumed().max(self.head_bytes() as u64), |it| it.length)
     }
 
+    /// Whether nothing is left to read, because the file is skipped or was read to its end without an error.
     pub(super) fn is_read(&self) -> bool {
         self.is_left_out || !self.is_invalid && self.consumed() >= self.length()
     }
@@ -151,6 +154,7 @@ impl Known {
         }
         match &self.fingerprint {
             Some(fingerprint) => entry.starts_with(fingerprint),
+            // The first release stored no fingerprint, so only the sizes can be compared.
             None => Ok(entry.version.size == self.size || entry.fingerprint()?.length >= self.length()),
         }
     }
@@ -176,6 +180,7 @@ impl Known {
 
     /// Records where the file is.
     pub(super) fn found_as(&mut self, entry: &Entry) {
+        // The file stays replaced only if it was found through an open handle, under its former name.
         self.is_replaced &= self.name == entry.name && entry.is_held();
         self.name.clone_from(&entry.name);
         self.id = entry.id;
@@ -228,7 +233,8 @@ impl AllKnown {
     pub(super) fn migrate(&mut self) {
         for known in self.files.iter_mut().filter(|known| known.origin.is_empty()) {
             known.origin.clone_from(&known.name);
-            if known.offset == 0 && known.size > 0 && !known.is_invalid {
+            let was_read_without_offset = known.offset == 0 && known.size > 0 && !known.is_invalid;
+            if was_read_without_offset {
                 known.replay = known.size;
                 known.events = known.published;
             }
@@ -245,8 +251,8 @@ impl AllKnown {
         self.files.iter().map(|known| known.origin.as_str()).collect()
     }
 
-    /// Gives an unread file the schema of the previous file with the same name. A program may not write the
-    /// header again after its log is rotated. Returns whether a schema was found.
+    /// Moves the schema of the previous file with the same name to an unread file. A program may not write
+    /// the header again after its log is rotated. Returns whether a schema was found.
     pub(super) fn inherit(&mut self, number: u64) -> bool {
         let is_unread = |it: &&mut Known| it.published == 0 && it.consumed() == 0 && it.inherited.is_none();
         let Some(name) = self.get(number).filter(is_unread).map(|it| without_suffix(&it.origin).to_owned())
@@ -283,15 +289,17 @@ impl AllKnown {
         self.files.len() - 1
     }
 
-    /// Forgets the oldest of the files that no longer exist.
+    /// Forgets the oldest of the files that no longer exist, until [`MAX_GONE_FILES`] of them are left.
     pub(super) fn forget(&mut self) {
         self.families = None;
         let gone = self.files.iter().filter(|known| known.is_gone).count();
         let mut surplus = gone.saturating_sub(MAX_GONE_FILES);
         self.files.retain(|known| {
-            let is_kept = !known.is_gone || surplus == 0;
-            surplus -= usize::from(!is_kept);
-            is_kept
+            let is_forgotten = known.is_gone && surplus > 0;
+            if is_forgotten {
+                surplus -= 1;
+            }
+            !is_forgotten
         });
     }
 }

@@ -131,8 +131,9 @@ impl Selector {
         let mut listing = Listing::default();
         let rotated = |directory: &Path, name: &str| {
             let mut here = archives.iter().filter(|archive| archive.directory == directory).peekable();
-            // Determining the naming may read the disk.
-            let naming = if here.peek().is_some() { self.own_naming(name, origins)? } else { return None };
+            // Determining the naming may read the disk, so first make sure that this directory is an archive.
+            here.peek()?;
+            let naming = self.own_naming(name, origins)?;
             here.find(|archive| archive.naming == naming)
                 .map(|archive| Role::Rotated { since: archive.since })
         };
@@ -237,6 +238,8 @@ impl Selector {
         directory.ancestors().take(2).take_while(|it| *it != self.directory).any(has_live_file)
     }
 
+    /// Adds the files of a directory to a listing, as entries or as unreadable files. `role` returns the role
+    /// of a file name, or `None` if the file doesn't belong to the input.
     fn add(
         &self,
         directory: &Path,
@@ -250,6 +253,7 @@ impl Selector {
             let mut refuse = |reason: &str, is_file| {
                 into.unreadable.push(Unreadable { path: path.clone(), reason: reason.to_owned(), is_file });
             };
+            // A link may lead out of its directory. For a broken link, `fs::metadata` decides below.
             let is_allowed = match file.file_type() {
                 Ok(kind) if !kind.is_symlink() => is_allowed,
                 _ => path.canonicalize().map_or(true, |real| self.sources.may_read_real(&real)),
@@ -284,6 +288,8 @@ pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<N
         matches!(stamp.as_bytes(), [_, b'0'..=b'9', ..])
             && stamp.bytes().all(|byte| byte.is_ascii_digit() || b"-._:T".contains(&byte))
     };
+    // Try each number or date that begins at a separator, and ends at a dot or at the end of the name. The
+    // name is a rotated one if it is an original name without that stamp.
     let ends = || name.match_indices('.').map(|(at, _)| at).chain([name.len()]);
     let stamps = name.match_indices(['-', '.', '_']).flat_map(|(at, _)| ends().map(move |end| at..end));
     let mut stamps = stamps.filter(|range| name.get(range.clone()).is_some_and(is_stamp));

@@ -52,7 +52,9 @@ pub(super) struct Scan {
 }
 
 impl Scanner {
-    /// `held` has the open files. Returns `None` if files were renamed or truncated during the scan.
+    /// Finds the input's files, and matches them to those that were known `before`. `held` has the open
+    /// files. The scan is repeated if it finds a new archive or a moved file. Returns `None` if files were
+    /// renamed or truncated meanwhile.
     pub(super) fn scan(
         &mut self,
         before: &AllKnown,
@@ -86,6 +88,7 @@ impl Scanner {
         Ok(Some(scan))
     }
 
+    /// Lists and matches the files once. Returns `None` if they have changed too much in the meantime.
     fn scan_once(
         &mut self,
         mut known: AllKnown,
@@ -101,9 +104,8 @@ impl Scanner {
         let Ok(mut matches) = match_files(&mut known, &mut entries, rules) else { return Ok(None) };
         if matches.has_changed {
             let now = rules.selector.list(&known.archives, &known.origins())?.entries;
-            if was_truncated(&mut known, &entries, &matches, &now)
-                || self.retries < MAX_RETRIES && names(&now) != listed
-            {
+            let must_list_again = || self.retries < MAX_RETRIES && names(&now) != listed;
+            if was_truncated(&mut known, &entries, &matches, &now) || must_list_again() {
                 self.retries += 1;
                 return Ok(None);
             }
@@ -112,7 +114,8 @@ impl Scanner {
         for (index, error) in matches.errors.drain(..) {
             let entry = &entries[index];
             let is_new = self.seen.get(&entry.id).is_some_and(|seen| seen.since.elapsed() < SETTLE_TIME);
-            if !(rules.waits && is_new && entry.cache.is_damaged()) {
+            let may_be_unfinished_archive = rules.waits && is_new && entry.cache.is_damaged();
+            if !may_be_unfinished_archive {
                 unreadable.push(Unreadable {
                     path: entry.path.clone(),
                     reason: error.to_string(),
@@ -141,7 +144,8 @@ impl Scanner {
         self.seen = all;
     }
 
-    /// Adds the archives to which files of the input were rotated. Returns whether there are any.
+    /// Searches for further archives to which files of the input were rotated, and adds them to `before`.
+    /// Returns whether it has added any.
     fn find_archives(&mut self, before: &mut AllKnown, scan: &Scan, selector: &Selector) -> bool {
         let listed = scan.entries.iter().zip(&scan.matches.numbers).filter(|(entry, _)| !entry.is_held());
         let listed: HashMap<_, _> = listed.filter_map(|(entry, number)| Some(((*number)?, entry))).collect();
@@ -202,7 +206,7 @@ fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, now
     taken.chain(matches.evidence.iter().copied()).any(|(index, fingerprint)| {
         let entry = &entries[index];
         versions.get(&entry.id).is_some_and(|version| *version != entry.version)
-            && entry.open().and_then(|it| it.starts_with(&fingerprint)).is_ok_and(|has_it| !has_it)
+            && entry.open().and_then(|it| it.starts_with(&fingerprint)).is_ok_and(|is_intact| !is_intact)
     })
 }
 

@@ -55,6 +55,7 @@ impl Tail {
             reading.decoder = Decoder::resume(options, known.lines);
             reading.checksum = checksum;
         } else if known.consumed() > 0 {
+            // The decoder can't resume at an offset, so decode the consumed bytes again without publishing.
             let mut reader = content.reader(0).map_err(unreadable(entry))?.take(known.consumed());
             while let Some(chunk) = read_chunk(&mut reader).map_err(unreadable(entry))? {
                 reading.decoder.push(chunk);
@@ -118,10 +119,12 @@ impl Tail {
             known.lines = lines;
             known.replay = 0;
         } else if decoder.is_settled() {
+            // This format has no checkpoints, so a restart decodes these bytes again.
             known.offset = 0;
             known.lines = 0;
             known.replay = self.offset;
         } else {
+            // A part of an event is buffered, so the earlier position stays.
             return Ok(());
         }
         known.events = *events;

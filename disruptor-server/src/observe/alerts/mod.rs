@@ -83,6 +83,8 @@ struct Losses {
 }
 
 impl Losses {
+    /// Takes a new value of the counter. The recent losses add up until none has occurred for
+    /// [`LOSS_WINDOW`].
     fn update(self, total: u64, now: Instant) -> Self {
         // A counter that decreases has been reset.
         let added = total.checked_sub(self.total).unwrap_or(total);
@@ -95,7 +97,7 @@ impl Losses {
 impl Alerts {
     /// Processes a new observation, and returns the alerts, most severe first.
     pub(super) fn update(&mut self, observed: &Observed, instant: Instant, now: SystemTime) -> Vec<Alert> {
-        // Whatever this observation lacks is forgotten.
+        // Both maps are filled anew, which drops the stages, groups and inputs that no longer exist.
         let mut trackers = std::mem::take(&mut self.trackers);
         let losses = std::mem::take(&mut self.losses);
         for sample in &observed.samples {
@@ -143,7 +145,8 @@ impl Alerts {
         }
     }
 
-    /// Gives a reading to the tracker of each group and running stage, which it takes from `earlier`.
+    /// Gives a reading to the tracker of each group and running stage. Existing trackers move from `earlier`
+    /// to `self`.
     fn track(&mut self, sample: &Sample, earlier: &mut HashMap<Subject, Tracker>, now: Instant) {
         let status = &sample.status;
         let mut record = |name: &str, reading: Reading| {
@@ -236,6 +239,7 @@ impl Alerts {
         found
     }
 
+    /// Returns when a finding's condition began: as its rule says, or else when it was first seen.
     fn since(&self, finding: &Finding, now: SystemTime) -> SystemTime {
         finding.since.or_else(|| self.first_seen.get(&finding.identity()).copied()).unwrap_or(now)
     }

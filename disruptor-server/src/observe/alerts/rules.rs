@@ -182,6 +182,7 @@ pub(super) fn servers(down: &[(String, SystemTime)]) -> Option<Finding> {
     Some(Finding::new(Warning, AlertKind::ServerDown, text, help).with_since(Some(since)))
 }
 
+/// Reports the most severe problem of an input. `skipped` counts what the input has skipped recently.
 pub(super) fn input(input: &InputStatus, skipped: u64) -> Option<Finding> {
     let reason = input.last_error.as_deref().unwrap_or("its source can't be read");
     let found = |level, what: String, help: &str| {

@@ -34,6 +34,7 @@ pub(super) fn judge(
     found
 }
 
+/// Reports a channel of the service `name` that has halted, is full, or has been stalled for too long.
 fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: SystemTime) -> Option<Finding> {
     let ServiceChannel { target, backlog, stalled, .. } = channel;
     let problem = channel.problem.as_ref()?;
@@ -54,10 +55,10 @@ fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: Sys
     } else {
         return None;
     };
-    Some(finding.with_since(before(now, *stalled)).with_events(*backlog).with_key(target))
+    Some(finding.with_since(seconds_before(now, *stalled)).with_events(*backlog).with_key(target))
 }
 
-fn before(now: SystemTime, seconds: f64) -> Option<SystemTime> {
+fn seconds_before(now: SystemTime, seconds: f64) -> Option<SystemTime> {
     now.checked_sub(Duration::try_from_secs_f64(seconds).ok()?)
 }
 
@@ -71,7 +72,7 @@ fn stuck_effect(name: &str, effect: &ServiceEffect, is_critical: bool, now: Syst
     );
     let mut finding = Finding::new(level, AlertKind::Stuck, text, help).in_stage(stage);
     finding.alert.event = u64::try_from(*next).ok();
-    finding.with_since(before(now, *stalled))
+    finding.with_since(seconds_before(now, *stalled))
 }
 
 fn warning(ServiceWarning { stage, reason, count, .. }: &ServiceWarning) -> Finding {

@@ -24,7 +24,7 @@ impl Stage<'_> {
     /// Returns the worst problem of the stage.
     pub(super) fn judge(&self, limits: &AlertLimits, now: SystemTime) -> Option<Finding> {
         let worst = self.tracker.violations(limits).first().map(|worst| self.describe(worst, now));
-        Some(worst.or_else(|| self.embedded())?.in_stage(&self.status.name))
+        worst.or_else(|| self.embedded()).map(|finding| finding.in_stage(&self.status.name))
     }
 
     fn describe(&self, violation: &Violation, now: SystemTime) -> Finding {
@@ -47,7 +47,7 @@ impl Stage<'_> {
             }
             AlertReason::Stalled if self.status.last_error.is_some() => found(
                 AlertKind::NoProgress,
-                format!("{name} can't get past event {event}{}", self.error()),
+                format!("{name} can't get past event {event}{}", self.error_suffix()),
                 format!("{} The stage retries, and no event is lost.", self.fix_hint()),
             ),
             AlertReason::Stalled => found(
@@ -63,12 +63,14 @@ impl Stage<'_> {
             // The remaining reasons are too many restarts and too many errors.
             _ => found(
                 AlertKind::Failing,
-                format!("{name} keeps failing{}", self.error()),
+                format!("{name} keeps failing{}", self.error_suffix()),
                 format!("{} Events that keep failing may become dead letters.", self.fix_hint()),
             ),
         };
-        finding.alert.event = violation.duration.map(|_| event);
-        finding.since = violation.duration.and_then(|duration| now.checked_sub(duration));
+        if let Some(duration) = violation.duration {
+            finding.alert.event = Some(event);
+            finding.since = now.checked_sub(duration);
+        }
         finding
     }
 
@@ -113,7 +115,7 @@ impl Stage<'_> {
             }
             _ if dead > 0 => {
                 let events = if dead == 1 { "an event".to_owned() } else { format!("{dead} events") };
-                let text = format!("{name} dead-lettered {events}{}", self.error());
+                let text = format!("{name} dead-lettered {events}{}", self.error_suffix());
                 warning(AlertKind::DeadLetters, text, &self.fix_hint()).with_events(dead)
             }
             _ => return None,
@@ -124,7 +126,8 @@ impl Stage<'_> {
         self.details.supervised.as_ref()?.halted.as_deref()
     }
 
-    fn error(&self) -> String {
+    /// Returns the stage's last error as `: ERROR`, to end an alert's text, or an empty string.
+    fn error_suffix(&self) -> String {
         self.status.last_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default()
     }
 

@@ -68,6 +68,8 @@ struct Counters {
 }
 
 impl Track {
+    /// Adds a point to the hourly series. Whenever a step of the daily series is complete, its points are
+    /// merged into one point of that series.
     fn put(&mut self, step: u64, point: Option<Point>) {
         self.hour.put(step, point, HOUR_POINTS);
         let merged = step / MERGED_POINTS;
@@ -77,9 +79,10 @@ impl Track {
         }
     }
 
-    /// Adds a point for what has changed since the last sample. A track without one counts from zero, unless
-    /// `is_first` makes this sample its baseline.
-    fn look(&mut self, step: u64, seconds: f64, now: Counters, point: Point, is_first: bool) {
+    /// Adds `point`, with the rate and the failures by which the counters have grown in the `seconds` since
+    /// the last sample. Without an earlier sample, they count from zero, unless `is_first` makes `now` the
+    /// baseline.
+    fn record(&mut self, step: u64, seconds: f64, now: Counters, point: Point, is_first: bool) {
         let last = match self.last.replace(now) {
             None if !is_first => Some(Counters::default()),
             last => last,
@@ -113,7 +116,8 @@ impl History {
         // The first interval after a start is shorter than a step, but its point stands for a whole step.
         let step = Self::step(now);
         let seconds = elapsed.as_secs_f64().max(STEP_SECONDS as f64);
-        let is_first = !std::mem::replace(&mut self.has_looked, true);
+        let is_first = !self.has_looked;
+        self.has_looked = true;
         self.now = step;
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
         self.pipelines.retain(|name, _| names.contains(name));
@@ -122,7 +126,7 @@ impl History {
             // source may have run for a long time already, so its first sample only sets the baseline.
             let is_first = is_first || !status.source.is_served();
             let tracks = self.pipelines.entry(status.name.clone()).or_default();
-            tracks.published.look(
+            tracks.published.record(
                 step,
                 seconds,
                 Counters { events: status.events, failures: 0 },
@@ -135,9 +139,10 @@ impl History {
             for (name, group) in groups {
                 let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
                 // A group's counts survive restarts and failovers, so its first sample is only a baseline.
+                let is_first = true;
                 let track = tracks.stages.entry(name).or_default();
                 let counters = Counters { events: group.acknowledged, failures: group.dead };
-                track.look(step, seconds, counters, point, true);
+                track.record(step, seconds, counters, point, is_first);
             }
             for (stage, details) in sample.stages() {
                 let track = tracks.stages.entry(stage.name.clone()).or_default();
@@ -149,7 +154,7 @@ impl History {
                     point.p99 = rounded(p99.as_secs_f64());
                 }
                 let counters = Counters { events: stage.position, failures: stage.failed };
-                track.look(step, seconds, counters, point, is_first);
+                track.record(step, seconds, counters, point, is_first);
             }
         }
     }

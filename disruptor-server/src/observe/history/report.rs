@@ -20,6 +20,8 @@ struct Frame {
 }
 
 impl Frame {
+    /// Returns a frame that ends at the last sample, and merges steps so that it has at most `points` of
+    /// them.
     fn new(history: &History, span: Span, points: Option<u64>) -> Self {
         let (all, end) = match span {
             Span::Day => (DAY_POINTS, history.now / MERGED_POINTS),
@@ -31,8 +33,10 @@ impl Frame {
         Self { span, first: (end + 1).saturating_sub(merged * count), merged, count }
     }
 
+    /// Returns the length of one step of the response, in seconds.
     fn step(&self) -> u64 {
-        self.merged * if self.span == Span::Day { MERGED_POINTS * STEP_SECONDS } else { STEP_SECONDS }
+        let seconds = if self.span == Span::Day { MERGED_POINTS * STEP_SECONDS } else { STEP_SECONDS };
+        self.merged * seconds
     }
 
     fn start(&self) -> String {

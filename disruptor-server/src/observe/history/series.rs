@@ -107,6 +107,7 @@ impl Series {
         }
     }
 
+    /// Removes the last `count` points, without changing the number of the last step.
     fn cut_end(&mut self, mut count: u64) {
         while count > 0
             && let Some(last) = self.runs.back_mut()
@@ -121,7 +122,7 @@ impl Series {
         }
     }
 
-    /// Returns the points of these steps.
+    /// Returns the points of these steps, with `None` for each step outside the series.
     pub(super) fn window(&self, steps: RangeInclusive<u64>) -> impl Iterator<Item = Option<Point>> {
         let begin = self.end + 1 - self.length;
         let first = *steps.start();
@@ -132,7 +133,8 @@ impl Series {
         repeat_n(None, before as usize).chain(known).chain(std::iter::repeat(None)).take(count as usize)
     }
 
-    /// Rebuilds a series from what [`runs`](Self::runs) returned.
+    /// Rebuilds a series from what [`runs`](Self::runs) returned. Runs that exceed `most` points in total, or
+    /// begin before the first step, are damaged, and give an empty series.
     pub(super) fn restore(end: u64, runs: impl Iterator<Item = Run>, most: u64) -> Self {
         let mut series = Self::default();
         for run in runs {

@@ -66,6 +66,8 @@ impl Observer {
         self.scrape(None, is_wanted)
     }
 
+    /// Returns the metrics of the sources whose names pass `is_wanted`. With `http`, the server's own metrics
+    /// and alerts are included.
     fn scrape(&self, http: Option<HttpMetrics>, is_wanted: &dyn Fn(&str) -> bool) -> String {
         let mut replicas = Vec::new();
         if let Some(cluster) = &self.cluster {
@@ -76,7 +78,8 @@ impl Observer {
             }
         }
         let mut alerts = self.last_alerts(None);
-        alerts.retain(|alert| alert.pipeline.as_deref().map_or(http.is_some(), is_wanted));
+        let includes_server = http.is_some();
+        alerts.retain(|alert| alert.pipeline.as_deref().map_or(includes_server, is_wanted));
         let samples = self.samples(&self.outages(), is_wanted);
         let disk = lock(&self.disk).clone();
         let mut registry = Registry::with_prefix("disruptor");

@@ -90,7 +90,8 @@ impl CrashGuard {
         run()
     }
 
-    /// Fails if a verdict forbids the stage to run here. Otherwise, sets a marker if the place needs one.
+    /// Fails if the verdict on the stage's last crash forbids the event or activity at `place`. Otherwise,
+    /// sets a marker if the stage has crashed there, or if it is still working off its backlog after a crash.
     fn admit<'a>(
         &self,
         open: &'a Open,
@@ -100,7 +101,8 @@ impl CrashGuard {
         let suspect = self.suspect.get();
         // If the last crash happened outside an event, such as while saving a snapshot, apply the verdict
         // when the stage starts.
-        let is_due = suspect.is_some_and(|at| at < 0) && place.sequence == Activity::Start as Sequence;
+        let crashed_in_activity = suspect.is_some_and(|sequence| sequence < 0);
+        let is_due = crashed_in_activity && place.sequence == Activity::Start as Sequence;
         if is_due || suspect == Some(place.sequence) {
             let record = lock(&open.state).pending(self.id).cloned();
             if let Some(record) = &record
@@ -110,7 +112,8 @@ impl CrashGuard {
             }
             if record.is_some_and(|record| record.place == place) {
                 self.suspect.set(None);
-                return Ok(Some(open.mark(place, true, stopper)));
+                let is_suspect = true;
+                return Ok(Some(open.mark(place, is_suspect, stopper)));
             }
         }
         let count = self.marked_events.get();
@@ -121,7 +124,8 @@ impl CrashGuard {
             _ => is_in_backlog || count < MIN_MARKED_EVENTS,
         };
         self.marked_events.set(count.saturating_add(1));
-        if is_marked { Ok(Some(open.mark(place, false, stopper))) } else { Ok(None) }
+        let is_suspect = false;
+        if is_marked { Ok(Some(open.mark(place, is_suspect, stopper))) } else { Ok(None) }
     }
 
     /// Returns the reason why the stage must not retry the event or activity at which it last crashed.

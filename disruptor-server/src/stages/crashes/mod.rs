@@ -93,7 +93,9 @@ impl Crashes {
         }
         signals::install();
         let has_suspects = records.iter().any(|it| matches!(it.verdict, Verdict::Suspect | Verdict::Paused));
-        let open = Arc::new(Open::new(directory, log, crashes.max(has_suspects.into()), records));
+        // Suspects that haven't been retried count as one crash, so that the stages keep writing markers.
+        let crashes = crashes.max(u64::from(has_suspects));
+        let open = Arc::new(Open::new(directory, log, crashes, records));
         *lock(&self.0) = Some(Arc::clone(&open));
         CrashWatch(Some(open))
     }

@@ -127,6 +127,7 @@ impl Open {
         }
     }
 
+    /// Locks the state as soon as `must_wait` returns false, or the stage is told to stop.
     fn wait(&self, stopper: &Stopper, must_wait: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
         let mut state = lock(&self.state);
         while must_wait(&state) && !stopper.is_stopped() {
@@ -151,6 +152,7 @@ impl Drop for Marker<'_> {
         let mut state = lock(&self.open.state);
         self.open.clear_marker(&mut state, self.slot);
         if self.is_suspect {
+            // The process has survived the retry, so the suspect's turn ends, and it is cleared.
             state.turn.take_if(|turn| turn.suspect == self.place.id);
             if let Some(record) = state.pending(self.place.id) {
                 record.verdict = Verdict::Cleared;

@@ -53,14 +53,17 @@ impl ServiceCrashes {
         Place { id: StageId { pipeline: self.pipeline, stage: handler }, sequence }
     }
 
+    /// Returns what the marker of the service's recovery holds.
     fn recovery(&self) -> Place {
         self.place(RECOVERY, Activity::Start as Sequence)
     }
 
+    /// Whether a record is about a handler of this service that has crashed too often to run there again.
     fn is_culprit(&self, record: &Record) -> bool {
         record.place.id.pipeline == self.pipeline && record.signals >= MAX_SIGNALS
     }
 
+    /// Fails if the handler has crashed the process too often at this input or snapshot.
     #[cold]
     fn check(&self, place: Place) -> Result<(), String> {
         let state = lock(&self.open.state);

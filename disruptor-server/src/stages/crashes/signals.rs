@@ -80,6 +80,7 @@ pub(super) fn install() {
     });
 }
 
+/// Writes what this thread was handling to the file `.running`. It runs in a signal handler, and at `exit`.
 extern "C" fn record() {
     let Some((file, place)) = CURRENT.get() else { return };
     let bytes = place.encode();
@@ -88,6 +89,7 @@ extern "C" fn record() {
     unsafe { libc::pwrite(file, bytes.as_ptr().cast(), bytes.len(), FATAL_OFFSET as _) };
 }
 
+/// Records a fatal signal, and then passes it on to the action that was installed before.
 extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     // SAFETY: the kernel passes a valid `siginfo_t` to a handler that was installed with `SA_SIGINFO`.
     let is_from_kill = cfg!(target_os = "linux") && unsafe { (*info).si_code } == 0;

@@ -74,9 +74,11 @@ pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
 
 /// Adds a crash to the records of the stages that were running.
 pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
+    // Each stage is judged once. For the stage that raised the signal, the signal replaces its marker.
     let others = crash.marked.iter().filter(|place| crash.fatal.is_none_or(|fatal| fatal.id != place.id));
     for &place in others.chain(&crash.fatal) {
-        let known = records.iter().position(|it| it.place.id == place.id).map(|at| records.swap_remove(at));
+        let index = records.iter().position(|it| it.place.id == place.id);
+        let known = index.map(|index| records.swap_remove(index));
         let mut record =
             Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
         if let Some(known) = known {
@@ -101,10 +103,12 @@ pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
 fn decide(record: &Record, crash: &Crash) -> Verdict {
     let Record { place, signals, kills, stage_signals, .. } = *record;
     let is_culprit = crash.fatal == Some(place);
-    let needed = if crash.marked == [place] { SIGNALS_WHEN_ALONE } else { SIGNALS_AMONG_OTHERS };
+    let ran_alone = crash.marked == [place];
+    let needed = if ran_alone { SIGNALS_WHEN_ALONE } else { SIGNALS_AMONG_OTHERS };
     let is_proven = is_culprit && signals >= needed;
     let crashes_often = is_culprit && stage_signals >= MAX_STAGE_SIGNALS;
-    if is_proven && place.sequence >= 0 {
+    let is_event = place.sequence >= 0;
+    if is_proven && is_event {
         Verdict::DeadLetter
     } else if is_proven || crashes_often || kills > KILLS_BEFORE_PAUSE {
         Verdict::Halted

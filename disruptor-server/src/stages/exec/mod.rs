@@ -103,8 +103,9 @@ impl Exec {
     fn ask(&mut self) -> Result<Vec<Vec<u8>>, Trouble> {
         let program = match &mut self.program {
             Some(program) => program,
-            none => {
-                let program = none.insert(Program::start(&self.stage.program, &self.command)?);
+            None => {
+                let started = Program::start(&self.stage.program, &self.command)?;
+                let program = self.program.insert(started);
                 let limit = if self.starts_slowly { self.stage.timeout.0 } else { USUAL_START_TIME };
                 program.skip_banner(limit, self.starts_slowly)?;
                 program
@@ -113,12 +114,13 @@ impl Exec {
         program.ask(&self.lines, self.events.len(), self.stage.timeout.0)
     }
 
-    /// Stops the program: any further output would be mistaken for responses to the next events.
+    /// Stops the program, because any further output would be mistaken for responses to the next events.
+    /// Returns the failure, which counts as an attempt only if the events may be the cause.
     fn end_program(&mut self, trouble: Trouble) -> Failure {
         self.program = None;
         match trouble {
             Trouble::Broken(reason) => Failure::Wait(reason),
-            // The signal usually comes from a service manager. If it comes again, an event may be the cause.
+            // SIGTERM usually comes from a service manager. If it comes again, an event may be the cause.
             Trouble::Terminated(reason) if !self.was_terminated => {
                 self.was_terminated = true;
                 Failure::Wait(reason)
@@ -146,9 +148,10 @@ fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
     let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(answer).ok()?;
     let reason = |key: &str| {
         let value = fields.get(key)?.get();
+        let is_unset = ["null", "false", "0", "\"\""].contains(&value);
         match serde_json::from_str::<String>(value) {
             Ok(text) if fields.len() == 1 => Some(text),
-            _ if may_be_data || ["null", "false", "0", "\"\""].contains(&value) => None,
+            _ if may_be_data || is_unset => None,
             text => Some(text.unwrap_or_else(|_| format!("the program answered `{key}`: {value}"))),
         }
     };
@@ -201,7 +204,8 @@ impl Handler for Exec {
             let answer = answer.trim_ascii();
             // If the program echoes the event, as `tee` does, treat the response as data even if it has a key
             // such as `error`.
-            let refusal = refusal(answer, self.stage.to.is_some() || answer == line.trim_ascii());
+            let may_be_data = self.stage.to.is_some() || answer == line.trim_ascii();
+            let refusal = refusal(answer, may_be_data);
             let is_published = refusal.is_none() && !answer.is_empty() && answer != b"null";
             if is_published {
                 published.push(Some(Replacement { data: answer.to_vec(), is_json: is_value(answer) }));

@@ -67,7 +67,7 @@ pub(super) struct Program {
     /// The program's responses that haven't been consumed.
     answers: Vec<u8>,
     /// The last bytes of the program's stderr.
-    said: Vec<u8>,
+    stderr_tail: Vec<u8>,
     /// The total number of bytes written to the program.
     written_bytes: u64,
     /// The part of `written_bytes` that precedes the current batch.
@@ -133,7 +133,7 @@ impl Program {
             output,
             errors,
             answers: Vec::new(),
-            said: Vec::new(),
+            stderr_tail: Vec::new(),
             written_bytes: 0,
             earlier_bytes: 0,
             reader: None,
@@ -165,7 +165,8 @@ impl Program {
     /// Fails if the program has written anything since its last responses.
     pub(super) fn check_quiet(&mut self) -> Result<(), Trouble> {
         self.read()?;
-        if self.answers.is_empty() { Ok(()) } else { Err(self.surplus(true)) }
+        let may_be_old = true;
+        if self.answers.is_empty() { Ok(()) } else { Err(self.surplus(may_be_old)) }
     }
 
     /// Reports that the program wrote too many lines. `may_be_old` means that one of the lines may be the
@@ -217,8 +218,10 @@ impl Program {
                     return self.read().map(drop);
                 }
             }
-            let next = Instant::now() + Duration::from_millis(u64::from(round % 100).clamp(1, 20));
-            if !self.wait(false, deadline.min(next))? && Instant::now() >= deadline {
+            // No pipe signals that the program has blocked, so look again after a growing delay.
+            let next_look = Instant::now() + Duration::from_millis(u64::from(round % 100).clamp(1, 20));
+            let has_input = false;
+            if !self.wait(has_input, deadline.min(next_look))? && Instant::now() >= deadline {
                 self.reader = None;
                 break;
             }
@@ -237,24 +240,28 @@ impl Program {
         if !self.may_be_starting {
             self.check_quiet()?;
         }
+        // Without a reader, a stray line of an earlier batch may have gone unnoticed.
         let may_be_behind = self.reader.is_none() && self.written_bytes > 0;
         self.earlier_bytes = self.written_bytes;
         let Exchange { sent_bytes, answered_lines, answered_bytes } = self.exchange(lines, count, timeout)?;
         // The input counts as read once the program has started on the last line. A streaming JSON parser may
         // respond without reading the final newline.
-        let last_line =
-            lines.len() - memchr::memrchr(b'\n', &lines[..lines.len() - 1]).map_or(0, |end| end + 1);
-        let has_read_all = sent_bytes == lines.len() && self.unread() < last_line as u64;
+        let last_line_start = memchr::memrchr(b'\n', &lines[..lines.len() - 1]).map_or(0, |end| end + 1);
+        let last_line_bytes = lines.len() - last_line_start;
+        let has_read_all = sent_bytes == lines.len() && self.unread() < last_line_bytes as u64;
         let mut answers: Vec<_> = self.answers.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
-        if answered_lines > count || answers.pop().is_some_and(|rest| !rest.is_empty()) {
+        let after_last_newline = answers.pop().unwrap_or_default();
+        if answered_lines > count || !after_last_newline.is_empty() {
             return Err(self.surplus(may_be_behind));
         }
         let limit = self.settle_time(&answers, has_read_all, timeout);
         if !limit.is_zero() {
             self.settle(Instant::now() + limit)?;
         }
-        let has_said_more = self.answers.len() > answered_bytes;
-        if has_said_more || sent_bytes < lines.len() || !has_read_all && self.unread() > 0 {
+        let has_written_more = self.answers.len() > answered_bytes;
+        // If every line has a response before the program has read all lines, one response is a stray line.
+        let has_unread_lines = || sent_bytes < lines.len() || !has_read_all && self.unread() > 0;
+        if has_written_more || has_unread_lines() {
             return Err(self.surplus(may_be_behind));
         }
         self.answers.clear();
@@ -298,8 +305,9 @@ impl Program {
         }
     }
 
-    /// Decides how long to watch for a stray line before these responses are accepted. Only the first
-    /// responses that aren't JSON are suspected.
+    /// Returns how long, at most, to watch for a stray line before these responses are accepted. That is
+    /// `timeout` if the program has unread input, or if its [`Reader`] will show when it is done. Otherwise
+    /// only its first responses are watched, and the first that aren't JSON, which may be log lines.
     fn settle_time(&mut self, answers: &[Vec<u8>], has_read_all: bool, timeout: Duration) -> Duration {
         let is_text = |answer: &Vec<u8>| !answer.trim_ascii().is_empty() && !is_value(answer.trim_ascii());
         if self.reader.is_some() || !has_read_all {
@@ -339,8 +347,8 @@ impl Program {
         if let Ok(read @ 1..) = self.errors.read(&mut part) {
             // Also copy the output to the server's log. If that fails, there is nowhere to report the error.
             let _ = io::stderr().write_all(&part[..read]);
-            self.said.extend_from_slice(&part[..read]);
-            self.said.drain(..self.said.len().saturating_sub(MAX_STDERR_BYTES));
+            self.stderr_tail.extend_from_slice(&part[..read]);
+            self.stderr_tail.drain(..self.stderr_tail.len().saturating_sub(MAX_STDERR_BYTES));
         }
         match self.output.read(&mut part) {
             Ok(0) => Ok(Arrival::End),
@@ -355,15 +363,16 @@ impl Program {
         }
     }
 
-    /// Waits until the program reads or writes. Returns false if the deadline has passed.
-    fn wait(&self, writes: bool, deadline: Instant) -> Result<bool, Trouble> {
+    /// Waits until the program writes or, with `has_input`, until its input has room, but not beyond the
+    /// deadline. Returns false if the deadline had passed before the call.
+    fn wait(&self, has_input: bool, deadline: Instant) -> Result<bool, Trouble> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             return Ok(false);
         }
         let mut pipes =
             vec![PollFd::new(&self.output, PollFlags::IN), PollFd::new(&self.errors, PollFlags::IN)];
-        if writes && let Some(input) = &self.input {
+        if has_input && let Some(input) = &self.input {
             pipes.push(PollFd::new(input, PollFlags::OUT));
         }
         // The next read detects any error on the pipes.
@@ -373,7 +382,8 @@ impl Program {
             Err(error) => return Err(self.failed(&error.to_string())),
         }
         let has_closed = |pipe: &PollFd<'_>| pipe.revents().contains(PollFlags::HUP);
-        if has_closed(&pipes[1]) && !has_closed(&pipes[0]) {
+        let has_closed_only_stderr = has_closed(&pipes[1]) && !has_closed(&pipes[0]);
+        if has_closed_only_stderr {
             // Polling a closed pipe would return immediately, but the program may still respond, so sleep
             // instead.
             thread::sleep(Duration::from_millis(1));
@@ -382,15 +392,15 @@ impl Program {
     }
 
     fn failed(&self, reason: &str) -> Trouble {
-        Trouble::Failed(format!("the program `{}` was stopped: {reason}{}", self.name, self.last_words()))
+        Trouble::Failed(format!("the program `{}` was stopped: {reason}{}", self.name, self.stderr_suffix()))
     }
 
     /// Describes how the program exited.
     fn ended(&mut self) -> Trouble {
-        let status = self.reap();
+        let status = self.wait_for_exit();
         let was_terminated = status.is_some_and(|status| status.signal() == Some(Signal::TERM.as_raw()));
         let status = status.map_or_else(|| "it has closed its output".to_owned(), explain);
-        let text = format!("the program `{}` has exited: {status}{}", self.name, self.last_words());
+        let text = format!("the program `{}` has exited: {status}{}", self.name, self.stderr_suffix());
         match (self.has_read_any(), was_terminated) {
             (false, _) => Trouble::Broken(text),
             (true, true) => Trouble::Terminated(text),
@@ -404,14 +414,16 @@ impl Program {
         self.written_bytes.saturating_sub(self.unread()) > self.earlier_bytes
     }
 
-    fn last_words(&self) -> String {
-        let said = String::from_utf8_lossy(&self.said);
-        said.lines().rfind(|line| !line.trim().is_empty()).map_or(String::new(), |line| format!(": {line}"))
+    /// Returns the last line of the program's stderr as `: LINE`, to end an error message, or an empty
+    /// string.
+    fn stderr_suffix(&self) -> String {
+        let stderr = String::from_utf8_lossy(&self.stderr_tail);
+        stderr.lines().rfind(|line| !line.trim().is_empty()).map_or(String::new(), |line| format!(": {line}"))
     }
 
-    /// Waits for the program to exit, and kills it if that takes too long. Returns its status if it exited by
-    /// itself.
-    fn reap(&mut self) -> Option<ExitStatus> {
+    /// Waits up to [`EXIT_TIMEOUT`] for the program to exit, and discards its output. Returns its status if
+    /// it has exited.
+    fn wait_for_exit(&mut self) -> Option<ExitStatus> {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while Instant::now() < deadline {
             // Keep draining the output, because the program can't exit while it is blocked on a full pipe.
@@ -445,7 +457,7 @@ fn explain(status: ExitStatus) -> String {
 impl Drop for Program {
     fn drop(&mut self) {
         self.input = None;
-        self.reap();
+        self.wait_for_exit();
         // Kill the whole process group, because the program's child processes may still be running.
         let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         let _ = self.child.wait();

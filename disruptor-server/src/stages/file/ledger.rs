@@ -34,6 +34,7 @@ impl Stamp {
         Self { sequence: event.sequence, time: humantime::format_rfc3339_nanos(event.time()).to_string() }
     }
 
+    /// Reads the stamp at the start of a line. Returns `None` if the line isn't an event.
     pub(super) fn of_line(line: &[u8]) -> Option<Self> {
         let head = String::from_utf8_lossy(&line[..line.len().min(MAX_STAMP_BYTES as usize)]);
         let (sequence, rest) = head.strip_prefix("{\"sequence\":")?.split_once(",\"time\":\"")?;
@@ -127,7 +128,9 @@ impl Ledger {
         for entry in entries.into_iter().rev() {
             let has_newer = !ledger.entries.is_empty();
             let is_likely = has_newer || is_listed || ledger.location.is_private;
-            if is_listed && has_newer || is_in_stream(&entry.first)?.unwrap_or(is_likely) {
+            // An intact ledger lists the files of one history, so a newer file vouches for the older ones.
+            let needs_no_check = is_listed && has_newer;
+            if needs_no_check || is_in_stream(&entry.first)?.unwrap_or(is_likely) {
                 ledger.entries.push(entry);
             }
         }
@@ -144,6 +147,7 @@ impl Ledger {
         &self.location.directory
     }
 
+    /// Returns the entries of the ledger. If the ledger is damaged or missing, this searches the directory.
     fn candidates(&self) -> io::Result<Candidates> {
         let found = match fs::read(&self.location.ledger) {
             Ok(text) => {
@@ -165,7 +169,8 @@ impl Ledger {
     /// Returns the files that a stage without a ledger may have written.
     fn unlisted(&self) -> io::Result<Vec<Entry>> {
         let is_shared = self.names()?.iter().any(|name| name.starts_with('.') && name.ends_with(".ledger"));
-        if !self.location.is_private && (is_shared || !self.location.has_run) {
+        let may_be_foreign = !self.location.is_private && (is_shared || !self.location.has_run);
+        if may_be_foreign {
             return Ok(Vec::new());
         }
         self.find_files("")
@@ -209,6 +214,7 @@ impl Ledger {
         self.directory().join(format!("{:0DIGITS$}{}{EXTENSION}", entry.first.sequence, entry.suffix))
     }
 
+    /// Whether the entry's file exists, and is empty or begins with the entry's event.
     fn is_there(&self, entry: &Entry) -> io::Result<bool> {
         Ok(head(&self.path(entry))?.is_some_and(|head| entry.first.fits(&head)))
     }
@@ -245,6 +251,7 @@ impl Ledger {
         };
         let mut entry = Entry { first, suffix };
         match fs::symlink_metadata(self.path(&entry)) {
+            // An earlier attempt has created the file, but has written nothing.
             Ok(found) if found.len() == 0 && self.entries.contains(&entry) => {
                 fs::remove_file(self.path(&entry))?
             }
@@ -274,6 +281,7 @@ impl Ledger {
             .expect("one is free"))
     }
 
+    /// Makes `entry` the newest entry, and stores the ledger durably.
     fn add(&mut self, entry: Entry) -> io::Result<()> {
         let listed = self.entries.len();
         let line = entry.encode()?;
@@ -283,10 +291,9 @@ impl Ledger {
         if self.entries.len().is_power_of_two() {
             self.forget_missing()?;
         }
+        let has_only_grown = self.entries.len() == listed + 1;
         match File::options().append(true).open(&self.location.ledger) {
-            Ok(mut file) if self.entries.len() == listed + 1 => {
-                file.write_all(&line).and_then(|()| file.sync_data())
-            }
+            Ok(mut file) if has_only_grown => file.write_all(&line).and_then(|()| file.sync_data()),
             _ => self.save(),
         }
     }
@@ -346,6 +353,7 @@ pub(super) fn open_plain(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
+/// Returns the first bytes of a file, which hold its first stamp, or `None` if [`open_plain`] does.
 fn head(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let Some(file) = open_plain(path)? else { return Ok(None) };
     let mut head = Vec::new();

@@ -15,7 +15,7 @@ use std::sync::Mutex;
 use bytes::BytesMut;
 use disruptor_engine::{ConsumeError, Consumer, Event, Sequence, Start};
 
-use super::handler::{Failure, Handler, Recipe, Taken};
+use super::handler::{Failure, Handler, NO_EVENT, Recipe, Taken};
 use super::{Check, Context, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
 use crate::util::lock;
@@ -70,6 +70,7 @@ impl<'a> Kind<'a> for &'a FileStage {
     }
 }
 
+/// Decides where a stage keeps its files and its ledger.
 fn locate(stage: &FileStage, context: &Context<'_>) -> Location {
     let name = context.name;
     let own = context.directory.join("files");
@@ -134,6 +135,7 @@ impl Current {
             opened => opened?,
         };
         let End { length, last } = find_end(&file)?;
+        // Cut off an incomplete line, unless the line before it shows that another program has written here.
         if last.is_some() || length == 0 {
             file.set_len(length)?;
         }
@@ -169,7 +171,9 @@ impl Files {
         };
         let last = current.as_ref().map(|current| current.last);
         tracing::debug!(directory = %ledger.directory().display(), last, "a file stage has opened its files");
+        let is_bare = false;
         Ok(Self {
+            // If the last event is unknown, any event may be in the older files.
             written: last.unwrap_or(Sequence::MAX),
             ledger,
             rotate_bytes: stage.rotate.0,
@@ -177,9 +181,9 @@ impl Files {
             has_new_file: true,
             current,
             search: None,
-            writer: Writer::new(Frame::Lines, false),
+            writer: Writer::new(Frame::Lines, is_bare),
             buffer: BytesMut::new(),
-            newest: -1,
+            newest: NO_EVENT,
         })
     }
 
@@ -190,12 +194,14 @@ impl Files {
     /// Whether the buffer's last line, which begins at `start`, was already written before a crash or a
     /// failure.
     fn has_line(&mut self, sequence: Sequence, start: usize) -> io::Result<bool> {
+        // A search only moves forward, so a batch that is retried needs a new one.
         let mut search = match self.search.take() {
             Some(search) if search.position < sequence => search,
             _ => Search::new(self.ledger.since(sequence)),
         };
         let has_line = search.has(sequence, &self.buffer[start..])?;
         if search.has_ended() {
+            // The files have no later events, so these need no search.
             self.written = self.written.min(sequence);
         } else if sequence < self.written {
             self.search = Some(search);
@@ -212,24 +218,30 @@ impl Files {
         })
     }
 
-    fn write(&mut self, first: Stamp) -> io::Result<()> {
+    /// Appends the buffer to the current file, without a sync. If there is no current file, this creates one
+    /// that is named after `first`, the first event in the buffer.
+    fn append_buffer(&mut self, first: Stamp) -> io::Result<()> {
         let current = match &mut self.current {
             Some(current) => {
                 assert!(current.last < first.sequence, "a search relies on ascending events in each file");
                 current
             }
-            none => {
+            None => {
                 let (file, path) = self.ledger.create(first)?;
                 self.has_new_file = true;
-                none.insert(Current { file, path, length: 0, synced: 0, last: -1 })
+                self.current.insert(Current { file, path, length: 0, synced: 0, last: NO_EVENT })
             }
         };
-        // If the write fails, as on a full disk, remove any part of it that reached the file.
-        current.file.write_all(&self.buffer).inspect_err(|_| current.cut(current.length))?;
+        if let Err(error) = current.file.write_all(&self.buffer) {
+            // A part of the buffer may have reached the file, as on a full disk.
+            current.cut(current.length);
+            return Err(error);
+        }
         current.length += self.buffer.len() as u64;
         // Check that the file wasn't deleted or truncated during the write. A rename is harmless, because the
         // renamed file still contains the lines.
-        if !current.file.metadata().is_ok_and(|it| it.nlink() > 0 && it.len() == current.length) {
+        let has_lines = current.file.metadata().is_ok_and(|it| it.nlink() > 0 && it.len() == current.length);
+        if !has_lines {
             let name = current.path.file_name().unwrap_or_default().display();
             return Err(io::Error::other(format!("{name} was removed or changed during a write")));
         }
@@ -246,6 +258,7 @@ impl Handler for Files {
 
     fn is_full(&self) -> bool {
         let length = self.current.as_ref().map_or(0, |current| current.length);
+        // The batch after a full file goes to a new file.
         let room = if length < self.rotate_bytes { self.rotate_bytes - length } else { self.rotate_bytes };
         self.buffer.len() as u64 >= room.min(MAX_BATCH_BYTES as u64)
     }
@@ -262,7 +275,9 @@ impl Handler for Files {
         let sequence = event.sequence;
         let start = self.buffer.len();
         self.writer.write(event, &mut self.buffer);
-        if sequence <= self.written && self.has_line(sequence, start).map_err(|error| self.failed(&error))? {
+        let is_in_files = sequence <= self.written
+            && self.has_line(sequence, start).map_err(|error| self.failed(&error))?;
+        if is_in_files {
             self.buffer.truncate(start);
         } else {
             self.newest = event.sequence;
@@ -279,7 +294,7 @@ impl Handler for Files {
             self.sync()?;
             self.current = None;
         }
-        self.write(first).map_err(|error| self.failed(&error))?;
+        self.append_buffer(first).map_err(|error| self.failed(&error))?;
         if self.has_new_file
             && let Some(keep) = self.keep
         {

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use disruptor_engine::Sequence;
 
 use super::ledger::{Stamp, open_plain};
+use crate::stages::handler::NO_EVENT;
 
 /// The number of bytes that are read at a time to find the last line.
 const BLOCK_BYTES: u64 = 64 << 10;
@@ -31,10 +32,11 @@ pub(super) struct Search {
 
 impl Search {
     pub(super) fn new(files: Vec<PathBuf>) -> Self {
-        Self { files: files.into_iter(), reader: None, line: Vec::new(), found: None, position: -1 }
+        Self { files: files.into_iter(), reader: None, line: Vec::new(), found: None, position: NO_EVENT }
     }
 
-    /// Whether the files have this line for the event.
+    /// Reads on to the first line whose sequence is at least `sequence`, and returns whether it equals
+    /// `line`.
     pub(super) fn has(&mut self, sequence: Sequence, line: &[u8]) -> io::Result<bool> {
         self.position = sequence;
         while self.found < Some(sequence) {
@@ -67,6 +69,7 @@ pub(super) struct End {
     pub(super) last: Option<Stamp>,
 }
 
+/// Finds the end of the last complete line of a file, and the event in that line.
 pub(super) fn find_end(file: &File) -> io::Result<End> {
     let end = line_start(file, file.metadata()?.len())?;
     let start = line_start(file, end.saturating_sub(1))?;

@@ -12,7 +12,7 @@ use super::endpoint::Endpoint;
 use super::headers::EventHeaders;
 use super::pool::{Pool, Request};
 use super::schedule::Schedule;
-use crate::stages::handler::{Failure, Handler, Link, Report, Taken};
+use crate::stages::handler::{Failure, Handler, Link, NO_EVENT, Report, Taken};
 use crate::stages::view::STOP_CHECK_INTERVAL;
 
 /// How far the stage runs ahead of its oldest unfinished event.
@@ -65,12 +65,13 @@ impl Concurrent {
             schedule,
             requests: BTreeMap::new(),
             bytes: 0,
-            last_finished: -1,
+            last_finished: NO_EVENT,
             lacks_thread: false,
         }
     }
 
-    /// Reserves memory for another event. Only a stage without unfinished events waits for the memory.
+    /// Reserves memory for another event, and returns whether that has succeeded. Only a stage without
+    /// unfinished events waits for the memory.
     fn make_room(&mut self, bytes: usize) -> bool {
         let wanted = reservation_for(self.bytes + bytes);
         if wanted <= self.memory.bytes() {
@@ -125,6 +126,7 @@ impl Concurrent {
     }
 }
 
+/// Returns the memory to reserve for events that use this many bytes.
 fn reservation_for(bytes: usize) -> usize {
     if bytes <= STEP_BYTES { 0 } else { bytes.next_multiple_of(STEP_BYTES) }
 }
@@ -141,6 +143,7 @@ impl Handler for Concurrent {
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         let headers = EventHeaders::new(&self.endpoint.source, event);
+        // The schedule keeps up to two copies of the key.
         let bytes = event.payload().len()
             + headers.bytes()
             + 2 * event.key().map_or(0, str::len)
@@ -165,6 +168,7 @@ impl Handler for Concurrent {
             self.memory.resize(reservation_for(self.bytes));
         }
         if self.requests.is_empty() && !reports.is_empty() {
+            // The last unfinished event has just finished, so free the schedule's memory.
             self.schedule.clear();
         }
         reports
@@ -199,7 +203,7 @@ impl Handler for Concurrent {
         self.requests.clear();
         self.memory.resize(0);
         self.bytes = 0;
-        self.last_finished = -1;
+        self.last_finished = NO_EVENT;
         reports
     }
 }

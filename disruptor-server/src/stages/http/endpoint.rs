@@ -72,6 +72,8 @@ impl Endpoint {
         Client::new(Arc::clone(&self.permissions), self.timeout)
     }
 
+    /// Sends one signed request. The stage's configured headers take precedence over the events' `own`
+    /// headers, except for those with the sequences.
     fn post(&self, client: &mut Client, own: &EventHeaders, body: &[u8]) -> Result<Response<Vec<u8>>, Error> {
         let mut headers = self.headers.clone();
         for (name, value) in own.iter() {
@@ -83,6 +85,8 @@ impl Endpoint {
         client.post(&self.url, headers, body)
     }
 
+    /// Delivers a body, and succeeds if the target accepts it. If an unverified connection breaks, the
+    /// request is sent once more.
     pub(super) fn send(
         &self,
         client: &mut Client,

@@ -66,6 +66,7 @@ impl EventHeaders {
         // The HTTP binding of CloudEvents sends this attribute as `Content-Type`, without percent-encoding.
         let mut attributes: Vec<_> =
             event.attributes().filter(|(name, _)| *name != Attributes::CONTENT_TYPE).collect();
+        // The required attributes come first, so that they are the last to be omitted.
         attributes.sort_by_key(|(name, _)| !REQUIRED_ATTRIBUTES.contains(name));
         let texts = attributes.into_iter().map(|(name, text)| (format!("ce-{name}"), text)).chain(own);
         let mut room = MAX_TEXT_BYTES;
@@ -88,6 +89,8 @@ impl EventHeaders {
         headers
     }
 
+    /// Returns the headers that every request has: its sequences, and an id that is the same for each retry.
+    /// `media` is the `Content-Type`, if there is one.
     fn common(events: Events, identity: Sha256, media: Option<HeaderValue>) -> Self {
         let id = u128::from_be_bytes(*identity.finalize().first_chunk().expect("it has 32 bytes"));
         let id: HeaderValue = format!("msg_{id:032x}").parse().expect("it is ASCII");

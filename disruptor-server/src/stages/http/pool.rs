@@ -71,13 +71,14 @@ impl Pool {
     pub(super) fn start(&self, request: &Arc<Request>) -> io::Result<bool> {
         let state = &mut *lock(&self.0.state);
         if state.busy == state.threads {
-            if state.threads > 0 && state.is_contended()
-                || !state.memory.try_resize(state.threads * THREAD_BYTES)
-            {
+            let must_not_grow = state.threads > 0 && state.is_contended();
+            // The first thread needs no reservation, so this size covers the new thread too.
+            if must_not_grow || !state.memory.try_resize(state.threads * THREAD_BYTES) {
                 return Ok(false);
             }
             let shared = Arc::clone(&self.0);
             let spawned = thread::Builder::new().name("webhook".to_owned()).spawn(move || shared.work());
+            // After a failure, this gives the reserved memory back.
             state.set_threads(state.threads + usize::from(spawned.is_ok()));
             spawned?;
         }
@@ -146,14 +147,15 @@ impl Shared {
         }
     }
 
-    /// Waits for a request. Returns `None` if the thread must end.
+    /// Waits for a request. Returns `None` if the thread must end: it has been idle for too long, the pool is
+    /// dropped, or other stages need its memory. The thread then no longer counts as part of the pool.
     fn next_request(&self) -> Option<Arc<Request>> {
-        let is_unused = |state: &mut State| {
+        let keeps_waiting = |state: &mut State| {
             state.requests.is_empty()
                 && state.stopper.is_some()
                 && (state.threads == 1 || !state.is_contended())
         };
-        let waited = self.has_request.wait_timeout_while(lock(&self.state), IDLE_TIMEOUT, is_unused);
+        let waited = self.has_request.wait_timeout_while(lock(&self.state), IDLE_TIMEOUT, keeps_waiting);
         let state = &mut *waited.unwrap_or_else(PoisonError::into_inner).0;
         let request = state.requests.pop_front();
         if request.is_none() {

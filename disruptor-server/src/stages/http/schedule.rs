@@ -61,12 +61,16 @@ impl Schedule {
         *self = Self { paused_until: self.paused_until, is_probing: self.is_probing, ..empty };
     }
 
+    /// Adds an event. It is ready at once, unless its key has an unfinished event.
     pub(super) fn add(&mut self, sequence: Sequence, key: Option<&str>) {
         if let Some(key) = key {
             self.keys.insert(sequence, key.into());
             match self.queues.entry(key.into()) {
-                MapEntry::Occupied(mut queue) => return queue.get_mut().push_back(sequence),
-                MapEntry::Vacant(place) => _ = place.insert(VecDeque::new()),
+                MapEntry::Occupied(mut queue) => {
+                    queue.get_mut().push_back(sequence);
+                    return;
+                }
+                MapEntry::Vacant(vacant) => _ = vacant.insert(VecDeque::new()),
             }
         }
         self.ready.insert(sequence);
@@ -77,9 +81,11 @@ impl Schedule {
     }
 
     fn has_free_slot(&self) -> bool {
-        self.in_flight < if self.is_probing { 1 } else { self.concurrency }
+        let slots = if self.is_probing { 1 } else { self.concurrency };
+        self.in_flight < slots
     }
 
+    /// Returns the oldest event that may be sent for the first time, unless too many events are failing.
     fn next_new(&self) -> Option<Sequence> {
         if self.failing.len() < MAX_FAILING_EVENTS { self.ready.first().copied() } else { None }
     }
@@ -114,7 +120,8 @@ impl Schedule {
         Some(due.max(self.paused_until.unwrap_or(now)))
     }
 
-    /// Records the result of an event's request.
+    /// Records the result of an event's request. A failed event gets a retry or becomes a dead letter, and a
+    /// failure that isn't the event's fault may pause the whole stage.
     pub(super) fn record(&mut self, sequence: Sequence, result: Result<(), Unsent>, now: Instant) -> Report {
         self.in_flight -= 1;
         let Err(Unsent { failure, counts_twice }) = result else {
@@ -128,8 +135,8 @@ impl Schedule {
         } else {
             // If only the same event fails again, or other events have succeeded since, other keys may still
             // work.
-            let is_outage =
-                !self.failing.contains_key(&sequence) || self.is_probing && self.failing.len() > 1;
+            let is_first_failure = !self.failing.contains_key(&sequence);
+            let is_outage = is_first_failure || self.is_probing && self.failing.len() > 1;
             if is_outage && self.paused_until.is_none() {
                 self.paused_until = Some(now + self.backoff.next_delay());
                 self.is_probing = true;

@@ -37,11 +37,12 @@ enum Content {
 
 impl Serial {
     pub(super) fn new(endpoint: Arc<Endpoint>, batch: usize) -> Self {
+        let is_bare = false;
         Self {
             client: endpoint.client(),
             endpoint,
             batch,
-            writer: Writer::new(Frame::Lines, false),
+            writer: Writer::new(Frame::Lines, is_bare),
             body: BytesMut::new(),
             content: Content::Nothing,
             uncounted: None,
@@ -87,6 +88,8 @@ impl Handler for Serial {
             Content::Event(sequence, headers) => (Events::only(sequence), headers),
             Content::Lines(headers) => (headers.events, headers.finish()),
         };
+        // The supervisor counts one attempt for each failure. If these events were sent twice last time,
+        // report that failure again instead of sending them.
         if let Some(uncounted) = self.uncounted.take()
             && uncounted.events == events
         {

@@ -154,6 +154,7 @@ impl Client {
     pub(super) fn confirm(&mut self) -> io::Result<()> {
         self.pending.extend_from_slice(b"PING\r\n");
         self.send()?;
+        // Skip any replies until the `PONG` arrives.
         while self.receive()?.is_some() {}
         Ok(())
     }
@@ -189,7 +190,7 @@ impl Client {
             let Some(Head { subject, header_bytes, total_bytes }) = head else {
                 return Err(io::Error::other(format!("unexpected response `{:.80}`", line.trim())));
             };
-            let mut message = vec![0; total_bytes + 2];
+            let mut message = vec![0; total_bytes + "\r\n".len()];
             self.stream.read_exact(&mut message)?;
             return Ok(Some(Reply {
                 subject: subject.to_owned(),

@@ -238,6 +238,7 @@ impl Nats {
                 numbers.zip(self.messages.iter().map(|it| it.sequence)).collect();
             let result = self.await_acks(client, &mut waiting);
             if result.is_err() {
+                // Remember the messages that were stored, so that the retry leaves them out.
                 let missing: BTreeSet<_> = waiting.into_values().collect();
                 self.stored
                     .extend(self.messages.iter().map(|it| it.sequence).filter(|it| !missing.contains(it)));
@@ -248,7 +249,9 @@ impl Nats {
         }
     }
 
-    /// Waits for all replies. Afterwards, `waiting` contains only the requests whose messages weren't stored.
+    /// Sends the queued messages, and waits for JetStream's reply to each. `waiting` maps reply numbers to
+    /// events, and afterwards has only the messages that JetStream hasn't confirmed. Fails if it refuses any
+    /// of them.
     fn await_acks(&self, client: &mut Client, waiting: &mut BTreeMap<u64, Sequence>) -> Result<(), Failure> {
         let failed = |error| self.failed("publish to JetStream on", &error);
         client.send().map_err(failed)?;
@@ -320,6 +323,7 @@ impl Handler for Nats {
             None => self.connect().map_err(|error| self.failed("connect to", &error))?,
         };
         self.publish(&mut client)?;
+        // The events before this batch won't be retried, so forget them.
         self.stored = self.stored.split_off(&self.messages[0].sequence);
         // Keep the connection only after a success. After a failure, the next attempt resolves the host name
         // again and reconnects.

@@ -119,6 +119,7 @@ impl Follower {
         })
     }
 
+    /// Loads the stored positions, or begins with none if the input is new.
     fn load(&mut self) -> Result<(), String> {
         let stored = self.positions.load()?;
         self.is_first = stored.is_none();
@@ -133,8 +134,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Recovers the positions, and tries again until the disk works or an operator has restored them. Returns
-    /// false if the input must end.
+    /// Recovers the positions, and tries again until the disk works or an operator has restored them.
+    /// `loaded` is the result of the first [`load`](Self::load). Returns false if the input must end.
     fn start(&mut self, mut loaded: Result<(), String>, stream: Stream) -> bool {
         let unrecovered = |error| format!("cannot recover the read positions of the files: {error}");
         while let Err(reason) = loaded.and_then(|()| self.recover(&stream).map_err(unrecovered)) {
@@ -156,10 +157,13 @@ impl Follower {
         let progress = Arc::clone(&self.feed.progress);
         loop {
             let interval = match self.step() {
-                Ok(true) if self.is_local => break,
-                Ok(true) => SCAN_INTERVAL,
-                Ok(false) => SCAN_INTERVAL / 10,
-                Err(Stop::Error(reason)) if self.is_local => break progress.fail(reason),
+                Ok(is_complete) if !is_complete => SCAN_INTERVAL / 10,
+                Ok(_) if self.is_local => break,
+                Ok(_) => SCAN_INTERVAL,
+                Err(Stop::Error(reason)) if self.is_local => {
+                    progress.fail(reason);
+                    break;
+                }
                 Err(Stop::Error(reason)) => {
                     progress.wait(reason);
                     RETRY_INTERVAL
@@ -176,7 +180,8 @@ impl Follower {
         }
     }
 
-    /// Finds the events that were published after the positions were stored.
+    /// Raises each file's count of published events to include those that were published after the positions
+    /// were stored. Their ids in the stream tell where they come from.
     fn recover(&mut self, stream: &Stream) -> Result<(), ConsumeError> {
         if self.is_first {
             return Ok(());
@@ -204,7 +209,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Storing rewrites the positions of all files, so the interval grows with the number of files.
+    /// Whether it is time to store the positions. Storing rewrites those of all files, so the interval grows
+    /// with the number of files.
     fn has_store_interval_passed(&self) -> bool {
         let intervals = self.known.files.len().div_ceil(FILES_PER_STORE_INTERVAL).max(1);
         self.stored.elapsed() >= STORE_INTERVAL * intervals as u32
@@ -242,7 +248,8 @@ impl Follower {
             self.has_advanced = false;
             self.is_first = false;
         }
-        let mut before = std::mem::replace(&mut self.known, std::mem::take(&mut scan.known));
+        let scanned = std::mem::take(&mut scan.known);
+        let mut before = std::mem::replace(&mut self.known, scanned);
         self.note_changes(&mut before, &scan)?;
         let mut is_complete = true;
         for (number, entry) in scan.in_order() {
@@ -258,7 +265,8 @@ impl Follower {
         Ok(is_complete)
     }
 
-    /// Reports lost data, and closes the files that are no longer followed.
+    /// Compares the known files with those `before` the scan. Reports lost data, and closes the files that
+    /// are no longer followed.
     fn note_changes(&mut self, before: &mut AllKnown, scan: &Scan) -> Result<(), Stop> {
         let progress = Arc::clone(&self.feed.progress);
         for note in &scan.notes {
@@ -275,6 +283,7 @@ impl Follower {
             };
             let name = &earlier.name;
             let has_left = known.id != earlier.id || known.is_gone;
+            // The old inode is still there, but no longer has the content.
             let is_truncated = has_left && listed.contains(&earlier.id);
             if is_truncated {
                 let window =
@@ -283,6 +292,7 @@ impl Follower {
             }
             if let Some(mut tail) = self.tails.remove(&known.number) {
                 if known.is_gone && tail.offset == known.length() {
+                    // Nothing more can follow, so an unterminated last line is complete.
                     tail.reading.decoder.flush();
                     match tail.publish(known, &mut self.feed) {
                         Err(Stop::Asked) => return Err(Stop::Asked),
@@ -316,8 +326,8 @@ impl Follower {
         });
         if !self.inherited.is_empty() {
             let found: HashSet<_> = scan.matches.numbers.iter().flatten().collect();
-            let is_open = |file: &mut Known| !file.is_replaced && !found.contains(&file.number);
-            self.inherited.retain(|number| self.known.get(*number).is_some_and(is_open));
+            let is_unsettled = |file: &mut Known| !file.is_replaced && !found.contains(&file.number);
+            self.inherited.retain(|number| self.known.get(*number).is_some_and(is_unsettled));
         }
         self.tails.retain(|number, _| self.known.get(*number).is_some());
         self.blocked.retain(|number, _| self.known.get(*number).is_some());

@@ -58,9 +58,8 @@ impl Follower {
     /// changed in the meantime.
     pub(super) fn follow(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
         let is_blocked = |it: &Blocked| Instant::now() < it.retry || it.version == Some(entry.version);
-        if self.known(number).is_read() && !self.tails.contains_key(&number)
-            || self.blocked.get(&number).is_some_and(is_blocked)
-        {
+        let is_finished = self.known(number).is_read() && !self.tails.contains_key(&number);
+        if is_finished || self.blocked.get(&number).is_some_and(is_blocked) {
             return Ok(true);
         }
         let started = Instant::now();
@@ -68,7 +67,8 @@ impl Follower {
             Ok(is_complete) => {
                 if is_complete {
                     self.blocked.remove(&number);
-                    self.has_advanced |= std::mem::take(&mut self.known(number).is_invalid);
+                    let was_invalid = std::mem::take(&mut self.known(number).is_invalid);
+                    self.has_advanced |= was_invalid;
                 }
                 return Ok(is_complete);
             }
@@ -86,7 +86,8 @@ impl Follower {
         Ok(true)
     }
 
-    /// Returns false if the file has changed since the scan.
+    /// Publishes the events in a file, from its position to the end of its fingerprint. Returns false if the
+    /// file has changed since the scan.
     fn read(&mut self, number: u64, entry: &Entry) -> Result<bool, ReadError> {
         let fingerprint = self.known(number).fingerprint.expect("the scan has taken it");
         let tail = self.tails.remove(&number);
@@ -131,7 +132,7 @@ impl Follower {
         let mut reading = Reading::new(name, Decoder::new(options.clone()), self.input.skip_mistakes);
         reading.id = Some(format!("{}/{number}", self.id));
         let tail = Tail::new(reading, options, known, entry, &file.content);
-        // An error means nothing if it comes from bytes that have replaced the known ones.
+        // Check this before the tail's error, which may come from bytes that have replaced the known ones.
         if !file.is_intact()? {
             return Ok(None);
         }
@@ -197,6 +198,8 @@ impl Follower {
         Ok(())
     }
 
+    /// Publishes a tail's complete events, and notes whether the file's position has moved, even after an
+    /// error.
     fn publish(&mut self, number: u64, tail: &mut Tail) -> Result<(), ReadError> {
         let known = self.known.get(number).expect("the scan has found it");
         let before = (known.published, known.consumed());

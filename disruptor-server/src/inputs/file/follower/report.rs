@@ -30,6 +30,8 @@ impl Follower {
         Ok(())
     }
 
+    /// Returns everything that keeps a file from being read. A problem with one file of a pattern doesn't
+    /// block the input, unless reading that file has stopped at an error, or `disruptor run` needs the file.
     fn obstacles(&self, scan: &Scan) -> Vec<Obstacle> {
         let single_file = self.selector.single_file();
         let mut all = Vec::new();

@@ -33,6 +33,9 @@ enum Shorter {
 }
 
 impl Matcher<'_> {
+    /// Decides what the entry at `index` is, trying in this order: known content that has moved, a copy,
+    /// known content that has grown, a rewritten file, a file that is still incomplete, and a new file.
+    /// `unmatched` has the entries that no inode has matched, and `all` the known files without an entry.
     pub(super) fn match_by_content(
         &mut self,
         index: usize,
@@ -93,16 +96,17 @@ impl Matcher<'_> {
             // inode, and only if no other file, such as a rotated one, continues that known file.
             missing.retain(|at| {
                 let known = &self.all.files[*at];
-                let has_it = |it: &usize| {
+                let continues_it = |it: &usize| {
                     *it != file.index
                         && unmatched.contains(it)
                         && self.known_of[*it].is_none()
                         && known.is_continued_by(&self.entries[*it]).unwrap_or(false)
                 };
                 let is_moved_back = known.name != entry.name && known.id.is_same(&entry.id);
-                (known.name == entry.name && !known.is_replaced || is_moved_back)
+                let still_has_name = known.name == entry.name && !known.is_replaced;
+                (still_has_name || is_moved_back)
                     && !known.is_left_out
-                    && !self.continuations(known).iter().any(has_it)
+                    && !self.continuations(known).iter().any(continues_it)
             });
         }
         // A known file that was already recorded as gone can be continued only by a file with the same name,
@@ -151,6 +155,7 @@ impl Matcher<'_> {
         self.awaited.insert(known.number);
     }
 
+    /// Returns why a file is shorter than missing content that it resembles, or `None` if it is a new file.
     fn explain_shorter(&self, file: &Newcomer, missing: &[usize]) -> Option<Shorter> {
         let Newcomer { entry, fingerprint, .. } = file;
         for known in missing.iter().map(|at| &self.all.files[*at]) {
@@ -183,8 +188,8 @@ impl Matcher<'_> {
         self.assign(at, file.index)
     }
 
-    /// Returns the file that another server has read, and of which this one may be a copy that is
-    /// still behind.
+    /// Returns a known file that another server has read, if `entry` may be this server's incomplete copy of
+    /// it.
     fn find_longer_original(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
         if self.rules.inherited.is_empty() {
             return Ok(None);
@@ -192,17 +197,17 @@ impl Matcher<'_> {
         if let Some(at) = find(missing, |at| self.is_short_copy(&self.all.files[at], entry))? {
             return Ok(Some(at));
         }
-        // Only one of the two servers has rotated it yet.
+        // The names may differ, because only one of the two servers has rotated the file yet.
         let length = entry.fingerprint()?.length;
         let start = entry.start()?;
         let is_inherited = |known: &Known| self.rules.inherited.contains(&known.number);
-        // If the other server's file of this name is nowhere here, this one may be older than all that
-        // it still had.
+        // If this server lacks the other server's file of this name, `entry` may even be a file that the
+        // other server no longer had.
         let lacks_namesake = self.named(&entry.name).iter().any(|at| {
             let known = &self.all.files[*at];
             known.name == entry.name && self.entry_of[*at].is_none() && is_inherited(known)
         });
-        // Otherwise this server has rotated it too, and a doubt isn't enough.
+        // Otherwise this server has rotated that file too, so the first bytes must be known to be equal.
         let begins_alike = |known: &Known| {
             if lacks_namesake {
                 known.may_begin_with(start, entry)
@@ -210,7 +215,7 @@ impl Matcher<'_> {
                 known.has_head(start) == Some(true)
             }
         };
-        let is_it = |(known, found): (&Known, &Option<usize>)| {
+        let is_wanted = |(known, found): (&Known, &Option<usize>)| {
             found.is_none()
                 && (is_inherited(known) || known.is_gone && lacks_namesake)
                 && !known.is_left_out
@@ -220,7 +225,7 @@ impl Matcher<'_> {
                 && is_related(entry, known)
                 && begins_alike(known)
         };
-        Ok(self.all.files.iter().zip(&self.entry_of).position(is_it))
+        Ok(self.all.files.iter().zip(&self.entry_of).position(is_wanted))
     }
 
     /// Whether a file may be this server's copy of one that another server has read further. Only its
@@ -268,6 +273,7 @@ impl Matcher<'_> {
         let is_decided = |it: &usize| self.content_of(*it).is_some() || self.postponed.contains(it);
         let mut others = self.starts().alike(entry.start()?);
         others.retain(is_decided);
+        // Prefer an original that is read to one that is skipped.
         others.sort_by_key(|it| self.known_of[*it].is_some_and(|at| self.all.files[at].is_left_out));
         find(&others, |other| {
             let other = &self.entries[other];
@@ -283,6 +289,8 @@ impl Matcher<'_> {
         })
     }
 
+    /// Skips the entry at `index` as a copy of the entry at `original`, or postpones it if the original is
+    /// postponed. The copy is reported if it has events, and its name doesn't suggest a rotation.
     fn add_copy(&mut self, index: usize, original: usize) -> io::Result<()> {
         let entry = &self.entries[index];
         let other = &self.entries[original];
@@ -291,7 +299,8 @@ impl Matcher<'_> {
             return Ok(());
         };
         let number = known.copy_of.unwrap_or(known.number);
-        if !is_related(entry, known) && checksum_of(entry, options(self.rules.input, known), 1)?.is_some() {
+        let has_event = || checksum_of(entry, options(self.rules.input, known), 1).map(|sum| sum.is_some());
+        if !is_related(entry, known) && has_event()? {
             let copy = entry.path.display();
             let original = &other.name;
             self.result.skipped.push(format!(
@@ -311,13 +320,15 @@ fn is_related(entry: &Entry, known: &Known) -> bool {
         || naming(&entry.name, &is_original).is_some()
 }
 
+/// Whether a file has been missing for so short a time that it may still reappear.
 fn is_settling(known: &Known) -> bool {
     known.missing_since.is_none_or(|since| since.elapsed() < SETTLE_TIME)
 }
 
-fn find(among: &[usize], mut is_it: impl FnMut(usize) -> io::Result<bool>) -> io::Result<Option<usize>> {
+/// Like `Iterator::find`, for a test that can fail.
+fn find(among: &[usize], mut is_wanted: impl FnMut(usize) -> io::Result<bool>) -> io::Result<Option<usize>> {
     for &candidate in among {
-        if is_it(candidate)? {
+        if is_wanted(candidate)? {
             return Ok(Some(candidate));
         }
     }

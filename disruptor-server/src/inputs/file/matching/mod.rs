@@ -134,7 +134,8 @@ struct FoundCopy {
 }
 
 impl Matcher<'_> {
-    /// Runs a step for an entry that isn't matched yet. One file's error doesn't affect the others.
+    /// Runs a step for an entry that isn't matched yet. The step's error is recorded for that entry alone,
+    /// except for `NotFound`, which means that the whole scan is out of date.
     fn attempt(
         &mut self,
         index: usize,
@@ -154,6 +155,7 @@ impl Matcher<'_> {
         Ok(())
     }
 
+    /// Records that the entry at `index` has the content of the known file at `known`.
     fn link(&mut self, known: usize, index: usize) {
         self.entry_of[known] = Some(index);
         self.known_of[index] = Some(known);
@@ -243,6 +245,7 @@ impl Matcher<'_> {
             && (selector.single_file().is_some() || selector.naming(&entry.name).is_none() && was_live())
     }
 
+    /// Matches each entry to the known file with the same inode, if the entry still has that file's content.
     fn match_by_inode(&mut self) -> io::Result<()> {
         // If several known files have the same inode, prefer the file that was present most recently.
         let mut files: Vec<_> = self.all.files.iter().enumerate().filter(|(_, it)| !it.is_gone).collect();
@@ -263,6 +266,7 @@ impl Matcher<'_> {
         let entry = &self.entries[index];
         let is_unchanged = known.version == entry.version;
         let is_deleted = matches!(entry.role, Role::Held { is_deleted: true, .. });
+        // A deleted file that has nothing new stays unmatched, so that its content counts as missing.
         if !known.id.is_same(&entry.id) || is_deleted && is_unchanged {
             return Ok(());
         }
@@ -273,6 +277,7 @@ impl Matcher<'_> {
             return Ok(());
         }
         if known.copy_of.is_some() {
+            // A copy that has changed may no longer be one, so it is matched by its content again.
             self.dropped.insert(known.number);
             return Ok(());
         }
@@ -307,6 +312,7 @@ impl Matcher<'_> {
                 let length = entry.fingerprint()?.length;
                 entry.start()?;
                 let is_rotated = matcher.rules.selector.naming(&entry.name).is_some();
+                // Live files come first, then longer files, files without a rotated name, and older files.
                 let order = (!matcher.is_live(entry), Reverse(length), is_rotated, entry.id.created);
                 if length > 0 {
                     unmatched.push((order, index));
@@ -384,9 +390,10 @@ impl Matcher<'_> {
                     && (length < known.length()
                         || !self.is_live(entry) && self.entries[index].is_prefix_of(entry).unwrap_or(false))
             };
-            if self.continuations(known).iter().filter(|it| unmatched.contains(it)).any(has_more)
-                || length < known.length() && length <= known.consumed()
-            {
+            let has_better_file =
+                self.continuations(known).iter().filter(|it| unmatched.contains(it)).any(has_more);
+            let is_short_and_read = length < known.length() && length <= known.consumed();
+            if has_better_file || is_short_and_read {
                 continue;
             }
             if length < known.length() {
@@ -410,6 +417,8 @@ impl Matcher<'_> {
         Missing::new(&self.all.files, (0..self.entry_of.len()).filter(is_missing))
     }
 
+    /// Adds an entry as a known file that is never read. `copy_of` is the number of its original, if it is a
+    /// copy.
     fn leave_out(&mut self, index: usize, copy_of: Option<u64>) -> io::Result<()> {
         let at = self.add(index);
         self.all.files[at].is_left_out = true;
@@ -423,6 +432,8 @@ impl Matcher<'_> {
         }
     }
 
+    /// Returns the result. A known file without an entry counts as gone once it has been missing for
+    /// [`SETTLE_TIME`], unless the input still expects it.
     fn finish(mut self) -> Matches {
         self.result.numbers = self.known_of.iter().map(|at| at.map(|at| self.all.files[at].number)).collect();
         let postponed: HashSet<_> = self.postponed.iter().map(|index| &self.entries[*index].name).collect();
