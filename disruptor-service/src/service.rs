@@ -45,6 +45,7 @@ struct Owner<D: Declaration> {
 }
 
 impl<D: Declaration> Owner<D> {
+    /// Ends the supervisor's thread, and drops the streams. Returns the failure, if the service had failed.
     fn stop(&self, stop: Stop) -> Option<Failure> {
         // Hold this lock until the service has stopped, so that a concurrent `attach` or `stop` waits.
         let mut supervisor = lock(&self.supervisor);
@@ -181,7 +182,8 @@ impl<D: Declaration> Service<D> {
     #[doc(hidden)]
     #[must_use]
     pub fn delays_queries(&self) -> bool {
-        matches!(self.0.shared.queried_ports(-1), Err(CallError::Recovering))
+        let before_every_entry = -1;
+        matches!(self.0.shared.queried_ports(before_every_entry), Err(CallError::Recovering))
     }
 
     /// Returns the monitor of the declared stages, while they run. Its cursors count the ring's slots rather
@@ -225,7 +227,8 @@ impl<D: Declaration> Service<D> {
     /// Returns [`Error::Rejected`] unless the service has stopped at this sequence, and for an input that an
     /// earlier run has handled. On a standby, it returns [`Error::Unavailable`].
     pub fn skip(&self, sequence: Sequence) -> Result<(), Error> {
-        let is_input = |it: Failure| it.kind == FailureKind::Input && it.sequence == Some(sequence);
+        let is_input =
+            |failure: Failure| failure.kind == FailureKind::Input && failure.sequence == Some(sequence);
         if let Some(streams) = self.streams()
             && self.status().failure.is_some_and(is_input)
             && let Some(obstacle) = run::checks::skip_obstacle(&streams, sequence)?
@@ -248,6 +251,9 @@ impl<D: Declaration> Service<D> {
         })
     }
 
+    /// Gives the command `allow` if the service has stopped at this sequence, with a failure to which the
+    /// command `applies`, and waits until the next recovery has started. `verb` names the command in the
+    /// error.
     fn decide(
         &self,
         sequence: Sequence,
@@ -305,7 +311,7 @@ impl<D: Declaration> Service<D> {
         shared.signals.with_isolation(|it| it.allow_snapshots());
         shared.command(|commands| commands.snapshot = true);
         let outcome = |status: &Status| match status {
-            Status { snapshot: Some(it), .. } if it.next > before.committed => Some(Ok(*it)),
+            Status { snapshot: Some(latest), .. } if latest.next > before.committed => Some(Ok(*latest)),
             Status { failure: Some(failure), .. } => Some(Err(failure.clone().into())),
             status => status.snapshot_problem.clone().map(|reason| Err(Error::Rejected { reason })),
         };
@@ -313,6 +319,7 @@ impl<D: Declaration> Service<D> {
         loop {
             let replayed_before = replayed();
             let result = self.wait_for(outcome);
+            // A timeout is the only error that the status doesn't show.
             let has_timed_out = result.is_err() && outcome(&self.status()).is_none_or(|now| now.is_ok());
             if !has_timed_out || replayed() <= replayed_before {
                 return result;
@@ -356,12 +363,14 @@ impl<D: Declaration> Service<D> {
         couriers::courier::resume(&self.0.shared, target)
     }
 
+    /// Waits for the recovery, and returns the status. Fails unless this replica leads.
     fn live_status(&self) -> Result<Status, Error> {
         self.wait_until_recovered(self.0.shared.config.timeout)?;
         let status = self.status();
         if status.leads { Ok(status) } else { Err(CallError::NotLeader.into()) }
     }
 
+    /// Waits until `check` finds a command's result in the status, for at most the service's timeout.
     fn wait_for<T>(&self, check: impl Fn(&Status) -> Option<Result<T, Error>>) -> Result<T, Error> {
         let deadline = Instant::now().checked_add(self.0.shared.config.timeout);
         self.0.shared.wait(deadline, || check(&self.status())).unwrap_or_else(|| {
@@ -402,7 +411,7 @@ impl<D: Declaration> Service<D> {
             .and_then(|()| lock(&shared.placement).check())
             .map_err(|reason| Error::Rejected { reason })?;
         shared.signals.is_unreachable.set(false);
-        // The first call starts the measuring.
+        // The log measures latencies only once someone has asked for them.
         drop(streams.log.latencies());
         shared.update(|current| {
             current.streams = Some(streams.clone());
@@ -484,7 +493,8 @@ impl<D: Declaration> Service<D> {
         couriers::hold(&self.0.shared, log);
     }
 
-    /// Ends that pause, and returns true if it has lasted for these entries.
+    /// Ends the pause of [`hold_channels`](Self::hold_channels). Returns true if no entry of a channel has
+    /// entered the log within `held`.
     #[doc(hidden)]
     pub fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure> {
         self.0.shared.gate.hold_channels(None);

@@ -112,11 +112,13 @@ impl CallError {
         Self::Interrupted { reason: reason.to_string() }
     }
 
+    /// For a retry whose first call is no longer in the log.
     pub(crate) fn removed_input(sequence: Sequence) -> Self {
         let reason = "retention has removed its input, so this call can't be compared with it".to_owned();
         Self::ReplyUnavailable { sequence, reason }
     }
 
+    /// For a call that a disk failure has removed from the log before its commit.
     pub(crate) fn lost() -> Self {
         Self::interrupted("the log's disk failed")
     }

@@ -68,6 +68,7 @@ impl Caller {
         &self.0
     }
 
+    /// Returns true if the text names a token or a user, rather than a service.
     pub(crate) fn is_of_client(text: &str) -> bool {
         text.starts_with(TOKEN) || text.starts_with(USER)
     }
@@ -161,10 +162,11 @@ impl Identities {
         recent.first + recent.identities.len() as u64 - 1
     }
 
-    /// Reads an identity. In a stage process, it may still be in the socket when its slot arrives.
+    /// Reads the identity with this index. In a stage process, a slot can arrive before its identity has come
+    /// through the socket, so this may wait.
     ///
     /// # Panics
-    /// Panics if it will never arrive, so that no handler goes on with a wrong caller.
+    /// Panics if the identity will never arrive, so that no handler goes on with a wrong caller.
     pub(crate) fn read<T>(&self, index: u64, read: impl FnOnce(&Identity) -> T) -> T {
         let mut recent = lock(&self.recent);
         loop {
@@ -179,6 +181,7 @@ impl Identities {
         }
     }
 
+    /// Says that no further identity will arrive, so that no reader waits forever.
     #[cfg(all(feature = "processes", target_os = "linux"))]
     pub(crate) fn close(&self) {
         lock(&self.recent).is_closed = true;

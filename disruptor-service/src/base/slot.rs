@@ -77,6 +77,7 @@ impl Header {
     /// them.
     pub(crate) const DELIVERY: u32 = 1 << 18;
 
+    /// Returns true if any of these flags is set.
     #[inline(always)]
     pub(crate) fn has(&self, flags: u32) -> bool {
         self.flags & flags != 0

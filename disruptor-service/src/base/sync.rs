@@ -17,14 +17,17 @@ pub(crate) struct Waker {
 
 impl Waker {
     pub(crate) fn wake(&self) {
-        if !std::mem::replace(&mut *lock(&self.is_woken), true) {
+        let was_woken = std::mem::replace(&mut *lock(&self.is_woken), true);
+        if !was_woken {
             self.changed.notify_one();
         }
     }
 
+    /// Waits for a wake-up or for the timeout, and consumes the wake-up.
     pub(crate) fn wait(&self, timeout: Duration) {
         let waited = self.changed.wait_timeout_while(lock(&self.is_woken), timeout, |is_woken| !*is_woken);
-        *waited.unwrap_or_else(PoisonError::into_inner).0 = false;
+        let (mut is_woken, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        *is_woken = false;
     }
 }
 
@@ -75,6 +78,7 @@ pub(crate) fn duration_nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// Converts nanoseconds since 1970 to a time.
 pub(crate) fn time(nanos: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_nanos(nanos)
 }

@@ -46,7 +46,8 @@ impl<R> Caller<R> {
             Target::Batch { promise, so_far } => {
                 so_far.extend(replies);
                 if self.next == self.end && !self.is_cut {
-                    promise.answer(self.end - so_far.len() as Sequence, [std::mem::take(so_far)].into_iter());
+                    let first_of_batch = self.end - so_far.len() as Sequence;
+                    promise.answer(first_of_batch, [std::mem::take(so_far)].into_iter());
                 }
             }
             Target::Connection { mailbox, number } => {
@@ -107,7 +108,8 @@ impl<R> Callers<R> {
         self.new.push_back(Caller { next: first, end, is_cut: false, receipt, target });
     }
 
-    /// Adds the caller of the receipt's call.
+    /// Adds the caller of the receipt's call. Consecutive single calls share a block of answers, so most of
+    /// them allocate nothing.
     #[inline]
     pub(crate) fn push_single(&mut self, receipt: &Receipt, deadline: Deadline) -> Pending<R> {
         let sequence = receipt.sequence();
@@ -129,14 +131,13 @@ impl<R> Callers<R> {
 
     /// Ends the open block, which starts the timeouts of its calls.
     pub(crate) fn seal(&mut self) {
-        if std::mem::take(&mut self.has_open_block)
-            && let Some(Caller { target: Target::Singles(promise), .. }) = self.new.back()
-        {
+        let had_open_block = std::mem::take(&mut self.has_open_block);
+        if had_open_block && let Some(Caller { target: Target::Singles(promise), .. }) = self.new.back() {
             promise.seal();
         }
     }
 
-    /// Takes over later callers.
+    /// Moves all callers of `later`, whose calls follow those of this list, to the end of this list.
     pub(crate) fn append(&mut self, later: &mut Self) {
         later.seal();
         self.new.append(&mut later.new);
@@ -147,6 +148,7 @@ impl<R> Callers<R> {
     /// Fails the callers whose calls were lost in a disk failure. The log reuses those sequences, so this
     /// must happen before any later reply is passed on.
     pub(crate) fn fail_lost(&mut self) {
+        // Journals fail in order, so if that of the oldest caller hasn't, no caller has lost a call.
         if self.new.front().is_some_and(|oldest| oldest.receipt.lost_from().is_some()) {
             for mut caller in std::mem::take(&mut self.new) {
                 if let Some(lost) = caller.receipt.lost_from()
@@ -170,18 +172,21 @@ impl<R> Callers<R> {
         }
     }
 
-    /// Returns the sequence of the first call that needs a reply.
+    /// Returns the sequence of the first call that needs a reply, or `Sequence::MAX` if nobody waits.
     pub(crate) fn next(&self) -> Sequence {
         self.new.front().map_or(Sequence::MAX, |caller| caller.next)
     }
 
-    /// Passes on the replies to calls with consecutive sequences. Some of these calls may have no caller.
+    /// Passes on the replies to consecutive calls, of which the first has this sequence. Some of these calls
+    /// may have no caller.
     pub(crate) fn answer(&mut self, mut sequence: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
         while let Some(caller) = self.new.front_mut()
             && caller.next < sequence + replies.len() as Sequence
         {
             // A call without a reply leaves a gap, after which its caller can't be served.
-            if let Ok(unwanted) = usize::try_from(caller.next - sequence) {
+            let has_missed_reply = caller.next < sequence;
+            if !has_missed_reply {
+                let unwanted = (caller.next - sequence) as usize;
                 replies.by_ref().take(unwanted).for_each(drop);
                 caller.answer(replies.by_ref().take((caller.end - caller.next) as usize));
                 sequence = caller.next;
@@ -205,7 +210,8 @@ impl<R> Callers<R> {
                 && (caller.next..caller.end).contains(&refused)
                 && let Target::Singles(promise) = &mut caller.target
             {
-                promise.fail((refused - caller.next) as usize, error.clone());
+                let calls_before_refused = (refused - caller.next) as usize;
+                promise.fail(calls_before_refused, error.clone());
                 promise.fail(1, refusal.clone());
             }
             caller.fail(&error);

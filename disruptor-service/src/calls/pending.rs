@@ -62,6 +62,7 @@ impl<T> Block<T> {
         index < self.values.len() || self.errors.last().is_some_and(|(end, _)| index < *end)
     }
 
+    /// Takes the outcome of the call with this index, if it has arrived.
     #[inline]
     fn take(&mut self, index: usize) -> Option<Outcome<T>> {
         match self.values.get_mut(index) {
@@ -74,6 +75,12 @@ impl<T> Block<T> {
 enum Waiter {
     Thread(Thread),
     Task(Waker),
+}
+
+/// What a caller finds when it looks for its outcome.
+enum Progress<T> {
+    Settled(Outcome<T>),
+    Waiting { deadline: Option<Instant> },
 }
 
 /// A call that is in flight. Use [`wait`](Self::wait) in a thread, or `.await` in a task on any executor.
@@ -201,35 +208,36 @@ impl<T> Pending<T> {
     #[inline]
     pub fn wait(mut self) -> Result<Answer<T>, CallError> {
         loop {
-            let deadline = match self.take_or_register(|| Waiter::Thread(thread::current())) {
-                Ok(outcome) => return outcome,
-                Err(deadline) => deadline,
-            };
-            match deadline.map(|deadline| deadline.checked_duration_since(Instant::now())) {
-                None => thread::park(),
-                Some(Some(left)) => thread::park_timeout(left),
-                Some(None) => return Err(CallError::Timeout),
+            match self.take_or_register(|| Waiter::Thread(thread::current())) {
+                Progress::Settled(outcome) => return outcome,
+                Progress::Waiting { deadline: None } => thread::park(),
+                Progress::Waiting { deadline: Some(deadline) } => {
+                    let left = deadline.checked_duration_since(Instant::now()).ok_or(CallError::Timeout)?;
+                    thread::park_timeout(left);
+                }
             }
         }
     }
 
-    /// Returns the outcome, or else the deadline.
+    /// Takes the outcome if it has arrived. Otherwise registers the waiter in place of this call's earlier
+    /// one, and fixes the deadline.
     #[inline]
-    fn take_or_register(&mut self, waiter: impl FnOnce() -> Waiter) -> Result<Outcome<T>, Option<Instant>> {
+    fn take_or_register(&mut self, waiter: impl FnOnce() -> Waiter) -> Progress<T> {
         let mut block = lock(&self.block);
         if let Some(outcome) = block.take(self.index) {
-            return Ok(outcome);
+            return Progress::Settled(outcome);
         }
-        if std::mem::replace(&mut self.is_waiting, true) {
+        if self.is_waiting {
             block.waiters.retain(|(index, _)| *index != self.index);
         }
+        self.is_waiting = true;
         block.waiters.push((self.index, waiter()));
         let deadline = match self.deadline {
             Deadline::At(deadline) => deadline,
             Deadline::After(timeout) => block.sealed_at.unwrap_or_else(Instant::now).checked_add(timeout),
         };
         self.deadline = Deadline::At(deadline);
-        Err(deadline)
+        Progress::Waiting { deadline }
     }
 }
 
@@ -238,12 +246,13 @@ impl<T> Future for Pending<T> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let deadline = match self.take_or_register(|| Waiter::Task(context.waker().clone())) {
-            Ok(outcome) => return Poll::Ready(outcome),
-            Err(None) => return Poll::Pending,
-            Err(Some(deadline)) => deadline,
+            Progress::Settled(outcome) => return Poll::Ready(outcome),
+            Progress::Waiting { deadline: None } => return Poll::Pending,
+            Progress::Waiting { deadline: Some(deadline) } => deadline,
         };
-        let left = || Delay::new(deadline.saturating_duration_since(Instant::now()));
-        Pin::new(self.delay.get_or_insert_with(left)).poll(context).map(|()| Err(CallError::Timeout))
+        let start_delay = || Delay::new(deadline.saturating_duration_since(Instant::now()));
+        let delay = self.delay.get_or_insert_with(start_delay);
+        Pin::new(delay).poll(context).map(|()| Err(CallError::Timeout))
     }
 }
 

@@ -96,7 +96,7 @@ pub trait NotClone<T>: Sized {
 
 impl<T> NotClone<T> for Stale<'_, T> {}
 
-/// Replaces everything but the input, whose buffers are reused.
+/// Replaces the event with a new one. Only the input is kept, so that its buffers are reused.
 #[inline]
 pub fn reset_all<D: Declaration>(event: &mut D::Event) {
     let mut old = std::mem::replace(event, D::event());

@@ -78,6 +78,7 @@ bytes! {
 #[inline(always)]
 pub fn worker_of<K: ShardKey>(key: &K, workers: usize) -> usize {
     let mixed = key.number().wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    // Scale the upper 32 bits to `0..workers`, which needs no division.
     (((mixed >> 32) * workers as u64) >> 32) as usize
 }
 

@@ -64,14 +64,21 @@ pub fn wired<T>(steps: T) -> Result<T, Failure> {
     Ok(steps)
 }
 
-/// Returns a core for each thread, from a list that has one for each declared thread. `threads` has the first
-/// stage of each thread's declared thread, in the order in which the threads are launched. If the list is too
-/// short, so is the result.
+/// Returns a core for each thread, in the order in which the threads are launched. If `list` is too short, so
+/// is the result.
+///
+/// `list` has a core for each declared thread. A service may split a declared thread into several, which then
+/// share its core. So `threads` names, for each launched thread, the first stage of its declared thread.
 pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, threads: &[usize]) -> Vec<usize> {
     let list: Vec<_> = list.into_iter().collect();
     let workers = workers_of::<D>;
-    let first = |head: usize| (0..head).filter(|stage| threads.contains(stage)).map(workers).sum();
-    threads.iter().flat_map(|head| list.iter().skip(first(*head)).take(workers(*head))).copied().collect()
+    let mut cores = Vec::new();
+    for &head in threads {
+        // The list is in the order of the declaration, and has a core for each worker of a shard.
+        let earlier_cores: usize = (0..head).filter(|stage| threads.contains(stage)).map(workers).sum();
+        cores.extend(list.iter().skip(earlier_cores).take(workers(head)).copied());
+    }
+    cores
 }
 
 /// Turns a step into a stage whose work is done after each slot. If the stage fails, later stages
@@ -119,7 +126,7 @@ where
     unsafe { each_committing(event(), |slot| slot, given(handler), call) }
 }
 
-/// Turns a step into a stage.
+/// Turns a step into a stage. It is the counterpart of [`shard`] for a stage that isn't a shard.
 pub fn one<T, S>(step: T, stage: impl FnOnce(T) -> S) -> S {
     stage(step)
 }
@@ -204,7 +211,8 @@ pub trait Run<E> {
 impl<E, H, C: FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult> Run<E> for Step<E, H, C> {
     #[inline(always)]
     fn run(&mut self, slot: &mut Slot<E>) -> HandlerResult {
-        (self.call)(&mut self.handler, slot, true)
+        let end_of_batch = true;
+        (self.call)(&mut self.handler, slot, end_of_batch)
     }
 }
 

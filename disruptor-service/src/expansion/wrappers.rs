@@ -34,6 +34,7 @@ impl<S> InitialState<S, Elsewhere> for Elsewhere {
     }
 }
 
+/// Returns true if this process runs the stage. Fails if it must run the stage, but lacks the handler.
 fn runs_here<D: Declaration>(wiring: &Wiring<D>, stage: usize, has_handler: bool) -> Result<bool, Failure> {
     let is_here = !wiring.elsewhere.contains(&stage);
     if is_here && !has_handler {

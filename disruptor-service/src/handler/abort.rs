@@ -26,6 +26,7 @@ pub(crate) fn at<T>(sequence: Sequence, kind: FailureKind, call: impl FnOnce() -
     result
 }
 
+/// Makes a panic also print the sequence that [`at`] has noted. Only the first call has an effect.
 pub(crate) fn install_hook() {
     static INSTALLED: Once = Once::new();
     if !cfg!(panic = "abort") {

@@ -158,6 +158,7 @@ impl Context {
         self.identity(|identity| identity.session)
     }
 
+    /// Reads the identity of the current entry. Returns `None` if it has none, or while a timer fires.
     #[inline]
     pub(crate) fn identity<T>(&self, read: impl FnOnce(&Identity) -> Option<T>) -> Option<T> {
         // A timer fires with the header of a later entry, which isn't its cause.
@@ -237,6 +238,7 @@ impl Context {
     pub fn next_id(&mut self) -> u64 {
         self.check_workers("next_id");
         self.ids += 1;
+        // The workers' ids interleave: the first worker of three has 1, 4, 7 and so on.
         (self.ids - 1) * self.workers + self.worker + 1
     }
 
@@ -264,6 +266,7 @@ impl Context {
         }
     }
 
+    /// Records a fault, which the stage reports once its handler has returned. The first fault stays.
     #[cold]
     fn fail(&mut self, fault: Fault) {
         self.has_changes = true;
@@ -280,18 +283,22 @@ impl Context {
     /// Sets a timer that is due this long after the current [time](Self::time).
     pub fn set_timer_after(&mut self, id: u64, delay: Duration) {
         // A timer that repeats without a delay fires once for each entry.
-        let least = u64::from(self.firing.is_some_and(|firing| firing.id == id));
-        self.set_timer_nanos(id, self.header.time.saturating_add(duration_nanos(delay).max(least)));
+        let is_repeating = self.firing.is_some_and(|firing| firing.id == id);
+        let delay_nanos = duration_nanos(delay).max(u64::from(is_repeating));
+        self.set_timer_nanos(id, self.header.time.saturating_add(delay_nanos));
     }
 
     fn set_timer_nanos(&mut self, id: u64, due: u64) {
         let next_entry = self.header.time.saturating_add(1);
         self.depths.remove(&id);
         let due = match self.firing {
+            // Entries before `strict_from` keep the rule under which they were answered.
             _ if !self.header.has(Header::STRICT) => due.max(next_entry),
+            // An overdue timer that sets itself, or that ends a long chain, waits so that a cycle ends.
             Some(firing) if due <= firing.due && (firing.id == id || firing.depth == MAX_CHAINED_TIMERS) => {
                 next_entry
             }
+            // Any other overdue timer joins the chain, at the due time of the timer that has set it.
             Some(firing) if due <= firing.due => {
                 self.depths.insert(id, firing.depth + 1);
                 firing.due
@@ -302,7 +309,8 @@ impl Context {
         self.timers.set(id, due, None);
     }
 
-    /// Lets other builds and replicas check that they expect the same scheduled calls in the log.
+    /// Adds a change of the scheduled calls to the entry's outputs, where it is only hashed. That lets other
+    /// builds and replicas check that they expect the same scheduled calls in the log.
     fn note_schedule(&mut self, id: u64, due: u64) {
         let payload = (u128::from(id) << 64 | u128::from(due)).to_le_bytes();
         let output =

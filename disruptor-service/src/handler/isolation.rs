@@ -47,6 +47,8 @@ pub(crate) struct Guard {
     stage: u64,
 }
 
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+
 /// One step of the FNV-1a hash. The ids of handlers are stored, so the hash must never change.
 fn mix(hash: u64, value: u64) -> u64 {
     (hash ^ value).wrapping_mul(0x100_0000_01b3)
@@ -54,7 +56,7 @@ fn mix(hash: u64, value: u64) -> u64 {
 
 impl Guard {
     pub(crate) fn new(isolation: Option<Arc<dyn Isolation>>, stage: &str) -> Self {
-        let stage = stage.bytes().map(u64::from).fold(0xcbf2_9ce4_8422_2325, mix);
+        let stage = stage.bytes().map(u64::from).fold(FNV_OFFSET_BASIS, mix);
         Self { isolation, stage }
     }
 
@@ -74,7 +76,9 @@ impl Guard {
 
     /// Like [`run`](Self::run), for the code that copies or saves the stage's state.
     pub(crate) fn save<T>(&self, call: impl FnOnce() -> T) -> Result<T, String> {
-        self.isolate(!self.stage, None, call)
+        // Saving needs an id that differs from that of the stage's handler.
+        let handler = !self.stage;
+        self.isolate(handler, None, call)
     }
 
     #[inline(always)]

@@ -26,9 +26,10 @@ pub trait Forward {
 
 impl<S, F: FnOnce(&mut S, u64, &mut Context)> Forward for Method<'_, S, F> {
     fn fire(self, id: u64, context: &mut Context) {
+        let Method(state, on_timer) = self;
         // Earlier releases never called the method, and their part of a log must replay as it ran.
         if context.has_exact_timers() {
-            self.1(self.0, id, context)
+            on_timer(state, id, context)
         } else {
             context.report_unhandled_timer()
         }

@@ -24,7 +24,8 @@ impl HandlerTime {
         if nanos == 0 { None } else { Some(Duration::from_nanos(nanos)) }
     }
 
-    /// The workers of a shard may overwrite each other's sample, which an average can spare.
+    /// Moves the average towards a sample. The workers of a shard may overwrite each other's update, but a
+    /// lost sample hardly changes an average.
     fn add(&self, sample: Duration) {
         let sample_nanos = i64::try_from(sample.as_nanos()).unwrap_or(i64::MAX).max(1);
         // Relaxed: as in `get`.
@@ -49,7 +50,7 @@ impl Stopwatch {
         Self { average: Arc::clone(average), next_sample_nanos: 0 }
     }
 
-    /// Runs the handler for a call.
+    /// Runs the handler for a call, and times it if a sample is due.
     #[inline(always)]
     pub(crate) fn time<T>(&mut self, header: &Header, handler: impl FnOnce() -> T) -> T {
         let started = if header.time >= self.next_sample_nanos { Some(Instant::now()) } else { None };

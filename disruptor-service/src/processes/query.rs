@@ -45,6 +45,7 @@ fn name<Q>() -> String {
     paths.filter_map(|path| path.rsplit("::").next()).collect()
 }
 
+/// Decodes a query from JSON, runs it on the state, and returns its result as JSON.
 fn run<Q: Query>(state: &dyn Any, query: &[u8]) -> Result<Vec<u8>, QueryError> {
     let differs = |error: &dyn fmt::Display| QueryError::Invalid(differs::<Q>(error));
     let state = state.downcast_ref().ok_or_else(|| differs(&"it expects a different state type"))?;
@@ -53,11 +54,13 @@ fn run<Q: Query>(state: &dyn Any, query: &[u8]) -> Result<Vec<u8>, QueryError> {
     encoded.map_err(|error| QueryError::Invalid(format!("the result can't be encoded as JSON: {error}")))
 }
 
+/// Describes a query or a result that one process has sent, and that the other can't use.
 fn differs<Q>(error: &dyn fmt::Display) -> String {
     format!("the two processes don't agree on the query `{}`: {error}", name::<Q>())
 }
 
-/// In a stage process, runs a query, or leaves it to the worker if that is in a batch.
+/// In a stage process, runs a query of the main process, and sends the answer back. If the worker is in the
+/// middle of a batch, the query waits for the end of that batch.
 pub(super) fn queue(
     config: &Config,
     uplink: &Arc<Uplink>,
@@ -71,8 +74,8 @@ pub(super) fn queue(
         let reason = format!("the state's process doesn't know this query: add `.answers::<{name}>()` there");
         return uplink.tell(ports, &Up::Answer { id, outcome: Err(QueryError::Invalid(reason)) }, &[]);
     };
-    // The ports own the query, so a strong reference from the query to the ports would create a cycle.
     let answers = Arc::clone(uplink);
+    // The ports own the query, so a strong reference from the query to the ports would create a cycle.
     let weak = Arc::downgrade(ports);
     ports.workers[worker].desk.push(Box::new(move |state, sequence| {
         let Some(ports) = weak.upgrade() else { return };
@@ -153,6 +156,8 @@ impl<D: Declaration> Request<'_, D> {
         pending.into_iter().map(Pending::wait).collect::<Result<_, _>>().map(combine)
     }
 
+    /// Tries once to send a query to a worker: over the link if another process runs the stage, and otherwise
+    /// as a closure.
     fn try_ask<Q: Query>(
         &self,
         stage: usize,

@@ -197,11 +197,13 @@ fn wait_until_ready(
 
 /// Sends a stage process its parts of the snapshot, and tells it to attach to the ring.
 fn start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<(), Failure> {
-    let runs = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
-    let is_its =
-        |id: &str| wiring.basis.manifest.stages.iter().any(|stage| stage.id == id && runs(&stage.name));
-    for saved in wiring.states.iter().filter(|saved| is_its(&saved.stage)) {
-        link.send(&Down::Saved { stage: saved.stage.clone() }, &saved.bytes).map_err(|it| lost(link, &it))?;
+    // A saved state names its stage by the id, which the manifest maps to the declared name.
+    let runs_name = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
+    let runs_id =
+        |id: &str| wiring.basis.manifest.stages.iter().any(|stage| stage.id == id && runs_name(&stage.name));
+    for saved in wiring.states.iter().filter(|saved| runs_id(&saved.stage)) {
+        link.send(&Down::Saved { stage: saved.stage.clone() }, &saved.bytes)
+            .map_err(|error| lost(link, &error))?;
     }
     let start = Start {
         ring: ring.to_owned(),

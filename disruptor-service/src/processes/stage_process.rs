@@ -86,7 +86,8 @@ impl<D: Declaration> Builder<D> {
             ));
         }
         let hello = Hello { build: message::build::<D>(self.config.version), stages };
-        self.join_runs(&Offer { directory, hello }, &|| true).map_err(rejected)
+        let forever = || true;
+        self.join_runs(&Offer { directory, hello }, &forever).map_err(rejected)
     }
 
     /// Joins one run after the other, for as long as `goes_on` holds between them.
@@ -126,6 +127,8 @@ impl<D: Declaration> Builder<D> {
         }
     }
 
+    /// Runs the accepted stages for one run. Their failures go to the main process. An error is returned only
+    /// if this process must give up, for example because its ring differs from that of the main process.
     fn run(
         &self,
         offer: &Offer<'_>,
@@ -175,8 +178,8 @@ impl<D: Declaration> Builder<D> {
         })
     }
 
-    /// Acts on the main process's messages until the run ends. If it becomes a side run, this thread joins
-    /// the runs beside it.
+    /// Acts on the main process's messages until the run ends. If the run becomes a side run, a new thread
+    /// takes over its connection, and this thread joins the runs that start beside it.
     fn follow<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
@@ -225,6 +228,7 @@ fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: 
     true
 }
 
+/// Copies the main process's status into this process's ports.
 fn apply(status: &Status, ports: &Ports) {
     for (port, (next, is_unknown_to_leader)) in ports.effects.iter().zip(&status.effects) {
         port.advance(*next);

@@ -97,6 +97,8 @@ impl<D: Declaration> Drop for Registration<D> {
 
 impl<D: Declaration> Registration<D> {
     /// Waits until the service has processed the client's earlier calls, and the entry `opening` after them.
+    /// Returns the receipt of the last entry for which it has waited, and what the service knows of the
+    /// client.
     async fn catch_up(
         &self,
         since: Option<Sequence>,
@@ -146,15 +148,19 @@ impl<D: Declaration> Connection<D> {
     ) -> Result<Self, CallError> {
         let registration =
             Registration { shared: Arc::clone(shared), client, mailbox: Arc::new(Mailbox::new()) };
-        let limits =
-            lock(&shared.current).streams.as_ref().map(|it| (it.log.ring_size(), it.log.max_event_bytes()));
+        let limits = lock(&shared.current)
+            .streams
+            .as_ref()
+            .map(|streams| (streams.log.ring_size(), streams.log.max_event_bytes()));
         let (ring_slots, max_event_bytes) = limits.ok_or(CallError::Closed)?;
         let run = if session.is_some() { shared.run() } else { None };
+        // The session must not expire while this waits for the service.
         let _hold = run.and_then(|run| Hold::new(&run.ports.sessions, client));
         let mut opening = None;
         let caller_text = caller.as_ref().map(Caller::as_str);
         let mut attachment = None;
         let mut ending = None;
+        // If the client has no session yet, another round logs the entry that opens one.
         let (previous, Answer { sequence, value: resumed }) = loop {
             let (previous, resumed) = registration.catch_up(since, opening).await?;
             if let Some(call) = last_reply
@@ -247,7 +253,8 @@ impl<D: Declaration> Connection<D> {
     #[inline]
     #[must_use]
     pub fn has_messages(&self, before: Option<Sequence>) -> bool {
-        self.attachment.as_ref().is_some_and(|it| it.next_sequence < before.unwrap_or(self.messages_end))
+        let end = before.unwrap_or(self.messages_end);
+        self.attachment.as_ref().is_some_and(|attachment| attachment.next_sequence < end)
     }
 
     /// Passes some of [those messages](Self::has_messages) to `each` with their numbers, until it returns
@@ -305,22 +312,23 @@ impl<D: Declaration> Connection<D> {
         number < self.resumed.next
     }
 
-    /// Lets a retry have the stored reply only if it has the logged input. Call
-    /// [`try_compare`](Self::try_compare) before you send it.
+    /// Notes the input with which the client has sent a call again. That retry gets the stored reply only if
+    /// the logged input is the same. Call [`try_compare`](Self::try_compare) before you send the retry.
     pub fn expect_input(&mut self, number: u64, input: RepeatedInput) {
         if let Some(sequence) = self.resumed.sequence_of(number) {
             self.repeats.push(Repeat { number, sequence, input });
         }
     }
 
-    /// Compares the [expected inputs](Self::expect_input) with the log.
+    /// Compares the [expected inputs](Self::expect_input) with the log. Another thread does that, and this
+    /// returns [`CallError::Busy`] until it has finished.
     ///
     /// # Errors
     /// Fails like [`try_send`](Self::try_send).
     pub fn try_compare(&mut self) -> Result<(), CallError> {
         if let Some(comparison) = &self.comparison {
-            let mismatches = comparison.result().ok_or(CallError::Busy)??;
-            self.mismatches.extend(mismatches.into_iter().map(|it| (it.number, it.error)));
+            let Some(result) = comparison.result() else { return Err(CallError::Busy) };
+            self.mismatches.extend(result?.into_iter().map(|mismatch| (mismatch.number, mismatch.error)));
             self.comparison = None;
         }
         if self.repeats.is_empty() {
@@ -330,8 +338,8 @@ impl<D: Declaration> Connection<D> {
         let log = shared.log().ok_or(CallError::Closed)?;
         let gate = Arc::clone(&shared.gate);
         let repeats = std::mem::take(&mut self.repeats);
-        let announce = move || _ = gate.changed.notify(usize::MAX);
-        self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, repeats, announce));
+        let on_done = move || _ = gate.changed.notify(usize::MAX);
+        self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, repeats, on_done));
         Err(CallError::Busy)
     }
 
@@ -351,18 +359,20 @@ impl<D: Declaration> Connection<D> {
     ) -> Result<(), CallError> {
         let max_calls = self.max_calls as u64;
         let end = first.checked_add(inputs.len() as u64);
-        let Some(end) = end.filter(|end| first >= self.next && end.saturating_sub(acknowledged) <= max_calls)
-        else {
+        let is_in_turn = |end: &u64| first >= self.next && end.saturating_sub(acknowledged) <= max_calls;
+        let Some(end) = end.filter(is_in_turn) else {
             let reason = format!(
                 "call {first} is out of turn: numbers must ascend, and stay within {max_calls} of the acknowledged \
                  number {acknowledged}"
             );
             return Err(CallError::Invalid { reason });
         };
+        // The calls below this number are retries, and the others are new.
         let number = self.resumed.next.clamp(first, end);
-        if number < end && self.ending.is_some() {
-            return Err(CallError::SessionClosed);
-        } else if number < end {
+        if number < end {
+            if self.ending.is_some() {
+                return Err(CallError::SessionClosed);
+            }
             let Registration { shared, client, mailbox } = &self.registration;
             let call = ClientCall { client: *client, number, acknowledged: acknowledged.min(first) };
             self.causation.clear();
@@ -399,7 +409,8 @@ impl<D: Declaration> Connection<D> {
         if let Some(attachment) = &mut self.attachment
             && let Some(released) = released
         {
-            attachment.read(-1, |_, _| false);
+            attachment.look_ahead();
+            // No message may overtake the stored reply of a call that the client has yet to send again.
             let awaited = self.resumed.first_sequence(self.next.max(self.acknowledged));
             self.messages_end = awaited.map_or(released, |sequence| sequence.min(released));
         }

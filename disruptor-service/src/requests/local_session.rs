@@ -63,7 +63,8 @@ impl<D: Declaration> Inner<D> {
             let mut opening = pin!(Connection::open(shared, self.hello.clone()));
             let deadline = Instant::now().checked_add(shared.config.timeout);
             let opened = block_on(deadline, |context| opening.as_mut().poll(context));
-            self.connection = Some(opened.ok_or(CallError::Recovering)??);
+            let Some(opened) = opened else { return Err(CallError::Recovering) };
+            self.connection = Some(opened?);
             self.sent = 0;
             self.replies.clear();
         }
@@ -86,6 +87,7 @@ impl<D: Declaration> Inner<D> {
         Ok(self.connection.as_mut().expect("it is connected"))
     }
 
+    /// Sends a new call after all earlier ones, and keeps its input until the reply has been received.
     fn try_send(&mut self, shared: &Arc<Shared<D>>, input: &D::Input) -> Result<(), CallError> {
         if self.is_closing {
             return Err(CallError::SessionClosed);
@@ -95,10 +97,10 @@ impl<D: Declaration> Inner<D> {
         let first = self.first;
         let connection = self.flush(shared)?;
         let since = connection.processed();
-        let most = connection.max_input_bytes();
+        let max_bytes = connection.max_input_bytes();
         let input = connection.encode(input)?.to_vec();
-        if input.len() > most {
-            return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most }));
+        if input.len() > max_bytes {
+            return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most: max_bytes }));
         } else if waiting >= connection.max_calls() {
             return Err(CallError::Busy);
         }
@@ -115,6 +117,7 @@ impl<D: Declaration> Inner<D> {
         Ok(())
     }
 
+    /// Returns the next message or reply, in the order of the log. It connects again if necessary.
     fn poll_receive(
         &mut self,
         shared: &Arc<Shared<D>>,
@@ -127,7 +130,9 @@ impl<D: Declaration> Inner<D> {
         connection.acknowledge_messages(resume.received);
         let polled = connection.poll_replies(context, |_, outcome| self.replies.push_back(outcome));
         let mut message = None;
-        let before = self.replies.front().map(|it| it.as_ref().map_or(-1, |it| it.sequence));
+        // Only the messages of earlier entries precede a reply. An error has no sequence, and comes first.
+        let before =
+            self.replies.front().map(|outcome| outcome.as_ref().map_or(-1, |answer| answer.sequence));
         connection.read_messages(before, |number, found| {
             resume.received = number + 1;
             resume.time = found.time;
@@ -177,7 +182,8 @@ impl<D: Declaration> LocalSession<D> {
             replies: VecDeque::new(),
             is_closing: false,
         };
-        let opened = Request::new(shared).retry(|_| inner.flush(shared).map(|it| it.session()))?;
+        let opened =
+            Request::new(shared).retry(|_| inner.flush(shared).map(|connection| connection.session()))?;
         let reason = "the service has no sessions: call `sessions` or `on_session` on its builder".to_owned();
         let (session, _) = opened.ok_or(CallError::Invalid { reason })?;
         inner.hello.session = Some(Resume { session: Some(session), ..Resume::default() });

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use disruptor_journal::{EncodeBuffer, Sequence};
@@ -79,7 +80,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         self.caller.map(Caller::as_str)
     }
 
-    /// Returns the id as the log stores it. An `Idempotency-Key` has no space, so it can't name a user's id.
+    /// Returns the id as the log stores it. A user's id is prefixed with that user, and with the length of
+    /// the name so that no two users' ids collide. An `Idempotency-Key` has no space, so it can't name a
+    /// user's id.
     fn logged_id(&self) -> Option<Cow<'a, str>> {
         let id = self.id?;
         Some(match self.caller {
@@ -115,7 +118,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     pub fn send(self, input: &D::Input) -> Result<Pending<D::Reply>, CallError> {
         BUFFER.with_borrow_mut(|buffer| {
             let input = encode_input::<D>(buffer, input).map_err(invalid)?;
-            // The first attempt reads no clock. The next one finds the reason if it fails.
+            // This fast path reads no clock. If it fails, `retry` tries again, and finds the reason.
             if self.id.is_none()
                 && let Ok(pending) = self.shared.gate.admit(
                     input,
@@ -262,7 +265,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         })
     }
 
-    /// `input` is the encoded input, or the reason why there is none.
+    /// Tries once to send a call, without blocking. `input` is the encoded input, or the reason why there is
+    /// none. Even a call without an input may be the retry of one that an earlier build has accepted.
     fn try_send(
         &self,
         input: Result<&[u8], &str>,
@@ -280,7 +284,7 @@ impl<'a, D: Declaration> Request<'a, D> {
                 let admitted = match self.logged_id() {
                     None => gate
                         .admit(input, caller, arrived, Deadline::At(deadline))
-                        .map(|it| (it, Admission::New)),
+                        .map(|pending| (pending, Admission::New)),
                     Some(id) => gate.admit_once(&id, body.map(Body::hash), input, caller, arrived, deadline),
                 };
                 match admitted {
@@ -290,14 +294,16 @@ impl<'a, D: Declaration> Request<'a, D> {
                         }
                         return Ok(Sent { pending, doubt: None });
                     }
-                    // If the log forgets the id before the next step, the next attempt is a new call.
+                    // Other bytes may still be the same input, which `try_send_again` finds out. If the log
+                    // forgets the id before then, `Busy` leads to another attempt, which is a new call.
                     Err(CallError::IdReused { .. }) => CallError::Busy,
                     Err(error) => return Err(self.shared.explain(error)),
                 }
             }
             Err(reason) => invalid(reason.to_owned()),
         };
-        self.try_send_again(input, body, deadline)?.ok_or(refusal)
+        let retry = self.try_send_again(input, body, deadline)?;
+        retry.ok_or(refusal)
     }
 
     /// Admits a call as a possible retry. Returns `None` unless the log knows its id.
@@ -343,7 +349,7 @@ impl<'a, D: Declaration> Request<'a, D> {
             .map_err(|error| self.shared.explain(error))
     }
 
-    /// Returns when the request was first tried.
+    /// Returns when the request was first tried. Unless the caller has said so, it follows from the deadline.
     fn arrival(&self, deadline: Option<Instant>) -> Option<Instant> {
         self.arrived.or_else(|| deadline?.checked_sub(self.timeout))
     }
@@ -355,7 +361,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         let current = lock(&self.shared.current);
         let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - held_from);
         // The feeder waits until up to half of the ring is free.
-        if current.run.as_ref().is_none_or(|run| backlog < (run.monitor.ring_size() / 2) as Sequence) {
+        let has_room =
+            current.run.as_ref().is_none_or(|run| backlog < (run.monitor.ring_size() / 2) as Sequence);
+        if has_room {
             return Ok(());
         }
         Err(invalid(
@@ -369,7 +377,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         self.shared.queried_ports(self.after)
     }
 
-    /// Takes the closure out of `read` only if the query is sent.
+    /// Tries once to queue a query for a worker. It takes the closure out of `read` only if that succeeds, so
+    /// that another attempt can use the closure.
     pub(crate) fn try_query<S: State, T: Send + 'static>(
         &self,
         stage: usize,
@@ -414,7 +423,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     ) -> Result<T, CallError> {
         let deadline = Instant::now().checked_add(self.timeout);
         let mut attempt = |deadline| {
-            // Read this first, because the start may come between the attempt and its verdict.
+            // A service that is expected to start counts as recovering. Read the flag before the attempt,
+            // because a start right after a refusal clears it.
             let is_expected = self.shared.signals.is_expected.get();
             match attempt(deadline) {
                 Err(CallError::Closed | CallError::NotLeader) if is_expected => Err(CallError::Recovering),
@@ -426,12 +436,13 @@ impl<'a, D: Declaration> Request<'a, D> {
             if matches!(result, Err(CallError::Busy)) {
                 self.check_own_effect()?;
             }
+            // Try again after listening has begun, so that no change since the last attempt is missed.
             let changed = self.shared.gate.changed.listen();
             result = attempt(deadline);
             if must_wait(&result, deadline) {
                 let effect_check = acting_effect(&self.shared.signals).map(|_| EFFECT_CHECK_INTERVAL);
-                let retry_at =
-                    self.shared.gate.retry_interval().or(effect_check).map(|it| Instant::now() + it);
+                let interval = self.shared.gate.retry_interval().or(effect_check);
+                let retry_at = interval.map(|interval| Instant::now() + interval);
                 match retry_at.into_iter().chain(deadline).min() {
                     Some(time) => drop(changed.wait_deadline(time)),
                     None => changed.wait(),
@@ -442,6 +453,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         result
     }
 
+    /// Like [`retry`](Self::retry), for a task. It doesn't wait for a service that has yet to start.
     pub(crate) async fn retry_async<T>(
         &self,
         mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
@@ -461,9 +473,10 @@ impl<'a, D: Declaration> Request<'a, D> {
             if let Some(mut changed) = changed.take() {
                 let left = |deadline: Instant| Delay::new(deadline.saturating_duration_since(Instant::now()));
                 timeout = timeout.or_else(|| deadline.map(left));
-                std::future::poll_fn(|context| match timeout.as_mut().map(|it| Pin::new(it).poll(context)) {
-                    Some(ready @ std::task::Poll::Ready(())) => ready,
-                    _ => Pin::new(&mut changed).poll(context),
+                std::future::poll_fn(|context| {
+                    let has_timed_out =
+                        timeout.as_mut().is_some_and(|delay| Pin::new(delay).poll(context).is_ready());
+                    if has_timed_out { Poll::Ready(()) } else { Pin::new(&mut changed).poll(context) }
                 })
                 .await;
             }
@@ -472,15 +485,17 @@ impl<'a, D: Declaration> Request<'a, D> {
     }
 }
 
+/// Returns true if the refusal is temporary, and the deadline leaves time for another attempt.
 fn must_wait<T>(result: &Result<T, CallError>, deadline: Option<Instant>) -> bool {
     matches!(result, Err(CallError::Busy | CallError::Recovering))
-        && deadline.is_none_or(|it| Instant::now() < it)
+        && deadline.is_none_or(|deadline| Instant::now() < deadline)
 }
 
 fn invalid(reason: String) -> CallError {
     CallError::Invalid { reason }
 }
 
+/// Merges the answers of a shard's workers into one, which has the lowest of their sequences.
 pub(crate) fn combine<T>(answers: Vec<Answer<T>>) -> Answer<Vec<T>> {
     let sequence = answers.iter().map(|answer| answer.sequence).min().unwrap_or(-1);
     Answer::new(sequence, answers.into_iter().map(|answer| answer.value).collect())

@@ -44,6 +44,7 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
+    /// Holds the client's session. Returns `None` unless that session is open, and this replica leads.
     pub(crate) fn new(sessions: &Arc<Mutex<Sessions>>, client: u128) -> Option<Self> {
         let (session, connection) = lock(sessions).connect(client)?;
         Some(Self { sessions: Arc::clone(sessions), session, connection })
@@ -96,19 +97,26 @@ impl Attachment {
     }
 
     /// Passes on the next messages of the entries below `end`, with their numbers, until `each` returns
-    /// false. Some may remain even so.
+    /// false. One call takes only a limited number, so more may remain.
     pub(crate) fn read(&mut self, end: Sequence, mut each: impl FnMut(u64, &Message) -> bool) {
         let sessions = lock(&self.sessions);
         let record = sessions.records.get(&self.session);
         let peek = |number| record.and_then(|record| record.message(number));
         for _ in 0..MAX_TAKEN_MESSAGES {
             let Some(message) = peek(self.next).filter(|message| message.sequence < end) else { break };
+            let number = self.next;
             self.next += 1;
-            if !each(self.next - 1, message) {
+            if !each(number, message) {
                 break;
             }
         }
         self.next_sequence = peek(self.next).map_or(Sequence::MAX, |message| message.sequence);
+    }
+
+    /// Updates `next_sequence` without passing on any message.
+    pub(crate) fn look_ahead(&mut self) {
+        let before_every_entry = -1;
+        self.read(before_every_entry, |_, _| false);
     }
 
     /// Drops the messages below this number, as far as they were passed on.
@@ -116,6 +124,7 @@ impl Attachment {
         lock(&self.sessions).acknowledge(self.session, below.min(self.next));
     }
 
+    /// Makes the leader close the session, because its client leaves.
     pub(crate) fn leave(&self) {
         lock(&self.sessions).condemn(self.session, CloseReason::Left);
     }

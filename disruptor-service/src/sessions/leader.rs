@@ -17,6 +17,7 @@ pub(super) enum Presence {
 }
 
 impl Presence {
+    /// Returns when the session must close, which is 0 if that is already decided.
     pub(super) fn deadline(self) -> Option<u64> {
         match self {
             Self::Absent(deadline) => Some(deadline),

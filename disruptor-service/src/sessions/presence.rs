@@ -55,7 +55,8 @@ impl Record {
 }
 
 impl Sessions {
-    /// Makes this replica decide. No client could connect before, so each gets the whole grace period.
+    /// Makes this replica the one that decides when sessions close. No client could connect to it before, so
+    /// each gets the whole grace period.
     pub(crate) fn lead(&mut self, now: u64, grace_nanos: u64) {
         self.leader = Some(Leader { grace_nanos, ..Leader::default() });
         for session in self.open().into_values() {
@@ -75,16 +76,20 @@ impl Sessions {
         }
     }
 
+    /// Gives a client's session to its new connection if the client can continue it. If the client has
+    /// received messages that this log lacks, the session must close instead.
     pub(super) fn attach(&mut self, client: u128, resume: Resume) -> Verdict {
-        let found = self.by_client.get(&client).filter(|own| resume.session.is_none_or(|it| it == **own));
+        let found =
+            self.by_client.get(&client).filter(|latest| resume.session.is_none_or(|named| named == **latest));
         let Some(&session) = found else {
             let forgotten = Verdict::Closed(Ending { reason: None, missed: None });
             return if resume.session.is_some() { forgotten } else { Verdict::Missing };
         };
         let record = &self.records[&session];
         let last = resume.received.checked_sub(1).and_then(|last| record.message(last));
+        // The client's last message must have the same time here, whether it is still kept or acknowledged.
         let is_same_history = last.is_some_and(|last| last.time == resume.time)
-            || resume.received == record.acknowledged && resume.time == record.acknowledged_time;
+            || (resume.received == record.acknowledged && resume.time == record.acknowledged_time);
         match (record.closed, record.presence) {
             (Some(_), _) if resume.session.is_none() => Verdict::Missing,
             (Some(closed), _) => Verdict::Closed(record.ending(closed.reason, resume.received)),
@@ -116,7 +121,9 @@ impl Sessions {
 
     /// Moves the ends of all grace periods, for time in which no client could connect.
     pub(crate) fn postpone(&mut self, nanos: i64) {
-        for (deadline, session) in self.leader.as_ref().map(|it| it.deadlines.clone()).unwrap_or_default() {
+        let Some(leader) = &self.leader else { return };
+        let deadlines = leader.deadlines.clone();
+        for (deadline, session) in deadlines {
             if self.records[&session].presence == Presence::Absent(deadline) {
                 self.set_presence(session, Presence::Absent(deadline.saturating_add_signed(nanos)));
             }
@@ -131,10 +138,12 @@ impl Sessions {
         }
     }
 
+    /// Returns the session's record, if this connection still has the session.
     pub(super) fn attached(&mut self, session: Session, connection: u64) -> Option<&mut Record> {
         self.records.get_mut(&session).filter(|record| record.presence == Presence::Connected(connection))
     }
 
+    /// Drops the messages below this number, and notes that the standbys must learn of it.
     pub(super) fn acknowledge(&mut self, session: Session, below: u64) {
         if self.trim(session, below)
             && let Some(leader) = &mut self.leader
@@ -152,15 +161,7 @@ impl Sessions {
     /// Returns the entries that close the sessions that are due, with their callers.
     pub(crate) fn due(&mut self, now: u64, max_entries: usize) -> Vec<(SessionEntry, Option<Caller>)> {
         if self.bytes > MAX_TOTAL_BYTES {
-            let mut by_size: Vec<_> = self.records.iter().map(|(id, record)| (record.bytes, *id)).collect();
-            by_size.sort_unstable();
-            let mut left_bytes = self.bytes;
-            while left_bytes > MAX_TOTAL_BYTES / 10 * 9
-                && let Some((bytes, session)) = by_size.pop()
-            {
-                left_bytes -= bytes;
-                self.condemn(session, CloseReason::Overflow);
-            }
+            self.condemn_largest();
         }
         let deadlines = self.leader.iter().flat_map(|leader| &leader.deadlines);
         let due: Vec<_> =
@@ -175,6 +176,19 @@ impl Sessions {
             entries.push((SessionEntry::Close { client: *client, session, reason: *reason }, caller.clone()));
         }
         entries
+    }
+
+    /// Decides to close the sessions with the largest backlogs, until the others are a tenth below the limit.
+    fn condemn_largest(&mut self) {
+        let mut by_size: Vec<_> = self.records.iter().map(|(id, record)| (record.bytes, *id)).collect();
+        by_size.sort_unstable();
+        let mut left_bytes = self.bytes;
+        while left_bytes > MAX_TOTAL_BYTES / 10 * 9
+            && let Some((bytes, session)) = by_size.pop()
+        {
+            left_bytes -= bytes;
+            self.condemn(session, CloseReason::Overflow);
+        }
     }
 
     /// Takes new acknowledgements, as the payload of an entry. It is empty if there are none.

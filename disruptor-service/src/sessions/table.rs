@@ -96,7 +96,8 @@ impl Record {
 
     /// Returns the message with this number, unless it is acknowledged.
     pub(super) fn message(&self, number: u64) -> Option<&Message> {
-        self.messages.get(usize::try_from(number.checked_sub(self.acknowledged)?).ok()?)
+        let index = number.checked_sub(self.acknowledged)?;
+        self.messages.get(usize::try_from(index).ok()?)
     }
 }
 
@@ -191,10 +192,11 @@ impl Sessions {
         self.closed.push_back(session);
     }
 
+    /// Removes the sessions that have been closed for long, and the oldest closed ones if there are too many.
     fn forget(&mut self, now: u64) {
         while let Some(&session) = self.closed.front() {
             let Record { client, closed, .. } = self.records[&session];
-            let is_recent = closed.is_some_and(|it| now.saturating_sub(it.time) < CLOSED_KEPT_NANOS);
+            let is_recent = closed.is_some_and(|closed| now.saturating_sub(closed.time) < CLOSED_KEPT_NANOS);
             if is_recent && self.closed.len() <= MAX_CLOSED_SESSIONS {
                 break;
             }
@@ -218,6 +220,7 @@ impl Sessions {
             record.bytes -= message.bytes();
             self.bytes -= message.bytes();
         }
+        // Give back the room of a past burst, but leave some for new messages.
         record.messages.shrink_to(4 + 4 * record.messages.len());
         record.acknowledged > before
     }
@@ -243,10 +246,12 @@ impl Sessions {
         self.check_backlog(session);
     }
 
+    /// Changes a session's presence, and its place among the deadlines. On a standby, it does nothing.
     pub(super) fn set_presence(&mut self, session: Session, presence: Presence) {
         let Some(leader) = &mut self.leader else { return };
         let Some(record) = self.records.get_mut(&session) else { return };
-        if let Some(deadline) = std::mem::replace(&mut record.presence, presence).deadline() {
+        let previous = std::mem::replace(&mut record.presence, presence);
+        if let Some(deadline) = previous.deadline() {
             leader.deadlines.remove(&(deadline, session));
         }
         if let Some(deadline) = presence.deadline() {
@@ -281,7 +286,8 @@ impl Sessions {
         self.touched.drain(..).filter_map(|session| self.records.get_mut(&session)?.waker.take()).collect()
     }
 
-    /// Returns no bytes if there has never been a session or a message.
+    /// Encodes the sessions for a snapshot. The result is empty if there is no session and no dropped
+    /// message.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut into = Vec::new();
         if self.dropped > 0 || !self.records.is_empty() {
@@ -310,8 +316,9 @@ impl Sessions {
         let mut fields = Fields(bytes);
         let mut sessions = Self { dropped: fields.u64().unwrap_or(0), released: next, ..Self::default() };
         while !fields.0.is_empty() {
-            let mut record =
-                Record::new(fields.u128()?, Caller::parse(str::from_utf8(fields.bytes()?).ok()?));
+            let client = fields.u128()?;
+            let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
+            let mut record = Record::new(client, caller);
             let reason = fields.u32()?;
             let session = Session(fields.u64()?);
             let closed_at = fields.u64()?;
@@ -329,6 +336,7 @@ impl Sessions {
             }
             sessions.insert(session, record);
         }
+        // `forget` expects the closed sessions in the order in which they have closed.
         let Self { closed, records, .. } = &mut sessions;
         closed.make_contiguous().sort_by_key(|session| records[session].closed.map(|closed| closed.time));
         Some(sessions)

@@ -84,10 +84,12 @@ impl Channels {
         Ok(())
     }
 
+    /// Fails unless each name is valid and unique, and each target is a member with the expected input.
     fn check(&self) -> Result<(), String> {
         let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
         for (index, Member { name, targets, .. }) in self.members.iter().enumerate() {
-            if !(1..=MAX_NAME_BYTES).contains(&name.len()) || names[..index].contains(&name.as_str()) {
+            let is_taken = names[..index].contains(&name.as_str());
+            if !(1..=MAX_NAME_BYTES).contains(&name.len()) || is_taken {
                 let name = name.escape_debug();
                 return Err(format!(
                     "`{name}` can't name a service: give each its own 1 to {MAX_NAME_BYTES} bytes"

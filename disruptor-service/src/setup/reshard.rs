@@ -93,6 +93,7 @@ impl<D: Declaration> Builder<D> {
     }
 }
 
+/// Divides what the old workers have saved among `count` new workers, and returns what those would save.
 fn convert<S: State>(
     initial: &S,
     saved: &[Vec<u8>],
@@ -107,6 +108,7 @@ fn convert<S: State>(
         let mut old = initial.clone();
         load_state(&mut old, state)?;
         workers.timers = timers;
+        // The workers' ids interleave, so none of this worker's exceeds the product.
         highest_id = highest_id.max(ids * saved.len() as u64);
         catch(|| divide(old, &mut workers)).map_err(|panic| format!("`reshard` {panic}"))?;
         if let Some(id) = workers.collision {

@@ -94,6 +94,8 @@ impl<D: Declaration> Builder<D> {
         }
     }
 
+    /// Checks this build's types against those in the file. If the file lacks them, they are added if
+    /// `may_write`, and otherwise that is an error.
     fn check_contract(&self, file: &Path, may_write: bool) -> Result<(), String> {
         if self.config.contract.parts.is_empty() {
             return Err("the service has no contract: call `schemas` on its builder".to_owned());
@@ -103,7 +105,8 @@ impl<D: Declaration> Builder<D> {
         };
         let stored = match fs::read_to_string(file) {
             Ok(text) => {
-                serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|it| damaged(&it))?
+                // An editor may have added a byte order mark.
+                serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| damaged(&error))?
             }
             Err(error) if error.kind() == ErrorKind::NotFound => History::default(),
             Err(error) if error.kind() == ErrorKind::InvalidData => return Err(damaged(&error)),

@@ -60,12 +60,15 @@ impl Decisions {
     /// Records the skip of a failure's cause, or the acceptance of a divergence. `end` is the end of the log.
     pub(crate) fn allow(&mut self, failure: &Failure, manifest: Option<&Manifest>, end: Sequence) {
         let Failure { kind, sequence, reason, .. } = failure.clone();
-        let stages = || manifest.into_iter().flat_map(|it| &it.stages);
+        let stages = || manifest.into_iter().flat_map(|manifest| &manifest.stages);
         // A skip names its stage by the id, which a rename doesn't change.
-        let id = |name: &String| stages().find(|it| it.name == *name).map_or(name, |it| &it.id).clone();
+        let id_of = |name: &String| match stages().find(|stage| stage.name == *name) {
+            Some(stage) => stage.id.clone(),
+            None => name.clone(),
+        };
         match sequence {
             Some(sequence) if kind != FailureKind::Diverged => {
-                self.skips.push(Skip { sequence, kind, stage: failure.stage.as_ref().map(id), reason })
+                self.skips.push(Skip { sequence, kind, stage: failure.stage.as_ref().map(id_of), reason })
             }
             _ => {
                 self.accepted_below = end;

@@ -152,6 +152,7 @@ impl ClientCall {
 }
 
 impl Origin {
+    /// Reads an event's `causation`, unless it is that of a message or of no known origin.
     pub(crate) fn decode(causation: &str) -> Option<Self> {
         let number = |digits| u64::from_str_radix(digits, 16).ok();
         if let Some(timer) = causation.strip_prefix("timer:") {
@@ -216,6 +217,7 @@ impl<'a> Entry<'a> {
         Some(Self::Call { input: event.payload(), has_id: false, origin, caller: None })
     }
 
+    /// Decodes an entry that [`decode_plain`](Self::decode_plain) doesn't, from the fields of its envelope.
     #[inline(never)]
     fn decode_fields(event: &Event<'a>) -> Option<Self> {
         let input = event.payload();

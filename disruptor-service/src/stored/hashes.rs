@@ -72,7 +72,8 @@ impl Hashes {
         self.digest.add_schedule(sequence, change);
     }
 
-    /// A sum, because the order of the workers changes in a reshard.
+    /// Returns the hash of these entries' changes to the scheduled calls. It is a sum, because a reshard
+    /// changes the order in which the workers report them.
     fn schedule_hash(&self, entries: Range<Sequence>) -> u32 {
         let first = self.schedule.partition_point(|(sequence, _)| *sequence < entries.start);
         let changes = self.schedule.range(first..).take_while(|(sequence, _)| *sequence < entries.end);
@@ -104,7 +105,8 @@ impl Hashes {
         (self.end() - self.recorded.max(self.first)) as usize
     }
 
-    /// Creates the next record, and passes it to `write`. Returns false if `write` returns false.
+    /// Creates a record for at most this many unrecorded entries, and passes it to `write`. Returns what
+    /// `write` returns, which is false if the entries still need a record.
     pub(crate) fn record(&mut self, entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
         let from = self.recorded.max(self.first);
         let values = self.values.range((from - self.first) as usize..).take(entries).copied();
@@ -154,11 +156,16 @@ impl Hashes {
             }
             None => None,
         };
+        self.forget_before(end);
+        failure.map_or(Ok(()), Err)
+    }
+
+    fn forget_before(&mut self, end: Sequence) {
         let covered = (end - self.first).max(0);
         self.values.drain(..covered as usize);
         self.first += covered;
-        self.schedule.drain(..self.schedule.partition_point(|(sequence, _)| *sequence < self.first));
-        failure.map_or(Ok(()), Err)
+        let old_changes = self.schedule.partition_point(|(sequence, _)| *sequence < self.first);
+        self.schedule.drain(..old_changes);
     }
 }
 
@@ -167,6 +174,7 @@ pub(crate) fn end_of(record: &[u8]) -> Sequence {
     let mut fields = Fields(record);
     let from = fields.i64().unwrap_or(0);
     let _combined = fields.u64();
+    // The rest has two bytes for each entry.
     from.saturating_add(fields.0.len() as Sequence / 2)
 }
 
@@ -187,6 +195,7 @@ pub(crate) struct SnapshotHashes(VecDeque<SnapshotHash>);
 impl SnapshotHashes {
     const KEPT_HASHES: usize = 8;
 
+    /// Remembers a hash. Fails if the same build has arrived at another hash for the same snapshot.
     pub(crate) fn verify(&mut self, new: SnapshotHash) -> Result<(), Failure> {
         if self.0.iter().any(|old| old.next == new.next && old.build == new.build && old.hash != new.hash) {
             return Err(diverged(new.next - 1, "the saved state differs"));

@@ -103,6 +103,7 @@ impl Stage {
         }
     }
 
+    /// Returns true if the stage has this name, and is an effect exactly if the declared stage is one.
     pub(crate) fn is(&self, name: &str, info: &StageInfo) -> bool {
         self.name == name && self.is_effect == (info.kind == StageKind::Effect)
     }
@@ -130,10 +131,9 @@ impl Manifest {
 
     /// Returns a manifest under which no stateful stage handles any call.
     pub(crate) fn unstarted(stages: &[StageInfo]) -> Self {
-        Self::unrecorded(
-            stages.iter().map(|info| Stage::new(info.name, false, UNRECORDED)).collect(),
-            Vec::new(),
-        )
+        let is_effect = false;
+        let stages = stages.iter().map(|info| Stage::new(info.name, is_effect, UNRECORDED)).collect();
+        Self::unrecorded(stages, Vec::new())
     }
 
     pub(crate) fn load(log: &impl Source) -> Result<Option<Self>, Failure> {
@@ -150,6 +150,7 @@ impl Manifest {
     }
 
     pub(crate) fn save(&self, log: &Stream) -> Result<(), Failure> {
+        // `recorded_at` would change the manifest only if it still had an `UNRECORDED` sequence.
         assert_eq!(*self, self.clone().recorded_at(UNRECORDED - 1), "a change has no sequence");
         log.save_note(NOTE, &self.encode()).map_err(Failure::storage)
     }
@@ -177,7 +178,8 @@ impl Manifest {
         self.build_from == 0 || first > self.build_from
     }
 
-    /// Returns the sequence after which such a run must arrive at the leader's hashes of snapshots.
+    /// Returns the sequence after which a run that began with the entry `first` must arrive at the leader's
+    /// hashes of snapshots, or [`UNRECORDED`] if it never must.
     pub(crate) fn compares_snapshots_from(&self, first: Sequence) -> Sequence {
         if self.shares_states(first) { self.hashes_from } else { UNRECORDED }
     }

@@ -85,16 +85,16 @@ impl<'a> Output<'a> {
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let mut fields = Fields(bytes);
         let sequence = fields.i64()?;
-        let key = fields.u32()?;
-        let payload = fields.u32()?;
-        let recipient = match key {
+        let key_length = fields.u32()?;
+        let payload_length = fields.u32()?;
+        let recipient = match key_length {
             NO_KEY => Recipient::Stream(None),
             PRIVATE => Recipient::Session(Session(fields.u64()?)),
             TO_SERVICE => Recipient::Service(str::from_utf8(fields.bytes()?).ok()?),
             SCHEDULE => Recipient::Schedule,
             length => Recipient::Stream(Some(str::from_utf8(fields.take(length as usize)?).ok()?)),
         };
-        let payload = fields.take(payload as usize)?;
+        let payload = fields.take(payload_length as usize)?;
         Some((Self { sequence, recipient, payload }, bytes.len() - fields.0.len()))
     }
 
@@ -148,7 +148,9 @@ impl Written {
             let start = first.max(end - step);
             let mut events = stream.consumer(Start::At(start));
             let mut last = None;
-            while let Some(event) = events.try_next().map_err(unavailable)?.filter(|it| it.sequence < end) {
+            while let Some(event) = events.try_next().map_err(unavailable)?
+                && event.sequence < end
+            {
                 last = parse_causation(&event).or(last);
             }
             if let Some(last) = last {
@@ -160,6 +162,7 @@ impl Written {
         Ok(Self::Count(first.unsigned_abs()))
     }
 
+    /// Returns true if the stream has all of these outputs.
     pub(crate) fn includes(self, produced: Produced) -> bool {
         match self {
             Self::UpTo(last) => produced.last <= last,
@@ -283,6 +286,7 @@ impl OutputWriter {
         let cause = self.produced.last;
         self.note_missing_before(cause);
         let is_stored = self.tail.front().is_some_and(|stored| stored.cause == cause);
+        // The tail has only the last outputs, so a missing one counts only after the first that it has.
         self.compares |= is_stored;
         let stored = if is_stored { self.tail.pop_front() } else { None };
         if self.compares && stored.is_none_or(|stored| stored.payload_hash != hashes::add(0, payload)) {
@@ -290,6 +294,8 @@ impl OutputWriter {
         }
     }
 
+    /// Counts the stored outputs before this cause as mismatches, because the replay has passed them without
+    /// producing them.
     fn note_missing_before(&mut self, cause: Cause) {
         while let Some(stored) = self.tail.front()
             && stored.cause < cause
@@ -305,7 +311,7 @@ impl OutputWriter {
         self.mismatches.first().copied()
     }
 
-    /// Returns the entries that it has forgotten.
+    /// Removes the entries below this sequence from the mismatches, and returns them.
     pub(crate) fn forget_mismatches_before(&mut self, sequence: Sequence) -> BTreeSet<Sequence> {
         self.note_missing_before(Cause::first_of(sequence));
         let later = self.mismatches.split_off(&sequence);

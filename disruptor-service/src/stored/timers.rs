@@ -130,7 +130,7 @@ impl Timers {
         !self.calls.is_empty() && self.due(id).is_some_and(|due| self.calls.contains_key(&Timer { due, id }))
     }
 
-    /// Sets a timer, which replaces any timer with this id.
+    /// Sets a plain timer or, with an input, a scheduled call. It replaces any timer with this id.
     pub(crate) fn set(&mut self, id: u64, mut due: u64, input: Option<Vec<u8>>) {
         self.cancel(id);
         if let Some(input) = input {
@@ -141,7 +141,7 @@ impl Timers {
             self.plain.insert(Timer { due, id });
         }
         self.due_by_id.insert(id, due);
-        self.update();
+        self.update_due();
     }
 
     pub(crate) fn cancel(&mut self, id: u64) -> bool {
@@ -149,7 +149,7 @@ impl Timers {
         if !self.plain.remove(&Timer { due, id }) {
             self.calls.remove(&Timer { due, id });
         }
-        self.update();
+        self.update_due();
         true
     }
 
@@ -179,7 +179,8 @@ impl Timers {
         Some(due)
     }
 
-    /// Gives another worker a copy of the timer with this id, unless it has an earlier one.
+    /// Gives another worker a copy of the timer with this id, unless that worker has one that is due no
+    /// later.
     pub(crate) fn copy_to(&self, id: u64, other: &mut Self) {
         if let Some(due) = self.due(id)
             && other.due(id).is_none_or(|known| due < known)
@@ -189,19 +190,20 @@ impl Timers {
         }
     }
 
-    fn update(&mut self) {
+    fn update_due(&mut self) {
         let plain = self.plain.first().map_or(NEVER, |timer| timer.due);
         let call = self.calls.first_key_value().map_or(NEVER, |(timer, _)| timer.due);
         self.due = Due { plain, call };
     }
 
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
-        let has_calls = if self.calls.is_empty() && self.arrived == 0 { 0 } else { HAS_CALLS };
-        into.extend((self.plain.len() as u64 | has_calls).to_le_bytes());
+        let has_calls = !self.calls.is_empty() || self.arrived != 0;
+        let flag = if has_calls { HAS_CALLS } else { 0 };
+        into.extend((self.plain.len() as u64 | flag).to_le_bytes());
         for timer in &self.plain {
             timer.encode(into);
         }
-        if has_calls == 0 {
+        if !has_calls {
             return;
         }
         let head = [self.clock, self.arrived, self.calls.len() as u64];
@@ -252,8 +254,8 @@ pub(crate) struct Offer {
     pub(crate) later: u64,
 }
 
-/// Returns the entries for the first `max_calls` of these calls. `others` is the due time of the first timer
-/// that isn't among them.
+/// Returns the log's entries for the earliest of these calls, at most `max_calls`. `others` is the due time
+/// of the first timer that isn't among them, and no call that is due later gets an entry.
 pub(crate) fn entries(mut calls: Vec<DueCall>, others: u64, now: u64, max_calls: usize) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
     let mut calls = calls.into_iter().peekable();

@@ -41,6 +41,7 @@ impl<R> Mailbox<R> {
         lock(&self.0).is_closed
     }
 
+    /// Changes the mailbox under its lock, and then wakes the connection's task.
     fn change(&self, change: impl FnOnce(&mut Inner<R>)) {
         let mut inner = lock(&self.0);
         change(&mut inner);

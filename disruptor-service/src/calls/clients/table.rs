@@ -67,6 +67,19 @@ impl<R> Client<R> {
         self.calls.push_back(call);
     }
 
+    /// Drops the calls below this number, and returns the bytes that were freed.
+    #[inline]
+    fn acknowledge(&mut self, below: u64) -> usize {
+        let count = self.calls.partition_point(|call| call.number < below);
+        let freed_bytes: usize = self.calls.drain(..count).map(|call| call.bytes).sum();
+        self.bytes -= freed_bytes;
+        // Give back the room of a past burst, but keep what the client's recent calls have needed.
+        if self.calls.capacity() > 64 + 8 * (self.calls.len() + count) {
+            self.calls.shrink_to_fit();
+        }
+        freed_bytes
+    }
+
     /// Drops the oldest replies until the rest has this size, and returns the bytes that were freed. The
     /// calls stay known, so none is applied again.
     #[cold]
@@ -131,7 +144,8 @@ pub(crate) struct Resumed<R> {
 }
 
 impl<R: Clone> Resumed<R> {
-    /// Returns true if it is certain that this history doesn't have a call.
+    /// Returns true if the log certainly lacks a call to which the client has a reply: the log ends before
+    /// it, or the client's calls do, although the table can't have forgotten that call.
     pub(crate) fn lacks(&self, call: LastReply) -> bool {
         let would_remember = call.sequence > self.forgotten;
         call.sequence >= self.end || (call.number >= self.next && would_remember)
@@ -169,7 +183,7 @@ impl<R: Clone> Resumed<R> {
         self.calls.get(self.calls.partition_point(|call| call.number < number)).map(|call| call.sequence)
     }
 
-    /// Frees the replies below this number.
+    /// Frees the replies once all of them are below this number.
     pub(crate) fn acknowledge(&mut self, number: u64) {
         if self.calls.back().is_some_and(|last| last.number < number) {
             self.calls = VecDeque::new();
@@ -200,7 +214,7 @@ impl<R> Clients<R> {
         reply_bytes: usize,
     ) {
         if let Some(call) = call {
-            self.switch(call, stamp);
+            self.make_current(call, stamp);
         }
         let sequence = stamp.sequence;
         let client = match &mut self.current {
@@ -221,9 +235,10 @@ impl<R> Clients<R> {
         }
     }
 
-    /// Makes a client the current one, just before its call.
+    /// Makes a client the current one just before its call, and drops the replies that it has acknowledged.
+    /// This is also when other clients expire.
     #[inline(never)]
-    fn switch(
+    fn make_current(
         &mut self,
         ClientCall { client: id, number, acknowledged }: ClientCall,
         Stamp { sequence, time }: Stamp,
@@ -231,15 +246,11 @@ impl<R> Clients<R> {
         let current = self.current.take_if(|(current, _)| *current == id).map(|(_, client)| client);
         let known = current.or_else(|| self.others.remove(&id));
         self.others.extend(self.current.take());
-        let mut client = known.unwrap_or(Client::new(number, number, Stamp::new(-1, 0)));
-        let count = client.calls.partition_point(|call| call.number < acknowledged);
-        let freed_bytes: usize = client.calls.drain(..count).map(|call| call.bytes).sum();
-        self.stored_bytes -= freed_bytes;
-        client.bytes -= freed_bytes;
-        if client.calls.capacity() > 64 + 8 * (client.calls.len() + count) {
-            client.calls.shrink_to_fit();
-        }
+        let no_call = Stamp::new(-1, 0);
+        let mut client = known.unwrap_or(Client::new(number, number, no_call));
+        self.stored_bytes -= client.acknowledge(acknowledged);
         client.next = number;
+        // `push` takes a call only if it directly follows the current client's last one.
         client.last.sequence = sequence - 1;
         self.current = Some((id, client));
         if time >= self.next_expiry
@@ -285,6 +296,7 @@ impl<R> Clients<R> {
     where
         R: Clone,
     {
+        // The client is in doubt if a forgotten client, which it may be, has a call after `since`.
         let is_in_doubt = match since {
             None => false,
             Some(since) if since < next => self.forgotten > since,
@@ -311,13 +323,15 @@ impl<R> Clients<R> {
         }
     }
 
-    /// A reply that wouldn't read back the same is stored as unavailable.
+    /// Encodes the table for a snapshot. A reply that wouldn't read back the same is stored as unavailable.
     pub(crate) fn encode(&self) -> Vec<u8>
     where
         R: disruptor_journal::Encode,
     {
         let mut into = self.forgotten.to_le_bytes().to_vec();
         let mut buffer = EncodeBuffer::new();
+        let is_checked = true;
+        // The current client comes last, which is how `decode` recognises it.
         for (id, client) in self.others.iter().chain(self.current.iter().map(|(id, client)| (id, client))) {
             into.extend(id.to_le_bytes());
             let head = [
@@ -330,7 +344,7 @@ impl<R> Clients<R> {
             into.extend(head.into_iter().flat_map(u64::to_le_bytes));
             for call in &client.calls {
                 let (kind, bytes) =
-                    match call.reply.as_ref().map(|reply| encode_reply(&mut buffer, reply, true)) {
+                    match call.reply.as_ref().map(|reply| encode_reply(&mut buffer, reply, is_checked)) {
                         Ok(Ok(bytes)) => (REPLIED, bytes),
                         Err(NoReply::Skipped) => (SKIPPED, &[][..]),
                         Ok(Err(_)) | Err(NoReply::Unavailable) => (UNAVAILABLE, &[][..]),
@@ -367,7 +381,9 @@ impl<R> Clients<R> {
                 client.push(Stored { number, sequence, bytes, reply });
                 clients.stored_bytes += bytes;
             }
-            clients.others.extend(clients.current.replace((id, client)));
+            // The last client stays the current one.
+            let previous = clients.current.replace((id, client));
+            clients.others.extend(previous);
         }
         Some(clients)
     }

@@ -59,14 +59,18 @@ impl<R> Inner<R> {
             return Err(CallError::Invalid { reason });
         };
         // Without this limit, the log could get arbitrarily far ahead of a slow stage.
-        let is_full = |last: &Receipt| last.sequence() + 1 - processed > room as Sequence && !last.is_lost();
+        let is_full = |last: &Receipt| {
+            let in_flight = last.sequence() + 1 - processed;
+            in_flight > room as Sequence && !last.is_lost()
+        };
         if self.last.as_ref().is_some_and(is_full) || self.is_overtaking(arrived, processed) {
             return Err(CallError::Busy);
         }
         Ok(())
     }
 
-    /// Publishes calls without ids, and returns the sequence of the first.
+    /// Publishes calls without ids, unless the `previous` entry was lost. Returns the sequence of the first,
+    /// and leaves the receipt of the last in `self.last`.
     #[inline]
     fn publish<'a>(
         &mut self,
@@ -75,7 +79,7 @@ impl<R> Inner<R> {
     ) -> Result<Sequence, CallError> {
         let log = self.log.as_mut().ok_or(CallError::Closed)?;
         let published = log.try_publish_in_place(previous, calls, &mut self.last);
-        self.note(published)
+        self.note_room(published)
     }
 }
 
@@ -110,17 +114,20 @@ impl<R> Gate<R> {
         let call = std::iter::once(message(input, caller));
         let checked = inner.check(1, arrived, self.processed());
         let log = inner.log.as_mut().ok_or(CallError::Closed)?;
-        // A full channel refuses only what it can promise wasn't applied.
-        if !matches!(checked, Err(CallError::ChannelFull { .. })) || sequence_of(log, id).is_none() {
+        // `ChannelFull` promises that the call wasn't applied, so a retry must not get that error.
+        let is_channel_full = matches!(checked, Err(CallError::ChannelFull { .. }));
+        let is_exempt_retry = is_channel_full && sequence_of(log, id).is_some();
+        if !is_exempt_retry {
             checked?;
         }
         let published = match body_hash {
             Some(hash) => publish_with_hash(log, id, hash, &mut inner.hashed_at, call),
             None => log.try_publish_once(IdempotencyKey::new(id), call),
         };
-        let receipt = inner.note(published)?;
+        let receipt = inner.note_room(published)?;
         if receipt.is_new() {
-            let pending = inner.callers.push_single(inner.last.insert(receipt), Deadline::At(deadline));
+            let receipt = inner.last.insert(receipt);
+            let pending = inner.callers.push_single(receipt, Deadline::At(deadline));
             return Ok((pending, Admission::New));
         }
         let (request, pending) = promise(deadline);
@@ -136,7 +143,8 @@ impl<R> Gate<R> {
             return Err(CallError::Closed);
         };
         let Some(sequence) = sequence_of(log, id) else { return Ok(None) };
-        // The receipt only has to show a loss of that call. If it is lost, then so is the last call.
+        // The retry needs a receipt only to learn whether the first call is lost. If that call is lost,
+        // then so is the last call.
         let receipt = match last {
             Some(last) if last.sequence() >= sequence && !last.is_lost() => last.clone(),
             _ => log.try_publish_batch([])?,
@@ -207,7 +215,7 @@ impl<R> Gate<R> {
                 return Err(CallError::Closed);
             }
             let last = inner.log.as_mut().ok_or(CallError::Closed)?.last_receipt();
-            let receipt = inner.note(last)?;
+            let receipt = inner.note_room(last)?;
             if let Some(earlier) = inner.connections.insert(request.client, Arc::clone(mailbox)) {
                 earlier.close();
             }
@@ -218,9 +226,11 @@ impl<R> Gate<R> {
             receipt: receipt.clone(),
             request,
         });
-        Ok(inner.fence.insert(receipt).clone())
+        inner.fence = Some(receipt.clone());
+        Ok(receipt)
     }
 
+    /// Forgets a client's connection, unless a newer one has replaced it.
     pub(crate) fn remove_connection(&self, client: u128, mailbox: &Arc<Mailbox<R>>) {
         let connections = &mut lock(&self.inner).connections;
         if connections.get(&client).is_some_and(|current| Arc::ptr_eq(current, mailbox)) {
@@ -253,10 +263,11 @@ fn publish_with_hash<'a>(
     // The log would take the plain ids `a` and `a/1` for one batch if they had the same time.
     let now = SystemTime::now();
     let time = if now == *hashed_at { now + Duration::from_micros(1) } else { now };
-    let receipt = log.try_publish_batch(call.clone().map(|it| it.id(id).version(hash).time(time)))?;
+    let receipt = log.try_publish_batch(call.clone().map(|event| event.id(id).version(hash).time(time)))?;
     if receipt.is_new() {
         *hashed_at = time;
     } else {
+        // The log has skipped the call because of its id alone, so compare the input as well.
         log.check_key(IdempotencyKey::new(id), call)?;
     }
     Ok(receipt)

@@ -15,16 +15,18 @@ impl<R> Inner<R> {
     /// Returns the sequence after the last entry that can change a state.
     fn changes_end(&self) -> Sequence {
         let receipts = [&self.last, &self.last_change].into_iter().flatten();
-        receipts.filter(|it| !it.is_lost()).map(|it| it.sequence() + 1).max().unwrap_or(0)
+        receipts.filter(|receipt| !receipt.is_lost()).map(|receipt| receipt.sequence() + 1).max().unwrap_or(0)
     }
 
+    /// Publishes scheduled calls or follow-up calls.
     fn publish_own(&mut self, calls: &[OwnCall]) -> Result<Receipt, CallError> {
         let causations: Vec<_> = calls.iter().map(|call| call.origin.encode()).collect();
         let messages = calls.iter().zip(&causations).map(|(call, causation)| {
             Message::new(&call.input).causation(causation).time(sync::time(call.time))
         });
         let receipt = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages)?;
-        Ok(self.last_change.insert(receipt).clone())
+        self.last_change = Some(receipt.clone());
+        Ok(receipt)
     }
 }
 
@@ -52,7 +54,8 @@ impl<R> Gate<R> {
         lock(&self.inner).changes_end()
     }
 
-    /// Writes scheduled calls, unless an entry at or after `next` may have cancelled them.
+    /// Writes scheduled calls, of which the first was due at `due`. Fails with [`CallError::Busy`] if an
+    /// entry at or after `next` may have cancelled them.
     pub(crate) fn append_scheduled(
         &self,
         calls: &[OwnCall],
@@ -83,7 +86,9 @@ impl<R> Gate<R> {
         inner.publish_own(calls)
     }
 
-    /// Writes messages, or other entries of channels. They pass a full channel, or a cycle could deadlock.
+    /// Writes either messages from another service, or other entries of channels. Unlike clients' calls, they
+    /// are accepted while a channel is full, because services that send to each other could otherwise
+    /// deadlock.
     pub(crate) fn append_for_channel(
         &self,
         entries: &[Entry<'_>],
@@ -110,7 +115,7 @@ impl<R> Gate<R> {
             return Err(CallError::Closed);
         }
         let is_held = inner.channels_held_until.is_some_and(|until| Instant::now() < until);
-        if is_held || are_messages && inner.is_overtaking(Some(arrived), self.processed()) {
+        if is_held || (are_messages && inner.is_overtaking(Some(arrived), self.processed())) {
             return Err(CallError::Busy);
         }
         let receipt = inner.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(events)?;
@@ -120,8 +125,9 @@ impl<R> Gate<R> {
         Ok(receipt)
     }
 
-    /// Ends the connections of these sessions, so that no call follows their closing entries, and writes
-    /// those. They don't wait for room among the calls in flight, which busy clients would never leave.
+    /// Writes the entries that close sessions. It first ends the sessions' connections, so that no call
+    /// follows those entries. The entries don't wait for room among the calls in flight, because busy clients
+    /// would never leave any.
     pub(crate) fn close_sessions(
         &self,
         closes: &[(SessionEntry, Option<Caller>)],
@@ -132,7 +138,8 @@ impl<R> Gate<R> {
             return Err(CallError::Busy);
         }
         let mut entries = Vec::new();
-        for (entry @ (SessionEntry::Close { client, .. } | SessionEntry::Open { client }), caller) in closes {
+        for (entry, caller) in closes {
+            let (SessionEntry::Close { client, .. } | SessionEntry::Open { client }) = entry;
             if let Some(mailbox) = inner.connections.remove(client) {
                 mailbox.close();
             }

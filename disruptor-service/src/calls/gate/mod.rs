@@ -109,22 +109,28 @@ impl<R> Inner<R> {
         let messages = (entries.iter().zip(&encoded))
             .map(|(entry, (kind, payload))| message(payload, entry.caller()).kind(kind.unwrap_or_default()));
         let published = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages);
-        let receipt = self.note(published)?;
-        Ok(self.last_change.insert(receipt).clone())
+        let receipt = self.note_room(published)?;
+        self.last_change = Some(receipt.clone());
+        Ok(receipt)
     }
 
     /// Returns true if a call that arrived at this time must wait for a scheduled call that was due by then.
     #[inline]
     fn is_overtaking(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
-        self.scheduled.take_if(|it| it.receipt.sequence() < processed || it.receipt.is_lost());
-        let due = self.scheduled.as_ref().map_or(self.call_due, |it| self.call_due.min(it.due));
-        let waited = || arrived.map_or(0, |arrived| duration_nanos(arrived.elapsed()));
-        due != NEVER && due <= nanos(SystemTime::now()).saturating_sub(waited())
+        // Published calls hold up later ones only until they are processed or lost.
+        self.scheduled.take_if(|calls| calls.receipt.sequence() < processed || calls.receipt.is_lost());
+        let due = self.scheduled.as_ref().map_or(self.call_due, |calls| self.call_due.min(calls.due));
+        if due == NEVER {
+            return false;
+        }
+        let now = nanos(SystemTime::now());
+        let waited = arrived.map_or(0, |arrived| duration_nanos(arrived.elapsed()));
+        due <= now.saturating_sub(waited)
     }
 
-    /// Remembers whether the log had room.
+    /// Passes on the result of publishing, and remembers whether the log had room.
     #[inline]
-    fn note<T>(&mut self, published: Result<T, PublishError>) -> Result<T, CallError> {
+    fn note_room<T>(&mut self, published: Result<T, PublishError>) -> Result<T, CallError> {
         self.is_log_full = matches!(published, Err(PublishError::Full));
         Ok(published?)
     }
@@ -190,6 +196,7 @@ impl<R> Gate<R> {
         inner.accepts_calls = accepts;
     }
 
+    /// Sets the error that clients' calls get, or admits them again for `None`.
     pub(crate) fn refuse_clients(&self, refusal: Option<CallError>) {
         let mut inner = lock(&self.inner);
         if inner.refusal != refusal {
@@ -199,6 +206,7 @@ impl<R> Gate<R> {
         }
     }
 
+    /// Keeps the entries of channels out of the log until this time, or admits them again for `None`.
     pub(crate) fn hold_channels(&self, until: Option<Instant>) {
         lock(&self.inner).channels_held_until = until;
         self.changed.notify(usize::MAX);
@@ -232,7 +240,7 @@ impl<R> Gate<R> {
     }
 
     /// Returns how long a caller that was refused may wait for a [change](Self::changed) before it tries
-    /// again.
+    /// again, or `None` if it may wait without a limit.
     pub(crate) fn retry_interval(&self) -> Option<Duration> {
         if lock(&self.inner).is_log_full { Some(FULL_LOG_RETRY_INTERVAL) } else { None }
     }
@@ -247,12 +255,13 @@ impl<R> Gate<R> {
     pub(crate) fn tend_callers(&self) -> bool {
         let mut inner = lock(&self.inner);
         inner.callers.seal();
+        // A lost receipt is removed, so that it is reported only once.
         inner.last.take_if(|last| last.is_lost()).is_some()
-            || inner.fence.take_if(|it| it.is_lost()).is_some()
+            || inner.fence.take_if(|fence| fence.is_lost()).is_some()
     }
 
-    /// Moves all registered callers to the collector's list. The gate learns of scheduled calls here, so
-    /// before the calls that scheduled them are answered.
+    /// Moves all registered callers to the collector's list, and notes when the first scheduled call is due.
+    /// So the gate knows of a scheduled call before the call that has scheduled it is answered.
     pub(crate) fn take_callers(&self, into: &mut Callers<R>, call_due: u64) {
         let mut inner = lock(&self.inner);
         inner.call_due = call_due;

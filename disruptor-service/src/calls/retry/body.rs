@@ -17,11 +17,15 @@ pub struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// `is_json` says that the body is parsed as JSON, so that whitespace and the order of keys mean nothing.
-    /// If the user's code sees the bytes, they may.
+    /// Wraps a body. `is_json` says that it is parsed as JSON, so that whitespace and the order of keys mean
+    /// nothing. Pass false if the user's code sees the bytes themselves.
     #[must_use]
     pub fn new(bytes: &'a [u8], is_json: bool) -> Self {
         Self { bytes, is_json }
+    }
+
+    pub(super) fn json(bytes: &'a [u8]) -> Self {
+        Self { bytes, is_json: true }
     }
 
     pub(crate) fn bytes(self) -> &'a [u8] {
@@ -31,8 +35,9 @@ impl<'a> Body<'a> {
     /// Returns 31 bits, which avoids the envelope's reserved versions. That is enough, because the hash is
     /// only compared between two calls with the same id.
     pub(crate) fn hash(self) -> u32 {
-        let json = if self.is_json { hash_json(self.bytes) } else { None };
-        (json.unwrap_or_else(|| XxHash64::oneshot(BYTES_SEED, self.bytes)) >> 33) as u32
+        let json_hash = if self.is_json { hash_json(self.bytes) } else { None };
+        let hash = json_hash.unwrap_or_else(|| XxHash64::oneshot(BYTES_SEED, self.bytes));
+        (hash >> 33) as u32
     }
 }
 
@@ -42,7 +47,9 @@ pub(super) fn has_hash(body: &[u8], hash: u32) -> bool {
     [true, false].into_iter().any(|is_json| Body::new(body, is_json).hash() == hash)
 }
 
-/// Hashes numbers and strings by their text. A parser would round large numbers, and merge different ones.
+/// Hashes a JSON text without regard to whitespace and the order of keys, or returns `None` if it is
+/// malformed. Numbers and strings are hashed by their text, because a parser would round large numbers, and
+/// merge different ones.
 fn hash_json(text: &[u8]) -> Option<u64> {
     let mut scanner = Scanner { rest: text, members: Vec::new() };
     let hash = scanner.value(0)?;
@@ -56,6 +63,7 @@ struct Scanner<'a> {
 }
 
 impl<'a> Scanner<'a> {
+    /// Consumes one value, and returns its hash, or `None` if it is malformed or too deep.
     fn value(&mut self, depth: usize) -> Option<u64> {
         if depth > MAX_DEPTH {
             None
@@ -85,6 +93,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
+    /// Consumes items that are separated by commas, and then the closing bracket.
     fn list(&mut self, close: u8, mut item: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
         if self.take(close) {
             return Some(());
@@ -97,7 +106,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Resolves escapes, so that two spellings of one key keep their order too.
+    /// Consumes an object's key, and returns its hash. Escapes are resolved, so that two spellings of one key
+    /// count as equal keys.
     fn key(&mut self) -> Option<u64> {
         let token = self.token()?;
         let text = token.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
@@ -127,6 +137,7 @@ impl<'a> Scanner<'a> {
         if token.is_empty() { None } else { Some(token) }
     }
 
+    /// Skips whitespace, and consumes this byte if it comes next.
     fn take(&mut self, byte: u8) -> bool {
         self.rest = self.rest.trim_ascii_start();
         let Some(rest) = self.rest.strip_prefix(&[byte]) else { return false };

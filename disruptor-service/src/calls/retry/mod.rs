@@ -52,11 +52,18 @@ impl Claim {
         // An earlier release stored no hash. If this build has no input to compare, the payload stands in for
         // the body: a JSON payload is often the same JSON.
         let hash = match hash {
-            None if self.input.is_err() => Some(Body::new(payload, true).hash()),
+            None if self.input.is_err() => Some(Body::json(payload).hash()),
             hash => hash,
         };
-        self.body.as_ref().zip(hash).is_some_and(|(body, hash)| body::has_hash(body, hash))
-            || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, payload))
+        let is_same_body =
+            self.body.as_ref().zip(hash).is_some_and(|(body, hash)| body::has_hash(body, hash));
+        is_same_body || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, payload))
+    }
+
+    /// Returns true if the first call's entry names another caller. A missing identity fits any other: only
+    /// the program itself has none, and an entry without one may be older than identities.
+    fn has_other_caller(&self, first_caller: Option<&str>) -> bool {
+        first_caller.zip(self.caller.as_ref()).is_some_and(|(first, own)| first != own.as_str())
     }
 
     /// Reads the first call's entry, and fails unless it matches. It waits for the entry's commit.
@@ -67,15 +74,7 @@ impl Claim {
             Ok(Some(entry)) if entry.sequence != sequence || entry.id() != Some(&self.id) => {
                 Err(CallError::interrupted("the log has lost the first call with this id"))
             }
-            // Only the program itself has no identity, and entries without one may be older than identities.
-            Ok(Some(entry))
-                if entry
-                    .key()
-                    .zip(self.caller.as_ref())
-                    .is_some_and(|(first, own)| first != own.as_str()) =>
-            {
-                Err(CallError::IdReused { sequence })
-            }
+            Ok(Some(entry)) if self.has_other_caller(entry.key()) => Err(CallError::IdReused { sequence }),
             Ok(Some(entry)) if self.matches(entry.payload(), entry.version()) => Ok(()),
             Ok(Some(_)) => Err(match &self.input {
                 Ok(_) => CallError::IdReused { sequence },
@@ -104,12 +103,13 @@ pub(crate) struct Doubt {
 }
 
 impl<R> Sent<R> {
-    /// Verifies the claim on this thread, if there is one.
+    /// Returns the pending reply. If the call claims to be a retry, this thread first verifies that claim.
     #[inline]
     pub(crate) fn verified(self) -> Result<Pending<R>, CallError> {
         if let Some(doubt) = self.doubt {
             let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
-            doubt.claim.verify(&doubt.log, doubt.deadline.map_or(NO_TIMEOUT, left).min(NO_TIMEOUT))?;
+            let timeout = doubt.deadline.map_or(NO_TIMEOUT, left).min(NO_TIMEOUT);
+            doubt.claim.verify(&doubt.log, timeout)?;
         }
         Ok(self.pending)
     }
@@ -122,12 +122,14 @@ impl<R> Sent<R> {
         if matches!(outcome, Ok(_) | Err(CallError::Skipped { .. } | CallError::ReplyUnavailable { .. })) {
             let (promise, verified) = promise(doubt.deadline);
             let doubt = Arc::<Doubt>::from(doubt);
-            // The queue keeps no input alive for a caller that has given up.
+            // The job holds only a weak reference. So if the caller gives up, its input is freed at once, and
+            // the job does nothing.
             let weak = Arc::downgrade(&doubt);
             doubt.reader.run(move || {
                 let Some(doubt) = weak.upgrade() else { return };
                 let verified = doubt.claim.verify(&doubt.log, Duration::ZERO);
                 drop(doubt);
+                // Nobody reads the sequence of this answer.
                 promise.complete(verified.map(|()| Answer::new(-1, ())));
             });
             verified.await?;

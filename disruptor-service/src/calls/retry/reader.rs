@@ -25,6 +25,7 @@ impl Reader {
             let thread = thread::Builder::new().name("service/retries".to_owned());
             let reader = Arc::clone(self);
             if background::spawn(thread, move || reader.work()).is_err() {
+                // Dropping a job can wake its caller, so that happens outside the lock.
                 let jobs = lock(&self.0).take();
                 drop(jobs);
             }
@@ -38,6 +39,8 @@ impl Reader {
         }
     }
 
+    /// Takes the next job. If there is none, it records under the same lock that the thread ends, so that a
+    /// later job starts a new thread.
     fn next(&self) -> Option<Job> {
         let mut jobs = lock(&self.0);
         let job = jobs.as_mut()?.pop_front();

@@ -35,10 +35,12 @@ pub enum RepeatedInput {
 }
 
 impl RepeatedInput {
+    /// Returns true if this is the input of the logged call. A body that this build can't parse is compared
+    /// as JSON, because a JSON payload is often the same JSON.
     fn matches<D: Declaration>(&self, logged: &[u8]) -> bool {
         match self {
             Self::Encoded(input) => is_same_input::<D>(input, logged),
-            Self::Unparsed(body) => Body::new(body, true).hash() == Body::new(logged, true).hash(),
+            Self::Unparsed(body) => Body::json(body).hash() == Body::json(logged).hash(),
         }
     }
 }
@@ -54,38 +56,44 @@ pub(crate) struct Mismatch {
 pub(crate) struct Comparison(Arc<OnceLock<Result<Vec<Mismatch>, CallError>>>);
 
 impl Comparison {
-    /// `announce` runs once there is a result. The repeats must be in the order of the log.
+    /// Starts to compare the repeats, which must be in the order of the log, with their entries. It returns
+    /// at once, and the reader's thread calls `on_done` when the [result](Self::result) is ready.
     pub(crate) fn start<D: Declaration>(
         reader: &Arc<Reader>,
         log: Stream,
         repeats: Vec<Repeat>,
-        announce: impl FnOnce() + Send + 'static,
+        on_done: impl FnOnce() + Send + 'static,
     ) -> Self {
         let result = Arc::new(OnceLock::new());
-        let wanted = Arc::downgrade(&result);
+        // The job holds only a weak reference, so it does nothing if the `Comparison` has been dropped.
+        let weak_result = Arc::downgrade(&result);
         reader.run(move || {
-            let Some(result) = wanted.upgrade() else { return };
-            result.get_or_init(|| compare::<D>(&log, &repeats));
-            announce();
+            if let Some(result) = weak_result.upgrade() {
+                result.get_or_init(|| compare::<D>(&log, &repeats));
+                on_done();
+            }
         });
         Self(result)
     }
 
+    /// Returns the repeats that differ from the log, or `None` while the comparison is running.
     pub(crate) fn result(&self) -> Option<Result<Vec<Mismatch>, CallError>> {
         self.0.get().cloned()
     }
 }
 
-/// An error ends the connection, so that the client asks again, perhaps on a server with a better disk.
+/// Returns the repeats that differ from their entries, or whose entries retention has removed. Fails if the
+/// log can't be read. That ends the connection, so the client asks again, perhaps on a server with a better
+/// disk.
 fn compare<D: Declaration>(log: &Stream, repeats: &[Repeat]) -> Result<Vec<Mismatch>, CallError> {
     let mut mismatches = Vec::new();
     let Some(first) = repeats.first() else { return Ok(mismatches) };
     let mut consumer = log.consumer(Start::At(first.sequence));
-    let mut has_lost_place = false;
+    let mut must_seek = false;
     for &Repeat { number, sequence, ref input } in repeats {
-        if has_lost_place || sequence - consumer.next_sequence() > MAX_SKIPPED_ENTRIES {
+        if must_seek || sequence - consumer.next_sequence() > MAX_SKIPPED_ENTRIES {
             consumer = log.consumer(Start::At(sequence));
-            has_lost_place = false;
+            must_seek = false;
         }
         let error = loop {
             match consumer.next_within(Duration::ZERO) {
@@ -95,7 +103,7 @@ fn compare<D: Declaration>(log: &Stream, repeats: &[Repeat]) -> Result<Vec<Misma
                     break if is_same { None } else { Some(CallError::IdReused { sequence }) };
                 }
                 Err(ConsumeError::Gone { first, .. }) if first > sequence => {
-                    has_lost_place = true;
+                    must_seek = true;
                     break Some(CallError::removed_input(sequence));
                 }
                 Ok(_) | Err(_) => return Err(CallError::Recovering),

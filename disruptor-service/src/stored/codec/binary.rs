@@ -75,11 +75,14 @@ impl Binary {
     /// Fails if it wouldn't read back the same, or as [`refusing_json`](Self::refusing_json) does.
     #[inline]
     pub fn check_reply(buffer: &mut EncodeBuffer, reply: &impl Encode) -> Result<(), BoxError> {
-        Self::refusing_json(|| encode_reply(buffer, reply, true))??;
+        let is_checked = true;
+        let encoded = Self::refusing_json(|| encode_reply(buffer, reply, is_checked))?;
+        encoded?;
         Ok(())
     }
 }
 
+/// Runs `read` on the bytes. Fails if it needs more stack than this, or if it leaves bytes over.
 #[inline]
 fn read_with<T>(
     bytes: &[u8],
@@ -150,9 +153,11 @@ impl<'a> Flavor<'a> for Shallow<'a> {
 
     #[inline]
     fn pop(&mut self) -> postcard::Result<u8> {
+        // The address of a local variable shows how far the stack has grown since the first byte.
         let local = 0_u8;
         let here = (&raw const local).addr();
-        if self.base.get_or_insert(here).abs_diff(here) > self.max_stack_bytes {
+        let base = *self.base.get_or_insert(here);
+        if base.abs_diff(here) > self.max_stack_bytes {
             *self.is_too_deep = true;
             return Err(Error::DeserializeUnexpectedEnd);
         }

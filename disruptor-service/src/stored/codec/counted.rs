@@ -21,6 +21,7 @@ impl<'a, T> Counted<'a, T> {
         Self { inner, left }
     }
 
+    /// Counts one element, and fails once the limit is reached.
     #[inline]
     fn count<E: Error>(&self) -> Result<(), E> {
         self.left.set(self.left.get().saturating_sub(1));

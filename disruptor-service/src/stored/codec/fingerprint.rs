@@ -68,7 +68,8 @@ fn mix(hash: u64, value: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Most texts are short, and the compiler hashes the names of types and fields.
+/// Hashes a name or a text together with its kind. Short ones, which most are, take a few inlined steps, so
+/// the compiler can compute the hashes of the names of types and fields.
 #[inline(always)]
 fn named(kind: Kind, name: &str) -> u64 {
     if name.len() > MAX_SHORT_TEXT_BYTES {
@@ -151,7 +152,7 @@ impl Walk {
         Ok(hash)
     }
 
-    /// Returns the length of the parent's path.
+    /// Descends into a nested value. Returns the length of the parent's path, which `leave` needs.
     #[inline]
     fn enter(&mut self, step: Option<&str>) -> Result<usize, Refusal> {
         self.levels += 1;
@@ -161,6 +162,7 @@ impl Walk {
         Ok(self.trace.as_mut().map_or(0, |trace| trace.enter(step)))
     }
 
+    /// Returns to the parent, and adds the nested value's hash to the trace.
     #[inline]
     fn leave(&mut self, parent: usize, hash: u64) {
         self.levels -= 1;
@@ -170,6 +172,7 @@ impl Walk {
         }
     }
 
+    /// Changes the current field's record in the trace, if a trace is being recorded.
     #[inline]
     fn note(&mut self, change: impl FnOnce(&mut Field)) {
         if let Some(trace) = &mut self.trace {
@@ -177,6 +180,7 @@ impl Walk {
         }
     }
 
+    /// Hashes a number, a `bool` or a `char` by its kind, its size in bytes, and its value.
     #[inline]
     fn number(&mut self, kind: Kind, bytes: usize, bits: u128) -> Hashed {
         self.was_number = kind != Kind::Char;
@@ -187,9 +191,12 @@ impl Walk {
     #[inline]
     fn float(&mut self, bytes: usize, value: f64) -> Hashed {
         self.note(|field| field.has_non_finite |= !value.is_finite());
-        self.number(Kind::Float, bytes, if value.is_nan() { f64::NAN } else { value }.to_bits().into())
+        // All NaNs count as one value, whatever their bits.
+        let canonical = if value.is_nan() { f64::NAN } else { value };
+        self.number(Kind::Float, bytes, canonical.to_bits().into())
     }
 
+    /// Begins a struct, an enum or a collection, and decides whether the order of its parts counts.
     #[inline(always)]
     fn open(&mut self, kind: Kind, name: &str) -> Result<Parts<'_>, Refusal> {
         self.depth += 1;
@@ -369,8 +376,8 @@ impl Text {
 
 impl Write for Text {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        if let Some(place) = self.start.get_mut(self.length..self.length + text.len()) {
-            place.copy_from_slice(text.as_bytes());
+        if let Some(room) = self.start.get_mut(self.length..self.length + text.len()) {
+            room.copy_from_slice(text.as_bytes());
         }
         self.length += text.len();
         self.long.write(text.as_bytes());
@@ -388,6 +395,7 @@ pub(super) struct Parts<'a> {
 }
 
 impl Parts<'_> {
+    /// Adds a field or an element. If the order doesn't count, the parts' hashes are summed.
     #[inline]
     fn add(&mut self, key: u64, value: u64) {
         let part = mix(key, value);

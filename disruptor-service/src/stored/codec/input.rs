@@ -28,14 +28,20 @@ pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
         let input = checked(|| checker.decode(bytes)).ok()?;
         in_mode(Mode::Fingerprint, || buffer.encode(input).map(<[u8]>::to_vec)).ok()
     };
-    one == other || catch(|| fingerprint(one).is_some_and(|one| Some(one) == fingerprint(other))) == Ok(true)
+    if one == other {
+        return true;
+    }
+    // Bytes that don't decode, or whose decoder panics, equal no others.
+    catch(|| fingerprint(one).is_some_and(|one| Some(one) == fingerprint(other))).unwrap_or(false)
 }
 
 /// Returns a field of a JSON input that has a value, and that this build ignores.
 pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
     let mut checker = InputChecker::<D>::new();
     let mut buffer = EncodeBuffer::new();
-    let kept = buffer.encode(checker.decode(logged).ok()?).ok()?;
+    // Decoding and encoding again drops the fields that this build doesn't know.
+    let input = checker.decode(logged).ok()?;
+    let kept = buffer.encode(input).ok()?;
     let fields = |json| {
         let mut paths = BTreeSet::new();
         collect_fields(&serde_json::from_slice(json).ok()?, "input", &mut paths);
@@ -44,8 +50,8 @@ pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
     fields(logged)?.difference(&fields(kept)?).next().cloned()
 }
 
-/// Leaves out the values that a field usually has by default, and the indices of arrays, because a set has no
-/// order.
+/// Adds the path of each field that has a value. It leaves out the values that a field usually has by
+/// default. A path has no indices of arrays, because a set has no order.
 fn collect_fields(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
@@ -112,7 +118,7 @@ impl<D: Declaration> InputChecker<D> {
     }
 }
 
-/// Returns true for the journal's own types.
+/// Returns true for the types that the journal encodes itself, whose values need no check.
 #[inline]
 fn always_reads_back<T: 'static>() -> bool {
     macro_rules! is_one_of {

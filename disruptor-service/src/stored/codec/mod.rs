@@ -85,6 +85,7 @@ pub(crate) fn checked<T>(encode: impl FnOnce() -> T) -> T {
     in_mode(Mode::Checked, encode)
 }
 
+/// Runs a closure in this mode, and restores the previous mode even after a panic.
 #[inline]
 fn in_mode<T>(mode: Mode, run: impl FnOnce() -> T) -> T {
     struct Restore(Mode);
@@ -114,6 +115,7 @@ pub(crate) fn checking_all_types<T>(simulate: impl FnOnce() -> T) -> T {
     simulate()
 }
 
+/// Records that JSON was written, for [`Binary::refusing_json`].
 #[inline]
 fn note_format<F: Format>() {
     if F::IS_HUMAN_READABLE {
@@ -185,6 +187,7 @@ pub fn save<F: Format, T: Serialize + DeserializeOwned>(
     if MODE.get() == Mode::Checked { write_checked::<F, T>(value, into) } else { F::write(value, into) }
 }
 
+/// Appends the value's bytes, and fails unless they decode to a value with the same fingerprint.
 fn write_checked<F: Format, T: Serialize + DeserializeOwned>(
     value: &T,
     into: &mut Vec<u8>,

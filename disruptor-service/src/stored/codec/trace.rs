@@ -41,6 +41,7 @@ impl Trace {
         parent
     }
 
+    /// Returns the record of the path that is being visited.
     #[cold]
     pub(super) fn field(&mut self) -> &mut Field {
         self.fields.entry(self.path.clone()).or_default()

@@ -46,9 +46,11 @@ impl History {
 
     /// Returns true if a later build has had another input, whose new fields this build would ignore.
     pub(crate) fn has_later_input(&self, contract: &Contract) -> bool {
-        let own = contract.parts.iter().find(|(name, _)| *name == INPUT);
+        let Some((_, describe)) = contract.parts.iter().find(|(name, _)| *name == INPUT) else {
+            return false;
+        };
         let last = self.0.get(INPUT).and_then(|types| types.last());
-        own.zip(last).is_some_and(|((_, describe), last)| describe(Direction::Written) != last.stored)
+        last.is_some_and(|last| describe(Direction::Written) != last.stored)
     }
 
     /// Adds a build's types, or says why it can't read the earlier ones. `key_of` returns where a part is
@@ -64,16 +66,17 @@ impl History {
             let written = describe(Direction::Written);
             let read = describe(Direction::Read);
             let types = self.0.entry(key_of(name)).or_default();
-            let is_known = types.iter().any(|it| it.stored == written);
-            // Without a confirmed change, later types only have more values. The sequencer stops at those,
-            // instead of misreading them, except in bytes that a stage parses.
+            let is_known = types.iter().any(|known| known.stored == written);
+            // A build that returns to an earlier type isn't compared with the later ones. Without a confirmed
+            // change, those only have more values. The sequencer stops at such a value instead of misreading
+            // it, except in bytes that a stage parses.
             let returns_to = if rollback == Rollback::JudgedByData && name != RAW_INPUT {
-                types.iter().position(|it| it.stored == written && it.accepted.is_empty())
+                types.iter().position(|known| known.stored == written && known.accepted.is_empty())
             } else {
                 None
             };
             let count = types.len();
-            let confirmed = types.iter().flat_map(|it| it.accepted.clone()).collect::<BTreeSet<_>>();
+            let confirmed = types.iter().flat_map(|known| known.accepted.clone()).collect::<BTreeSet<_>>();
             for (index, Written { stored, accepted }) in types.iter_mut().enumerate() {
                 let data =
                     OldData { is_previous: !is_known && index + 1 == count, is_raw: name == RAW_INPUT };
@@ -109,8 +112,9 @@ struct Refused {
     confirmation: String,
 }
 
-/// Each change at a path needs its own confirmation, so that a forgotten one accepts no other. `confirmed`
-/// has the path and the reason of each earlier one.
+/// Returns what `accept_type_change` must be given for this change: the path, followed by `#2` for a second
+/// change at that path, and so on. So a confirmation that was left in the code accepts no other change.
+/// `confirmed` has the path and the reason of each earlier one.
 fn confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String, String)>) -> String {
     match confirmed.iter().filter(|(at, why)| at == path && why != reason).count() {
         0 => path.to_owned(),
@@ -133,6 +137,7 @@ fn refuse(refused: &BTreeMap<String, Refused>) -> Result<(), String> {
     ))
 }
 
+/// Adds to `breaks` each change that keeps the new type from reading the old type's data.
 fn compare(old: &StoredType, new: &StoredType, path: &str, data: OldData, breaks: &mut Breaks) {
     match (old, new) {
         (StoredType::Json(old), StoredType::Json(new)) => breaks.extend(json::compare(old, new, path, data)),

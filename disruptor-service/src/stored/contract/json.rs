@@ -54,6 +54,11 @@ impl Form {
         }
     }
 
+    /// Returns true if this form has the other's JSON type, or takes any value.
+    fn takes_kind_of(&self, other: &Self) -> bool {
+        ["", other.kind()].contains(&self.kind())
+    }
+
     fn requires(&self, field: &str) -> bool {
         self.get("required").as_array().is_some_and(|required| required.iter().any(|it| it == field))
     }
@@ -71,6 +76,8 @@ impl Form {
         }
     }
 
+    /// Returns the form that has the keywords of both. Their fields add up, and for any other keyword,
+    /// `other` wins.
     fn merged(mut self, other: &Self) -> Self {
         for (keyword, value) in &other.keywords {
             match (self.keywords.get_mut(keyword), value) {
@@ -99,7 +106,9 @@ impl Form {
             _ => (f64::MIN, f64::MAX),
         };
         let bound = |keyword| self.get("const").as_f64().or(self.get(keyword).as_f64());
-        bound("minimum").map_or(low, |it| it.max(low))..=bound("maximum").map_or(high, |it| it.min(high))
+        let start = bound("minimum").map_or(low, |minimum| minimum.max(low));
+        let end = bound("maximum").map_or(high, |maximum| maximum.min(high));
+        start..=end
     }
 
     fn describe(&self) -> &str {
@@ -107,6 +116,7 @@ impl Form {
     }
 }
 
+/// Returns the schema that a `$ref` names: `#`, and then a percent-encoded JSON pointer.
 fn resolve<'a>(root: &'a Value, reference: &str) -> Option<&'a Value> {
     let mut parts = reference.strip_prefix('#')?.split('%');
     let mut pointer = parts.next()?.as_bytes().to_vec();
@@ -134,6 +144,7 @@ fn forms(root: &Value, schema: &Value, depth: usize) -> Vec<Form> {
         variant: None,
     };
     let inner = |schema: &Value| forms(root, schema, depth + 1);
+    // Each union lists alternatives, and a form combines one alternative of every union.
     let mut unions: Vec<Vec<Form>> = Vec::new();
     unions.extend(list("type").map(|kinds| kinds.into_iter().map(|kind| with("type", kind)).collect()));
     unions.extend(list("enum").map(|values| values.into_iter().map(|value| with("const", value)).collect()));
@@ -174,6 +185,7 @@ pub(super) struct OldData {
     pub(super) is_raw: bool,
 }
 
+/// Returns each change that keeps the new schema's type from reading the old one's data.
 pub(super) fn compare(old: &Value, new: &Value, path: &str, data: OldData) -> Breaks {
     let mut comparison =
         Comparison { old_root: old, new_root: new, data, open: HashSet::new(), breaks: Breaks::new() };
@@ -206,24 +218,28 @@ struct Comparison<'a> {
     breaks: Breaks,
 }
 
-/// Returns the index of the new form that is meant to read the data of an old one.
+/// Returns the index of the new form that is meant to read the data of `olds[index]`. Among the forms of the
+/// same type and variant, that is an unchanged one, or else the one with the same rank. Failing that, it is a
+/// form that is no variant.
 fn counterpart(olds: &[Form], index: usize, news: &[Form]) -> Option<usize> {
     let form = &olds[index];
     let is_like = |other: &Form| other.kind() == form.kind() && other.variant == form.variant;
-    let like = || (0..news.len()).filter(|at| is_like(&news[*at]));
+    let alike = || (0..news.len()).filter(|at| is_like(&news[*at]));
     // A string can replace an enum, but no other form can replace one variant.
     let may_be_plain = form.variant.is_none() || news.iter().all(|it| it.variant.is_none());
-    let is_plain = |it: &Form| may_be_plain && it.variant.is_none() && ["", form.kind()].contains(&it.kind());
-    (like().find(|at| news[*at].keywords == form.keywords))
-        .or_else(|| like().nth(olds[..index].iter().filter(|it| is_like(it)).count()))
-        .or_else(|| news.iter().position(is_plain))
+    let is_plain = |new: &Form| may_be_plain && new.variant.is_none() && new.takes_kind_of(form);
+    let rank = olds[..index].iter().filter(|old| is_like(old)).count();
+    let unchanged = alike().find(|at| news[*at].keywords == form.keywords);
+    unchanged.or_else(|| alike().nth(rank)).or_else(|| news.iter().position(is_plain))
 }
 
 impl Comparison<'_> {
+    /// Records a break. The first reason for a path stays.
     fn refuse(&mut self, path: &str, reason: impl Into<String>) {
         self.breaks.entry(path.to_owned()).or_insert_with(|| reason.into());
     }
 
+    /// Compares each form of the old schema with its counterpart in the new one.
     fn schemas(&mut self, old: &Value, new: &Value, path: &str, buffered: Buffered) {
         if !self.open.insert(Pair { old: old.to_string(), new: new.to_string(), buffered }) {
             return;
@@ -256,10 +272,9 @@ impl Comparison<'_> {
             self.forms(form, &news[at], &path, inner);
             // Serde takes the first untagged variant that fits, so whatever comes first must be what came
             // first.
-            let may_fit = |it: &&Form| {
-                ["", form.kind()].contains(&it.kind()) && (it.variant.is_none() || form.variant.is_none())
-            };
-            let came_first = |it: &Form| olds[..index].iter().any(|old| self.is_same(old, it));
+            let may_fit =
+                |new: &&Form| new.takes_kind_of(form) && (new.variant.is_none() || form.variant.is_none());
+            let came_first = |new: &Form| olds[..index].iter().any(|old| self.is_same(old, new));
             if !news[..at].iter().filter(may_fit).all(came_first) {
                 self.refuse(
                     &path,
@@ -295,11 +310,13 @@ impl Comparison<'_> {
         old.keywords == new.keywords
     }
 
+    /// Records where the new form takes fewer values than the old one.
     fn forms(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         let is_number = new.kind() == "number";
         for (keyword, value) in
             new.keywords.iter().filter(|(keyword, _)| !UNDERSTOOD.contains(&keyword.as_str()))
         {
+            // Ranges are compared below, and a caller's pattern may gain the prefix of services.
             let is_range = is_number && ["format", "minimum", "maximum"].contains(&keyword.as_str());
             let is_caller = old.get(keyword) == PATTERN_WITHOUT_SERVICES && value == PATTERN;
             if !is_range && !is_caller && old.get(keyword) != value {
@@ -344,6 +361,7 @@ impl Comparison<'_> {
         }
     }
 
+    /// Compares the fields of two structs, or the keys and values of two maps.
     fn objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         if !buffered.old
             && buffered.new
@@ -381,12 +399,13 @@ impl Comparison<'_> {
                 );
             }
         }
+        // A map's keys may stay the same, or change from unsigned to signed integers.
         let patterns =
             old.entries("patternProperties").map(|(pattern, values)| (Some(pattern.as_str()), values));
         for (pattern, values) in patterns.chain(old.map_values().map(|values| (None, values))) {
             let signed = pattern.map(|pattern| pattern.replacen(r"^\d", r"^-?\d", 1));
-            let same =
-                [pattern, signed.as_deref()].into_iter().find_map(|it| new.get("patternProperties").get(it?));
+            let mut candidates = [pattern, signed.as_deref()].into_iter().flatten();
+            let same = candidates.find_map(|pattern| new.get("patternProperties").get(pattern));
             match same.or(new.map_values()) {
                 Some(new) => self.schemas(values, new, &format!("{path}[]"), buffered),
                 None => self.refuse(path, "is a map, and the type no longer takes all its keys"),

@@ -25,6 +25,7 @@ impl Layout {
     #[must_use]
     pub fn of<T: DeserializeOwned>() -> Self {
         let mut layout = BTreeMap::new();
+        // Visit the parts breadth first. A path has the position of a part at each level.
         let mut paths = std::collections::VecDeque::from([Vec::new()]);
         while let Some(path) = paths.pop_front() {
             let Node { kind, names } =
@@ -44,8 +45,9 @@ impl Layout {
             let nodes = [self, new].map(|layout| layout.0.get(&key).and_then(|node| node.split_first()));
             let [Some((old_kind, old_names)), Some((kind, names))] = nodes else { continue };
             let width = |widths: &[&str], kind| widths.iter().position(|it| it == kind);
-            let is_wider =
-                WIDTHS.iter().any(|it| width(it, old_kind).is_some_and(|old| Some(old) < width(it, kind)));
+            let is_wider = WIDTHS.iter().any(|widths| {
+                width(widths, old_kind).zip(width(widths, kind)).is_some_and(|(old, new)| old < new)
+            });
             let part = |name: &String| {
                 if name == "[]" || name.is_empty() {
                     format!("{path}{name}")

@@ -46,6 +46,8 @@ impl de::Error for Node {
     }
 }
 
+/// Describes the part of `T` to which the path leads. The probe reports that part as its error, so a success
+/// or a panic means that the part is unknown.
 pub(super) fn node<T: DeserializeOwned>(path: &[usize]) -> Node {
     let probe = Probe { path: Some(path), outer: Vec::new() };
     catch(|| T::deserialize(probe).err()).ok().flatten().unwrap_or_else(Node::unknown)
@@ -68,7 +70,9 @@ struct Parts<'a> {
 }
 
 impl<'a> Probe<'a> {
-    /// `container` is the name of a struct or an enum, which may contain itself.
+    /// Steps into a part that has this kind and these names of its own parts. If the path ends here, it
+    /// returns the part's description as the error. `container` is the name of a struct or an enum, which may
+    /// contain itself.
     fn enter(
         mut self,
         kind: &str,
@@ -95,9 +99,12 @@ impl<'a> Probe<'a> {
         name: Option<&'static str>,
         visitor: V,
     ) -> Result<V::Value, Node> {
-        visitor.visit_seq(self.enter("fields", (0..length).map(|at| at.to_string()).collect(), name)?)
+        let positions = (0..length).map(|at| at.to_string()).collect();
+        visitor.visit_seq(self.enter("fields", positions, name)?)
     }
 
+    /// Visits a struct. If the path leads into a field, the visitor gets only that field, as a map. Otherwise
+    /// it gets all fields in order.
     fn fields<'de, V: Visitor<'de>>(
         self,
         fields: &[&str],
@@ -173,7 +180,9 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
         let parts = self.enter("sequence", texts(&["[]"]), None)?;
-        visitor.visit_seq(Parts { next: usize::from(parts.target.is_none()), ..parts })
+        // Unless the path leads into the sequence, it starts after its only element, and so is empty.
+        let next = usize::from(parts.target.is_none());
+        visitor.visit_seq(Parts { next, ..parts })
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
@@ -213,11 +222,14 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 }
 
 impl Parts<'_> {
+    /// Gives the seed the name of the part into which the path leads, or else that of the first part.
     fn name<'de, S: DeserializeSeed<'de>>(&self, seed: S) -> Result<S::Value, Node> {
         let name = self.names.get(self.target.unwrap_or(0)).ok_or_else(Node::unknown)?;
         seed.deserialize(StrDeserializer::new(name))
     }
 
+    /// Returns the probe for a part. It continues the path if that leads there, and otherwise makes the
+    /// smallest value.
     fn part(&self, index: usize) -> Probe<'_> {
         let path = if self.target == Some(index) { self.inner.path } else { None };
         Probe { path, outer: self.inner.outer.clone() }
