@@ -185,7 +185,8 @@ impl App {
         self.stops.send_replace(true);
     }
 
-    /// Whether a client's IP address belongs to a server in the cluster.
+    /// Whether a client's IP address belongs to a server in the cluster. Only a positive result is cached,
+    /// because a server can join later.
     pub(crate) fn is_member(&self, client: &Client) -> bool {
         if client.is_member.get().is_some() {
             return true;

@@ -54,6 +54,7 @@ pub struct Arguments {
     traces: Option<String>,
 }
 
+/// Parses `NAME=HOST:PORT,…` into the addresses by name.
 fn parse_peers(text: &str) -> Result<BTreeMap<String, String>, String> {
     let mut peers = BTreeMap::new();
     for peer in text.split(',').map(str::trim).filter(|peer| !peer.is_empty()) {
@@ -130,8 +131,8 @@ impl Builder {
             self.cluster = Some(given.or(self.cluster.unwrap_or_default()));
         }
         let is_set = |url: &String| !url.trim().is_empty();
-        let for_traces = || std::env::var("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").ok().filter(is_set);
-        self.traces = traces.filter(is_set).or_else(for_traces).or(self.traces);
+        let traces_endpoint = || std::env::var("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").ok().filter(is_set);
+        self.traces = traces.filter(is_set).or_else(traces_endpoint).or(self.traces);
         self
     }
 
@@ -167,8 +168,12 @@ impl Builder {
         ExitCode::from(if matches!(error, Error::Config(_)) { 2 } else { 1 })
     }
 
+    /// Runs the subcommand `replay`. A program with only one service needs no `--service`.
     fn replay(self, ReplayArguments { data, service, state_at }: ReplayArguments) -> ExitCode {
-        let is_chosen = |name: &String| service.as_ref().map_or(self.services.len() == 1, |it| it == name);
+        let is_chosen = |name: &String| match &service {
+            Some(chosen) => chosen == name,
+            None => self.services.len() == 1,
+        };
         let Some((name, backend)) = self.services.iter().find(|(name, _)| is_chosen(name)) else {
             let names: Vec<_> = self.services.iter().map(|(name, _)| name.as_str()).collect();
             print(format_args!(
@@ -182,7 +187,7 @@ impl Builder {
     }
 }
 
-/// Unlike `eprintln!`, this doesn't panic if standard error is closed.
+/// Prints a line to standard error. Unlike `eprintln!`, this doesn't panic if standard error is closed.
 fn print(line: std::fmt::Arguments<'_>) {
     let _ = writeln!(std::io::stderr().lock(), "{line}");
 }

@@ -46,6 +46,7 @@ pub struct Token {
     pub sha256: String,
 }
 
+/// Deserializes a SHA-256 in hexadecimal digits, and converts them to lower case.
 fn hash<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text = String::deserialize(deserializer)?;
     if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -97,7 +98,8 @@ pub(crate) struct Grant {
     pub(crate) user: Option<(Caller, SystemTime)>,
 }
 
-/// In YAML, a key whose entries are all commented out is null. That mistake must not remove the limit.
+/// Deserializes `null` as an empty list instead of `None`. In YAML, a key whose entries are all commented out
+/// is null, and that mistake must not give the token access to all pipelines.
 fn present<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
 }
@@ -108,7 +110,7 @@ impl Grant {
         Self { name, role, sha256, pipelines, issuer: false, user: None }
     }
 
-    /// Stands for everyone on a server without tokens, as the issuer of users' tickets.
+    /// Returns the grant that everyone has on a server without tokens. It issues the tickets of users there.
     pub(crate) fn open() -> Self {
         Self::new(Token { name: String::new(), role: Role::Admin, sha256: String::new() }, None)
     }
@@ -124,6 +126,7 @@ impl Grant {
         Self { role: self.role.min(Role::Write), pipelines, issuer: false, user, ..self.clone() }
     }
 
+    /// Returns the identity that a service gets: the user of a ticket, or else the token's holder.
     pub(crate) fn caller(&self) -> Caller {
         self.user.as_ref().map_or_else(|| Caller::token(&self.name), |(user, _)| user.clone())
     }
@@ -134,8 +137,10 @@ impl Grant {
 
     /// Whether the token's scope includes this name.
     pub(crate) fn covers(&self, name: &str) -> bool {
-        let matches =
-            |entry: &String| entry.strip_suffix('*').map_or(entry == name, |it| name.starts_with(it));
+        let matches = |entry: &String| match entry.strip_suffix('*') {
+            Some(prefix) => name.starts_with(prefix),
+            None => entry == name,
+        };
         self.pipelines.as_ref().is_none_or(|entries| entries.iter().any(matches))
     }
 }
@@ -154,8 +159,8 @@ pub(crate) fn check_scopes(grants: &[Grant]) -> Vec<Problem> {
         }
         for (number, entry) in entries.iter().enumerate() {
             let name = entry.strip_suffix('*').unwrap_or(entry);
-            if entry.is_empty() || !name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it))
-            {
+            let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+            if entry.is_empty() || !name.bytes().all(is_valid) {
                 let text = format!("`{}` is neither a pipeline's name nor a prefix", entry.escape_debug());
                 add(
                     &format!("pipelines/{number}"),

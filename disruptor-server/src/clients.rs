@@ -52,23 +52,26 @@ impl Client {
         }
     }
 
+    /// Returns the number of whole seconds from this entry's creation to `now`.
     fn second_of(&self, now: Instant) -> u32 {
         now.duration_since(self.since).as_secs() as u32
     }
 
+    /// Whether the request count belongs to the second that contains `now`.
     fn has_called_at(&self, now: Instant) -> bool {
         // Relaxed: as in `allow`.
         self.second.load(Ordering::Relaxed) == self.second_of(now)
     }
 
     /// Counts requests, and returns how many of them the limit for the current second allows.
-    pub(crate) fn allow(&self, now: Instant, most: u32, requests: u32) -> u32 {
+    pub(crate) fn allow(&self, now: Instant, per_second: u32, requests: u32) -> u32 {
         let second = self.second_of(now);
         // Relaxed: a request that is counted for the wrong second does no harm.
         if self.second.fetch_max(second, Ordering::Relaxed) < second {
             self.requests.store(0, Ordering::Relaxed);
         }
-        most.saturating_sub(self.requests.fetch_add(requests, Ordering::Relaxed)).min(requests)
+        let earlier_requests = self.requests.fetch_add(requests, Ordering::Relaxed);
+        per_second.saturating_sub(earlier_requests).min(requests)
     }
 
     /// Returns when the count starts again.

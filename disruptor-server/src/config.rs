@@ -64,7 +64,9 @@ impl Config {
         let document = Document::open(path)?;
         let keys: BTreeMap<String, IgnoredAny> = document.get()?;
         let has = |key: &str| keys.contains_key(key);
-        if has("pipelines") || !has("name") && ["server", "allow", "defaults"].into_iter().any(has) {
+        let has_server_tables = ["server", "allow", "defaults"].into_iter().any(has);
+        let is_configuration = has("pipelines") || (has_server_tables && !has("name"));
+        if is_configuration {
             let config = Self::read(document.clone(), kinds)?;
             if config.pipelines.is_empty() {
                 let help = "add `name = \"orders\"` and its stages, or a list `pipelines`";
@@ -79,6 +81,7 @@ impl Config {
         Ok(Self { pipelines: vec![definition], ..Self::default() })
     }
 
+    /// Validates a configuration, and applies its allowlist to `kinds`. The error lists all problems.
     fn read(mut document: Document, kinds: &mut StageKinds) -> Result<Self, Error> {
         let has_badbatch_defaults = badbatch::has_defaults(&document);
         for warning in translate_badbatch(&mut document)? {
@@ -99,6 +102,7 @@ impl Config {
         add(crate::auth::check_scopes(&config.options.grants), "/server/tokens");
         add(crate::tickets::check_secret(config.options.ticket_secret.as_ref()), "/server/ticket_secret");
         if file.pipelines.is_empty() {
+            // No pipeline of the file would reveal invalid defaults, so check them on a made-up pipeline.
             let new = Definition::new("new").with_defaults(&config.options.defaults);
             add(crate::pipeline::own_problems(&new), "/defaults");
         }

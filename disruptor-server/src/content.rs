@@ -31,11 +31,14 @@ fn declares_json(media: &str) -> bool {
     suffix.eq_ignore_ascii_case("json")
 }
 
+/// Whether a media type declares a charset other than UTF-8.
 fn has_foreign_charset(media: &str) -> bool {
     let mut parameters = media.split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
-    parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset")).is_some_and(|(_, charset)| {
-        !["utf-8", "utf8"].iter().any(|name| charset.trim().trim_matches('"').eq_ignore_ascii_case(name))
-    })
+    let Some((_, charset)) = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset")) else {
+        return false;
+    };
+    let charset = charset.trim().trim_matches('"');
+    !charset.eq_ignore_ascii_case("utf-8") && !charset.eq_ignore_ascii_case("utf8")
 }
 
 /// Whether an event was published as a CloudEvent in binary mode, or has other attributes of its own.
@@ -43,6 +46,7 @@ pub(crate) fn has_attributes(event: &Event<'_>) -> bool {
     event.attributes().any(|(name, _)| name != Attributes::CONTENT_TYPE)
 }
 
+/// Whether the data is a JSON object with the four attributes that every CloudEvent has.
 fn is_cloud_event(data: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Required {

@@ -173,7 +173,8 @@ fn write_line(text: &mut String, scope: &str, subject: Subject, settlement: Sett
 }
 
 impl Note {
-    /// Appends lines to the note, and saves it. `letters` must already reflect these lines.
+    /// Appends lines to the note, and saves it. `letters` must already reflect these lines, because a note
+    /// with unsaved settlements is rewritten from `letters` instead.
     fn save(&mut self, stream: &Stream, index: usize, lines: &str) -> io::Result<()> {
         if std::mem::take(&mut self.has_unsaved) {
             let mut text = String::new();
@@ -203,11 +204,11 @@ impl Known {
         file.read_to_string(&mut text)?;
         // A crash may have truncated a line. That line's dead letter then counts as open, but resending it
         // doesn't publish a duplicate.
-        let line = |line: &str| {
+        let parse_line = |line: &str| {
             let (number, settlement) = line.strip_suffix('\n')?.split_once(' ')?;
             Some((number.parse().ok()?, Settlement::parse(settlement)?))
         };
-        let by_number: BTreeMap<Sequence, _> = text.split_inclusive('\n').filter_map(line).collect();
+        let by_number: BTreeMap<Sequence, _> = text.split_inclusive('\n').filter_map(parse_line).collect();
         let add = |letter: &DeadLetter<'_>| {
             // If a dead letter is newer than the file, the replica was replaced after the file was written,
             // and the file's numbers don't apply.
@@ -226,7 +227,8 @@ impl Known {
         Ok(known)
     }
 
-    /// Returns what was done about a letter, if anything.
+    /// Returns what was done about a letter, if anything. A resend of its event to all stages outranks the
+    /// letter's own dismissal.
     pub(crate) fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         match self.find_own(letter) {
             sent @ Some(Settlement::Sent(_)) => sent,
@@ -244,16 +246,19 @@ impl Known {
         self.find_in(&scope(letter), letter).or_else(|| self.find_in(letter.consumer, letter))
     }
 
+    /// Returns the settlement that one scope has for a letter's event.
     fn find_in(&self, scope: &str, letter: &DeadLetter<'_>) -> Option<Settlement> {
         let EventId { sequence, time } = EventId::of(letter);
         let events = self.notes[note_index(sequence)].letters.get(scope)?;
         if let Some(settlement) = events.get(&Subject { sequence, time: Some(time) }) {
             return Some(*settlement);
         }
+        // A line without a time is about the first event that failed with its sequence.
         let is_first = self.first_times.get(&sequence) == Some(&time);
         if is_first { events.get(&Subject { sequence, time: None }).copied() } else { None }
     }
 
+    /// Records a settlement in memory, and removes the letters that it covers from the open letters.
     fn add(&mut self, scope: &str, subject: Subject, settlement: Settlement) {
         let Subject { sequence: event, time } = subject;
         let events = self.notes[note_index(event)].letters.entry(scope.to_owned()).or_default();
@@ -262,7 +267,10 @@ impl Known {
             events.insert(subject, settlement);
         }
         let time = time.or(self.first_times.get(&event).copied());
-        let covers = |own: &str| scope == ALL_STAGES || scope == own || own.split('/').next() == Some(scope);
+        let covers = |letter_scope: &str| {
+            let stage = letter_scope.split('/').next();
+            scope == ALL_STAGES || scope == letter_scope || stage == Some(scope)
+        };
         if let Some(open) = self.open.get_mut(&event) {
             for letter in open.extract_if(.., |letter| covers(&letter.scope) && time == Some(letter.time)) {
                 self.open_numbers.remove(&letter.number);
@@ -275,6 +283,11 @@ impl Known {
 
     /// Reads any new notes and dead letters. On a standby, these are replicated from the leader.
     fn refresh(&mut self, stream: &Stream, letters: &DeadLetters) -> io::Result<()> {
+        self.read_changed_notes(stream)?;
+        self.read_new_letters(letters)
+    }
+
+    fn read_changed_notes(&mut self, stream: &Stream) -> io::Result<()> {
         for index in 0..NOTES {
             let version = Some(stream.note_version(&note_name(index)));
             if version == self.notes[index].version {
@@ -291,11 +304,17 @@ impl Known {
                 {
                     self.add(scope, Subject { sequence, time }, settlement);
                 }
+                // A line with `@` gives the time for the next line only.
                 time = line.strip_prefix('@').and_then(|time| time.parse().ok());
             }
             self.notes[index].stored = stored;
             self.notes[index].version = version;
         }
+        Ok(())
+    }
+
+    /// Reads the dead letters from `next` on, and records those that aren't settled as open.
+    fn read_new_letters(&mut self, letters: &DeadLetters) -> io::Result<()> {
         if self.next == letters.len() as Sequence {
             return Ok(());
         }
@@ -325,16 +344,18 @@ impl Settled {
         Self { stream: stream.clone(), known: Mutex::default() }
     }
 
+    /// Locks the settlements, and brings them up to date. The guard always holds `Some`.
     fn current(&self, letters: &DeadLetters) -> io::Result<MutexGuard<'_, Option<Known>>> {
         let mut guard = lock(&self.known);
         let known = match &mut *guard {
             Some(known) => known,
-            none => {
-                none.insert(Known::from_file(&self.stream.directory().with_file_name("settled"), letters)?)
+            unloaded => {
+                let path = self.stream.directory().with_file_name("settled");
+                unloaded.insert(Known::from_file(&path, letters)?)
             }
         };
         known.refresh(&self.stream, letters)?;
-        // The stages and groups stop adding dead letters once this has exhausted the budget.
+        // The stages and groups stop adding dead letters once this reservation has exhausted the budget.
         let all = known.next as usize;
         let open = known.open_numbers.len();
         let memory = known.memory.get_or_insert_with(|| self.stream.memory().empty(Use::Outcomes));
@@ -351,7 +372,8 @@ impl Settled {
     pub(crate) fn settle(
         &self,
         letters: &DeadLetters,
-        (scopes, event): (&[&str], EventId),
+        scopes: &[&str],
+        event: EventId,
         settlement: Settlement,
     ) -> io::Result<()> {
         let mut guard = self.current(letters)?;
@@ -363,8 +385,12 @@ impl Settled {
             known.add(scope, subject, settlement);
             write_line(&mut lines, scope, subject, settlement);
         }
-        // If saving fails, drop the cached settlements, so that the next call reloads them from the stream.
-        known.notes[index].save(&self.stream, index, &lines).inspect_err(|_| *guard = None)
+        let saved = known.notes[index].save(&self.stream, index, &lines);
+        if saved.is_err() {
+            // Drop the cached settlements, so that the next call reloads them from the stream.
+            *guard = None;
+        }
+        saved
     }
 
     /// Copies the settlements from an earlier version's file into the notes. Only a leader can write notes.
@@ -392,7 +418,9 @@ impl Settled {
         let open = &known.open_numbers;
         let oldest = *open.first()?;
         let newest = *open.last()?;
-        if known.summary.as_ref().is_none_or(|summary| summary.oldest != oldest || summary.newest != newest) {
+        // The summary is cached, because building it reads two dead letters.
+        let is_current = |summary: &Summary| summary.oldest == oldest && summary.newest == newest;
+        if !known.summary.as_ref().is_some_and(is_current) {
             let since = letters.get(oldest, |letter| letter.time).ok()??;
             let last = letters.get(newest, |letter| (letter.consumer.to_owned(), letter.reason.to_owned()));
             let letters = OpenLetters { count, since, last: last.ok()?? };
@@ -439,8 +467,8 @@ mod tests {
         std::fs::write(&file, "0 41\n2 -\n1 4").expect("written");
         let settled = Settled::new(&stream);
         let event = letters.get(3, EventId::of).expect("read").expect("a letter");
-        settled.settle(&letters, (&["notify"], event), Settlement::Sent(42)).expect("saved");
-        settled.settle(&letters, (&["notify"], event), Settlement::Dismissed).expect("saved");
+        settled.settle(&letters, &["notify"], event, Settlement::Sent(42)).expect("saved");
+        settled.settle(&letters, &["notify"], event, Settlement::Dismissed).expect("saved");
         let expected =
             [Some(Settlement::Sent(41)), None, Some(Settlement::Dismissed), Some(Settlement::Sent(42))];
         assert_eq!(all(&settled, &letters), expected);

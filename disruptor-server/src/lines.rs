@@ -51,6 +51,7 @@ impl Writer {
         }
     }
 
+    /// Sets the function that converts the data of a service's outputs to JSON.
     pub(crate) fn converting(self, convert: Option<WriteJson>) -> Self {
         Self { convert, ..self }
     }
@@ -64,18 +65,23 @@ impl Writer {
         let sequence = digits.format(event.sequence).as_bytes();
         if self.frame == Frame::ServerSent {
             put(into, &[b"id: ", sequence, b"\ndata: "]);
-        } else if self.frame == Frame::Array && *self.first.get_or_insert(event.sequence) != event.sequence {
-            into.extend_from_slice(b",");
+        } else if self.frame == Frame::Array {
+            let first = *self.first.get_or_insert(event.sequence);
+            if event.sequence != first {
+                into.extend_from_slice(b",");
+            }
         }
         let begin = into.len();
         self.converted.clear();
-        let data = match self.convert {
-            _ if event.is_json() => Data::Json(event.payload()),
-            None => Data::of_unmarked(event),
-            Some(convert) => match convert(event.payload(), &mut self.converted) {
+        let data = if event.is_json() {
+            Data::Json(event.payload())
+        } else if let Some(convert) = self.convert {
+            match convert(event.payload(), &mut self.converted) {
                 Ok(()) => Data::Json(&self.converted),
                 Err(_) => Data::Binary(event.payload()),
-            },
+            }
+        } else {
+            Data::of_unmarked(event)
         };
         if self.is_bare {
             write_data(data, into);
@@ -125,6 +131,7 @@ fn time_text(time: SystemTime) -> String {
     humantime::format_rfc3339_nanos(time).to_string()
 }
 
+/// Appends an event's optional fields and its attributes as members of a JSON object, each after a comma.
 #[cold]
 fn write_fields(event: &Event<'_>, into: &mut BytesMut) {
     let media = content_type(event);

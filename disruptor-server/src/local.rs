@@ -55,9 +55,10 @@ impl Local {
             let next = definitions.iter().position(is_ready).unwrap_or(0);
             let mut definition = definitions.remove(next);
             definition.retention.get_or_insert(Retention::Size(DEFAULT_KEEP_BYTES));
-            let place = data.join(&definition.name);
-            pipelines.push(Pipeline::new(&place, definition, &kinds)?);
+            let directory = data.join(&definition.name);
+            pipelines.push(Pipeline::new(&directory, definition, &kinds)?);
         }
+        // `false` sorts first, so this moves the file's first pipeline to the front.
         pipelines.sort_by_key(|pipeline| Some(&pipeline.spec().name) != first.as_ref());
         Ok(Self { pipelines, is_interrupted, quiet_at: None })
     }
@@ -94,7 +95,7 @@ impl Local {
     }
 }
 
-/// Returns a flag that the first SIGINT or SIGTERM sets.
+/// Returns a flag that the first SIGINT or SIGTERM sets. A second signal ends the process.
 fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&is_interrupted);
@@ -110,7 +111,8 @@ fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
                     _ = interrupt.recv() => {}
                     _ = terminate.recv() => {}
                 }
-                if flag.swap(true, Ordering::Relaxed) {
+                let is_second_signal = flag.swap(true, Ordering::Relaxed);
+                if is_second_signal {
                     std::process::exit(130);
                 }
             }

@@ -117,7 +117,8 @@ fn add_options(schema: &mut schemars::Schema) {
     }
 }
 
-/// Also defines the types that only [`ServerOptions`] refers to, because [`add_options`] gets no generator.
+/// Returns the schema of [`Limits`]. It also defines the types that only [`ServerOptions`] refers to, because
+/// [`add_options`] gets no generator.
 fn limits_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     generator.subschema_for::<ServiceOptions>();
     generator.subschema_for::<ScrubOptions>();

@@ -44,7 +44,8 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// `limit` is how long a stopping server waits for its requests and stages.
+    /// Starts the thread. After a request to stop, a second signal ends the process at once. `limit` is how
+    /// long a stopping server waits for its requests and stages.
     pub(crate) fn listen(limit: Duration, HangUps(mut hang_up): HangUps) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let context = runtime.enter();
@@ -87,6 +88,7 @@ impl Signals {
     }
 }
 
+/// Logs that the server hasn't stopped within `timeout`, and ends the process.
 fn give_up(timeout: Duration) {
     // The log may be on the disk that hangs, so don't wait long for it.
     let (logged, has_logged) = mpsc::channel();

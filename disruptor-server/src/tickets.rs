@@ -62,17 +62,19 @@ fn key(secret: &str) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
 }
 
+/// Returns the short id by which a ticket names its token.
 fn token_id(grant: &Grant) -> String {
     digest(grant.sha256.as_bytes())[..TOKEN_ID_BYTES].to_owned()
 }
 
-/// Only a user's text begins with a letter, and its `user` has no dot. So no two tickets have the same text.
+/// Returns the text that a ticket's signature covers. No two tickets have the same text: only the text of a
+/// user's ticket begins with a letter, and `user` is base64, which has no dot.
 fn signed_text(expiry: u64, grant: &Grant, pipeline: &str, user: Option<&str>) -> String {
     let user = user.map_or_else(String::new, |user| format!("user.{user}."));
     format!("{user}{expiry}.{}.{pipeline}", grant.sha256)
 }
 
-/// Whether a credential has the form of a user's ticket.
+/// Whether a credential has the form of a user's ticket, `EXPIRY.TOKEN.SIGNATURE.USER`.
 pub(crate) fn names_user(ticket: &str) -> bool {
     let mut parts = ticket.split('.');
     parts.next().is_some_and(|expiry| expiry.parse::<u64>().is_ok())
@@ -81,7 +83,8 @@ pub(crate) fn names_user(ticket: &str) -> bool {
 }
 
 impl TicketKeys {
-    /// `cluster` has the gossip secrets if the server belongs to a cluster.
+    /// Derives the keys from the `configured` secret, or else from the gossip secrets in `cluster`. A single
+    /// server without a configured secret keeps a generated one in the directory `data`.
     pub(crate) fn new(configured: Option<&Secret>, cluster: Option<&[Secret]>, data: &Path) -> Self {
         let keys = match (configured, cluster) {
             (Some(secret), _) => vec![key(secret.reveal())],
@@ -92,14 +95,15 @@ impl TicketKeys {
         Self { keys: Mutex::new(keys), file: data.join(SECRET_FILE) }
     }
 
-    /// Returns the keys. If `creates` is true, a missing secret is generated.
-    fn keys(&self, creates: bool) -> io::Result<Vec<hmac::Key>> {
+    /// Returns the keys. If a single server has no secret yet, `may_create` decides whether to generate one
+    /// or to return no keys.
+    fn keys(&self, may_create: bool) -> io::Result<Vec<hmac::Key>> {
         let mut keys = lock(&self.keys);
         if keys.is_empty() {
             let secret = match fs::read_to_string(&self.file) {
                 Ok(secret) if secret.len() >= MIN_SECRET_BYTES => secret,
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ if !creates => return Ok(Vec::new()),
+                _ if !may_create => return Ok(Vec::new()),
                 _ => {
                     let secret = random_secret()?;
                     files::replace_with_mode(&self.file, secret.as_bytes(), 0o600)?;
@@ -115,12 +119,15 @@ impl TicketKeys {
     pub(crate) fn issue(
         &self,
         grant: &Grant,
-        (pipeline, user): (&str, Option<&str>),
+        pipeline: &str,
+        user: Option<&str>,
         expiry_seconds: u64,
     ) -> io::Result<String> {
         let user = user.map(|user| URL_SAFE_NO_PAD.encode(user));
         let text = signed_text(expiry_seconds, grant, pipeline, user.as_deref());
-        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&self.keys(true)?[0], text.as_bytes()));
+        let may_create = true;
+        let keys = self.keys(may_create)?;
+        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&keys[0], text.as_bytes()));
         let user = user.map_or_else(String::new, |user| format!(".{user}"));
         Ok(format!("{expiry_seconds}.{}.{signature}{user}", token_id(grant)))
     }
@@ -145,7 +152,8 @@ impl TicketKeys {
         let id = parts.next()?;
         let signature = URL_SAFE_NO_PAD.decode(parts.next()?).ok()?;
         let user = parts.next();
-        let keys = self.keys(false).ok()?;
+        let may_create = false;
+        let keys = self.keys(may_create).ok()?;
         let grant = grants.iter().filter(|grant| token_id(grant) == id).find(|grant| {
             let text = signed_text(expiry_seconds, grant, pipeline, user);
             keys.iter().any(|key| hmac::verify(key, text.as_bytes(), &signature).is_ok())
@@ -177,7 +185,7 @@ mod tests {
     fn check_ticket(user: Option<&str>) {
         let keys = TicketKeys::new(Some(&"a secret".into()), None, Path::new(""));
         let grants = grants();
-        let ticket = keys.issue(&grants[0], ("orders", user), 1_000).expect("a ticket");
+        let ticket = keys.issue(&grants[0], "orders", user, 1_000).expect("a ticket");
         let verify = |ticket: &str, pipeline, seconds| {
             keys.verify(ticket, &grants, pipeline, UNIX_EPOCH + Duration::from_secs(seconds)).err()
         };
@@ -198,7 +206,7 @@ mod tests {
         let grants = grants();
         let keys = |secrets: &[Secret]| TicketKeys::new(None, Some(secrets), Path::new(""));
         let ticket =
-            keys(&[old.clone(), new.clone()]).issue(&grants[0], ("orders", None), 1).expect("a ticket");
+            keys(&[old.clone(), new.clone()]).issue(&grants[0], "orders", None, 1).expect("a ticket");
         let accepts =
             |secrets: &[Secret]| keys(secrets).verify(&ticket, &grants, "orders", UNIX_EPOCH).is_ok();
         assert!(accepts(&[new.clone(), old]) && !accepts(&[new]) && !accepts(&[]));

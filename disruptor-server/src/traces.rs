@@ -67,8 +67,8 @@ impl Traces {
     /// Starts to collect spans from the whole process, unless the environment switches that off. The SDK
     /// reads the variables for headers, compression, sampling, batching and the resource by itself.
     pub(crate) fn start(collector: &str) -> Result<Option<Self>, Error> {
-        let is = |name, wanted| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(wanted));
-        if is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none") {
+        let is_set_to = |name, wanted| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(wanted));
+        if is_set_to("OTEL_SDK_DISABLED", "true") || is_set_to("OTEL_TRACES_EXPORTER", "none") {
             return Ok(None);
         }
         let failed = |error: &dyn std::fmt::Display| Error::Traces {
@@ -81,7 +81,7 @@ impl Traces {
         // `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` is a complete URL, so no path is appended to it. It is ignored
         // only if a flag or the program has chosen a different collector.
         let endpoint = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
-            .filter(|url| url == collector || is("OTEL_EXPORTER_OTLP_ENDPOINT", collector))
+            .filter(|url| url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector))
             .unwrap_or_else(|| format!("{}/v1/traces", collector.trim_end_matches('/')));
         let millis = exporter_variable("TIMEOUT").and_then(|millis| millis.parse::<NonZeroU32>().ok());
         let timeout = millis.map_or(DEFAULT_TIMEOUT, |millis| Duration::from_millis(millis.get().into()));

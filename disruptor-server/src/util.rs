@@ -19,7 +19,7 @@ pub(crate) fn run_blocking<T>(call: impl FnOnce() -> T) -> T {
     if is_request { tokio::task::block_in_place(call) } else { call() }
 }
 
-/// Takes it for a success if the file to remove or to rename doesn't exist.
+/// Treats `NotFound` as a success, for removing or renaming a file that may not exist.
 pub(crate) fn if_there(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

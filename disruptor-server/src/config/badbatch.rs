@@ -61,12 +61,13 @@ const WITHOUT_EQUIVALENT: [(&str, &str); 7] = [
     ("/client", "commands take `--url` and `--output`, and `disruptor login` stores a server"),
 ];
 
+/// Turns a JSON pointer such as `/server/bind` into the quoted name of its key, for messages.
 fn name(pointer: &str) -> String {
     format!("`{}`", pointer[1..].replace('/', "."))
 }
 
-/// Whether `defaults` has one of BadBatch's keys. There, it applies to all new pipelines, and not only to those
-/// in the file.
+/// Whether the table `defaults` has one of BadBatch's keys. BadBatch applies that table to all new pipelines,
+/// and not only to those in the file.
 pub(super) fn has_defaults(document: &Document) -> bool {
     let written = document.get::<Value>().unwrap_or_default();
     ["buffer_size", "producer_type", "batch_size"].iter().any(|key| written["defaults"].get(key).is_some())
@@ -104,6 +105,7 @@ struct Translation<'a> {
 }
 
 impl Translation<'_> {
+    /// Warns that a key has no effect.
     fn ignore(&mut self, key: &str, reason: &str) {
         self.warnings.push(Problem::new(format!("{} has no effect: {reason}", name(key))).at(key));
     }
@@ -138,6 +140,7 @@ impl Translation<'_> {
         Ok(())
     }
 
+    /// Renames each key of [`ALIASES`] to its equivalent, and converts its value.
     fn rename_aliases(&mut self) -> Result<(), ConfigError> {
         let mut current: Value = self.document.get()?;
         let is_clustered = current.pointer(CLUSTER).is_some_and(Value::is_object);
@@ -158,7 +161,9 @@ impl Translation<'_> {
                 self.document.replace(key, &converted.to_string())?;
             }
             let is_renamed = self.document.rename(key, equivalent);
-            if !is_renamed && current.pointer(equivalent) != Some(&converted.unwrap_or(value)) {
+            let wanted = converted.unwrap_or(value);
+            let is_overridden = !is_renamed && current.pointer(equivalent) != Some(&wanted);
+            if is_overridden {
                 self.ignore(key, &format!("{} is set by another key", name(equivalent)));
             }
             current = self.document.get()?;

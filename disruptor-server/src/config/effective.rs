@@ -23,6 +23,13 @@ pub struct ConfigSetting {
     pub place: Option<String>,
 }
 
+/// Which keys of a table are listed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Listed {
+    OnlyWritten,
+    WithDefaults,
+}
+
 /// Returns every effective setting of a configuration, with its location in the file.
 ///
 /// # Errors
@@ -36,23 +43,24 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
     let server = shown_server(&config);
     let defaults = shown_defaults(&written);
     let mut all = vec![];
-    let mut add = |name: &str, pointer: &str, value: &Value, has_defaults: bool| {
+    let mut add = |name: &str, pointer: &str, value: &Value, listed: Listed| {
         leaves(name, pointer, value, &written, &mut |name, pointer, value| {
             let is_written = written.pointer(pointer).is_some();
             let place = document.place_all(vec![Problem::default().at(pointer)]).remove(0);
             let place = place.file.zip(place.line).map(|(file, line)| format!("{file}:{line}"));
-            if is_written || has_defaults && !value.is_null() {
+            let has_listed_default = listed == Listed::WithDefaults && !value.is_null();
+            if is_written || has_listed_default {
                 let place = if is_written { place } else { None };
                 all.push(ConfigSetting { name: name.to_owned(), value: without_passwords(value), place });
             }
         });
     };
-    add("server", "/server", &server, true);
-    add("allow", "/allow", &written["allow"], false);
-    add("defaults", "/defaults", &defaults, true);
+    add("server", "/server", &server, Listed::WithDefaults);
+    add("allow", "/allow", &written["allow"], Listed::OnlyWritten);
+    add("defaults", "/defaults", &defaults, Listed::WithDefaults);
     for (index, pipeline) in config.pipelines.iter().enumerate() {
         let name = format!("pipelines.{}", pipeline.name);
-        add(&name, &format!("/pipelines/{index}"), &json!(pipeline), false);
+        add(&name, &format!("/pipelines/{index}"), &json!(pipeline), Listed::OnlyWritten);
     }
     Ok(all)
 }
@@ -108,7 +116,8 @@ pub(super) fn without_passwords(value: &Value) -> Value {
     }
 }
 
-/// Calls a function with the name, the JSON pointer and the value of each setting.
+/// Calls a function with the name, the JSON pointer and the value of each setting within `value`. `written`
+/// is the whole file.
 fn leaves(
     name: &str,
     pointer: &str,
@@ -120,10 +129,12 @@ fn leaves(
         Value::Object(inside) if !inside.is_empty() => {
             for (key, value) in inside {
                 // A renamed key is listed under the name that the file uses.
-                let is_written = |key: &&str| written.pointer(&format!("{pointer}/{key}")).is_some();
+                let is_written = |key: &str| written.pointer(&format!("{pointer}/{key}")).is_some();
                 let key = key.as_str();
-                let key =
-                    renamed::new_name(key).filter(|new| is_written(new) && !is_written(&key)).unwrap_or(key);
+                let key = match renamed::new_name(key) {
+                    Some(new) if is_written(new) && !is_written(key) => new,
+                    _ => key,
+                };
                 let escaped = key.replace('~', "~0").replace('/', "~1");
                 leaves(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), value, written, call);
             }

@@ -32,7 +32,7 @@ impl Listener {
 }
 
 impl Config {
-    /// `http` is the address of the API.
+    /// Returns a problem for each setting that can't work. `http` is the address of the API.
     pub(crate) fn find_unworkable(&self, http: &str) -> Vec<Problem> {
         let mut problems = Vec::new();
         let listeners = self.listeners(http);

@@ -78,7 +78,8 @@ impl Rules {
     pub(super) fn new(lines: &[Line]) -> Self {
         let mut router = matchit::Router::new();
         for (index, &Line { path, .. }) in lines.iter().enumerate() {
-            if lines[..index].iter().any(|line| line.path == path) {
+            let is_inserted = lines[..index].iter().any(|line| line.path == path);
+            if is_inserted {
                 continue;
             }
             let methods = lines.iter().filter(|line| line.path == path).map(|line| {
@@ -145,14 +146,18 @@ impl Access {
     /// Whether the token covers a pipeline. A token that covers a service also covers the service's outputs.
     pub(super) fn allows(&self, app: &App, name: &str) -> bool {
         let Some(grant) = &self.grant else { return true };
-        let is_outputs_of = |service: &str| {
-            grant.covers(service)
-                && app.pipelines.get(name).map_or_else(
-                    || app.pipelines.kinds().services.get(service).is_some(),
-                    |hosted| hosted.pipeline.spec().service.as_deref() == Some(service),
-                )
-        };
-        grant.covers(name) || name.strip_suffix(services::OUTPUTS_SUFFIX).is_some_and(is_outputs_of)
+        if grant.covers(name) {
+            return true;
+        }
+        let Some(service) = name.strip_suffix(services::OUTPUTS_SUFFIX) else { return false };
+        if !grant.covers(service) {
+            return false;
+        }
+        // An ordinary pipeline can have such a name too, so check that the service owns this one.
+        match app.pipelines.get(name) {
+            Some(hosted) => hosted.pipeline.spec().service.as_deref() == Some(service),
+            None => app.pipelines.kinds().services.get(service).is_some(),
+        }
     }
 
     pub(super) fn require(&self, role: Role) -> Result<(), ApiError> {
@@ -176,6 +181,7 @@ impl Access {
         Err(forbidden(detail).help(format!("the token is limited to `{}`", scope.join("`, `"))))
     }
 
+    /// Fails if the token is limited to some pipelines.
     pub(super) fn require_server(&self) -> Result<(), ApiError> {
         if !self.is_scoped() {
             return Ok(());

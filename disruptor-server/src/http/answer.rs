@@ -42,12 +42,12 @@ where
         _ => None,
     };
     let caller = Caller { address: forwarded_for.unwrap_or(client.address) };
-    let counted = if forwarded_for.is_none() { Some(client) } else { None };
+    let rate_limited = if forwarded_for.is_none() { Some(client) } else { None };
     let mut access = Access { grant: None };
     let mut may_be_large = request.method().is_safe();
     guard::move_ticket_to_header(&mut request);
     let mut amendments = Amendments::of(&request);
-    let checked = guard::check(app, counted, &request, started, &mut access);
+    let checked = guard::check(app, rate_limited, &request, started, &mut access);
     let mut response = match checked {
         Err(failure) => rejection(failure, request.uri().path()),
         Ok(warnings) => {
@@ -68,6 +68,7 @@ where
             }
         }
     };
+    // Only the response for an unknown pipeline carries its error as an extension.
     if let Some(failure) = response.extensions_mut().remove::<ApiError>() {
         response = suggest_pipelines(app, &access, failure).into_response();
     }

@@ -184,6 +184,7 @@ pub(super) async fn export_events(
     Query(query): Query<ExportQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
+    // Without a valid checksum, the client's last event can't be verified, and is ignored.
     let checksum = query.checksum.and_then(|it| u32::try_from(it.0).ok());
     let last = query.last.map(|it| it.0 as Sequence).zip(checksum);
     let wanted = Wanted { are_dead: query.dead, last, to: query.to.map(|it| it.0 as Sequence) };
@@ -201,6 +202,7 @@ fn caller(request: &Request) -> Caller {
     *request.extensions().get().expect("the connection has added the caller")
 }
 
+/// Streams the records of an export. A standby forwards the request to the leader.
 async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response, ApiError> {
     // The stages of a service's outputs run on the leader of the service's log.
     let service = find(&app, name)?.pipeline.spec().service.clone();
@@ -256,6 +258,7 @@ struct Sending {
 }
 
 impl Sending {
+    /// Returns the next chunk with the state for the one after it, or `None` at the end of the export.
     async fn next_chunk(mut self) -> Option<(Result<Bytes, Infallible>, Self)> {
         let bytes = match self.unsent.take() {
             Some(bytes) => bytes,
@@ -422,7 +425,8 @@ async fn unpack(
         }
         memory.reserve(bytes).await?;
         buffer.extend_from_slice(&part);
-        while let Some(size) = buffer.first_chunk().map(Record::size).filter(|it| *it <= buffer.len() as u64)
+        while let Some(size) = buffer.first_chunk().map(Record::size)
+            && size <= buffer.len() as u64
         {
             if app.is_stopping() {
                 return Err(ApiError::later("the server is stopping"));

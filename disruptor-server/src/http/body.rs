@@ -79,11 +79,15 @@ struct Pace {
     bytes: usize,
 }
 
+/// The client sends its body too slowly.
+struct TooSlow;
+
+/// Returns the part of the budget from which a request of this size gets its memory.
 fn purpose(bytes: usize) -> Use {
     if bytes <= MAX_SMALL_BYTES { Use::SmallRequests } else { Use::Requests }
 }
 
-/// Returns false if the budget has no room for this size within [`MEMORY_TIMEOUT`].
+/// Resizes a reservation. Returns false if the budget has no room for this size within [`MEMORY_TIMEOUT`].
 async fn resize_patiently(reservation: &mut Reservation, bytes: usize) -> bool {
     reservation.try_resize(bytes) || timeout(MEMORY_TIMEOUT, reservation.resize_async(bytes)).await.is_ok()
 }
@@ -159,6 +163,7 @@ impl<'a> BodyMemory<'a> {
         if bytes > MAX_SMALL_BYTES && bytes > self.max_bytes() {
             return Err(self.too_large());
         }
+        // A reservation can't change its purpose, so a request that stops being small needs a new one.
         let held = if purpose(self.bytes) == purpose(bytes) { self.reservation.take() } else { None };
         let mut reservation = held.unwrap_or_else(|| self.account().empty(purpose(bytes)));
         if !resize_patiently(&mut reservation, bytes).await {
@@ -183,6 +188,7 @@ impl<'a> BodyMemory<'a> {
         Box::pin(self.decompress(body, pause)).await
     }
 
+    /// Returns the next chunk of decompressed data, or `None` at the body's end.
     async fn decompress(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
         loop {
             // A few compressed bytes can take much CPU time, so let other requests run between the steps.
@@ -221,21 +227,27 @@ impl<'a> BodyMemory<'a> {
         }
     }
 
-    /// Returns the next chunk as the client has sent it. A slow sender is refused if it holds memory that
-    /// other requests are waiting for.
+    /// Returns the next chunk without decompressing it, or `None` at the body's end. A slow sender is refused
+    /// if it holds memory that other requests are waiting for.
     async fn receive(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
-        let decompressor = self.decompression.as_ref().map(|it| &it.reservation);
-        let Some(reservation) = self.reservation.as_ref().or(decompressor) else {
+        let for_decompression = self.decompression.as_ref().map(|it| &it.reservation);
+        // Either reservation will do, because only its account is used.
+        let Some(reservation) = self.reservation.as_ref().or(for_decompression) else {
+            // A request without a reservation keeps nobody waiting, so its pace doesn't matter.
             return next_part(body, pause).await;
         };
-        let bytes = self.bytes + decompressor.map_or(0, Reservation::bytes);
-        let is_too_slow = |received: usize| {
-            received < bytes / COPIES / MAX_PERIODS && reservation.account().is_contended(purpose(bytes))
+        let held_bytes = self.bytes + for_decompression.map_or(0, Reservation::bytes);
+        // At this pace, the body fills its memory within `MAX_PERIODS`.
+        let min_bytes_per_period = held_bytes / COPIES / MAX_PERIODS;
+        let is_too_slow = |bytes_in_period: usize| {
+            bytes_in_period < min_bytes_per_period && reservation.account().is_contended(purpose(held_bytes))
         };
-        let part = self.pace.next_part(body, pause, is_too_slow).await;
-        part.unwrap_or_else(|| {
-            Err(refuse(self.app, "the request arrives too slowly, and other requests need its memory"))
-        })
+        match self.pace.next_part(body, pause, is_too_slow).await {
+            Ok(received) => received,
+            Err(TooSlow) => {
+                Err(refuse(self.app, "the request arrives too slowly, and other requests need its memory"))
+            }
+        }
     }
 
     /// Reads a whole body of at most `max_bytes`. Returns `None` if the body is larger.
@@ -300,13 +312,13 @@ impl AsRef<[u8]> for Reserved {
 
 impl Pace {
     /// Returns the next chunk of a body. After each period, `is_too_slow` is called with the number of bytes
-    /// received in that period. If it returns true, this function returns `None`.
+    /// received in that period. If it returns true, the wait ends with [`TooSlow`].
     async fn next_part(
         &mut self,
         body: &mut Body,
         pause: Duration,
         is_too_slow: impl Fn(usize) -> bool,
-    ) -> Option<Result<Option<Bytes>, ApiError>> {
+    ) -> Result<Result<Option<Bytes>, ApiError>, TooSlow> {
         let watch = async {
             let timer = self.timer.get_or_insert_with(|| {
                 let mut timer = interval_at(Instant::now() + TICK, TICK);
@@ -316,7 +328,8 @@ impl Pace {
             loop {
                 timer.tick().await;
                 self.ticks = (self.ticks + 1) % TICKS_PER_PERIOD;
-                if self.ticks == 0 && is_too_slow(std::mem::take(&mut self.bytes)) {
+                let has_period_ended = self.ticks == 0;
+                if has_period_ended && is_too_slow(std::mem::take(&mut self.bytes)) {
                     break;
                 }
             }
@@ -324,12 +337,12 @@ impl Pace {
         let part = tokio::select! {
             biased;
             part = next_part(body, pause) => part,
-            () = watch => return None,
+            () = watch => return Err(TooSlow),
         };
         if let Ok(Some(part)) = &part {
             self.bytes += part.len();
         }
-        Some(part)
+        Ok(part)
     }
 }
 
@@ -406,7 +419,7 @@ pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result
     let reserved = app.memory.client(caller.address).try_reserve(Use::Connections, CONNECTION_BYTES + queued);
     let reservation =
         reserved.ok_or_else(|| refuse(app, "the server has no memory to forward this request now"))?;
-    // Unlike other adapters, `map_err` preserves the body's length.
+    // The closure only owns the reservation. Unlike other adapters, `map_err` preserves the body's length.
     Ok(Body::new(body.map_err(move |error| {
         let _held = &reservation;
         error
@@ -416,9 +429,9 @@ pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result
 /// Counts a complete response against the budget until the client has received it. If the budget has no room,
 /// an error response is sent instead. So use this only for requests without side effects.
 pub(super) async fn reserve_response(app: &App, caller: Caller, response: Response) -> Response {
-    let Some(bytes) = response.body().size_hint().exact().filter(|bytes| *bytes > MAX_PIECEMEAL_BYTES as u64)
-    else {
-        return response;
+    let bytes = match response.body().size_hint().exact() {
+        Some(bytes) if bytes > MAX_PIECEMEAL_BYTES as u64 => bytes,
+        _ => return response,
     };
     let Some(reservation) = app.memory.client(caller.address).try_reserve(Use::Requests, bytes as usize)
     else {
@@ -464,7 +477,8 @@ impl Unsent {
         let started = Instant::now();
         loop {
             tokio::time::sleep(SEND_TIMEOUT).await;
-            if self.body.strong_count() == 0 {
+            let is_sent = self.body.strong_count() == 0;
+            if is_sent {
                 return std::future::pending().await;
             }
             if started.elapsed() >= timeout || self.account.is_contended(Use::Requests) {

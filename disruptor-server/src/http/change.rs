@@ -79,12 +79,14 @@ pub(super) async fn change(
         }
         let before = find(&app, &pipeline)?.pipeline.spec().clone();
         let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
-        Ok(build!(PipelineDetails { changed: Some(*hosted.pipeline.spec() != before), ..details(&hosted)? }))
+        let is_changed = *hosted.pipeline.spec() != before;
+        Ok(build!(PipelineDetails { changed: Some(is_changed), ..details(&hosted)? }))
     });
     Ok(json(StatusCode::OK, &changed.await??))
 }
 
-/// Checks the revision that a request names, and returns the definition with that revision.
+/// Returns the current definition if it has the `expected` revision, and fails if it has another. Returns
+/// `None` if the request names no revision.
 fn original(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Definition>, ApiError> {
     let hosted = find(app, pipeline)?;
     let Some(expected) = expected else { return Ok(None) };

@@ -124,7 +124,7 @@ fn cluster(app: &App) -> Result<Arc<Cluster>, ApiError> {
     })
 }
 
-/// `help` says what to do instead on NATS.
+/// Returns the cluster, or fails unless it runs on Raft. `help` says what to do instead on NATS.
 fn raft_cluster(app: &App, help: &str) -> Result<Arc<Cluster>, ApiError> {
     let cluster = cluster(app)?;
     if !cluster.is_raft() {
@@ -165,7 +165,7 @@ pub(super) async fn promote(
     Path(pipeline): Path<String>,
     access: Access,
 ) -> Result<Response, ApiError> {
-    steer(&app, &access, pipeline, |cluster, name| cluster.promote(name, HANDOVER_TIMEOUT)).await
+    run_command(&app, &access, pipeline, |cluster, name| cluster.promote(name, HANDOVER_TIMEOUT)).await
 }
 
 /// Continue a pipeline from this server's replica
@@ -188,20 +188,21 @@ pub(super) async fn resolve(
     Path(pipeline): Path<String>,
     access: Access,
 ) -> Result<Response, ApiError> {
-    steer(&app, &access, pipeline, |cluster, name| cluster.resolve(name, HANDOVER_TIMEOUT)).await
+    run_command(&app, &access, pipeline, |cluster, name| cluster.resolve(name, HANDOVER_TIMEOUT)).await
 }
 
-/// Runs a command for a replicated pipeline, and shows the cluster afterwards.
-async fn steer(
+/// Runs a command for a replicated pipeline, and shows the cluster afterwards. `command` returns `None` if
+/// there is no such pipeline.
+async fn run_command(
     app: &App,
     access: &Access,
     pipeline: String,
     command: fn(&Cluster, &str) -> Option<Result<(), disruptor_cluster::Error>>,
 ) -> Result<Response, ApiError> {
     let cluster = cluster(app)?;
-    let it = Arc::clone(&cluster);
+    let shared = Arc::clone(&cluster);
     let name = pipeline.clone();
-    match blocking(move || command(&it, &name)).await? {
+    match blocking(move || command(&shared, &name)).await? {
         Some(Ok(())) => Ok(json(StatusCode::OK, &details(app, access, &cluster))),
         Some(Err(error)) => Err(ApiError::later(error.to_string())),
         None => {
@@ -232,8 +233,8 @@ pub(super) async fn join(
     let cluster = cluster(&app)?;
     let seed: Seed = super::object::parse(&body, r#"{"seed": "10.0.0.2:7946"}"#)?;
     cluster.ensure_running()?;
-    let it = Arc::clone(&cluster);
-    blocking(move || it.membership.join(&seed.seed, JOIN_TIMEOUT))
+    let shared = Arc::clone(&cluster);
+    blocking(move || shared.membership.join(&seed.seed, JOIN_TIMEOUT))
         .await?
         .map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
     Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
@@ -253,8 +254,8 @@ pub(super) async fn join(
 )]
 pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
-    let it = Arc::clone(&cluster);
-    let busy = blocking(move || it.leave(HANDOVER_TIMEOUT)).await??;
+    let shared = Arc::clone(&cluster);
+    let busy = blocking(move || shared.leave(HANDOVER_TIMEOUT)).await??;
     if !busy.is_empty() {
         return Err(ApiError::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
     }
@@ -280,9 +281,10 @@ pub(super) async fn remove_member(
     access: Access,
 ) -> Result<Response, ApiError> {
     let cluster = raft_cluster(&app, "on NATS, an absent server loses its votes by itself")?;
-    let it = Arc::clone(&cluster);
+    let shared = Arc::clone(&cluster);
     let name = node.clone();
-    if !blocking(move || it.remove_server(&name)).await?? {
+    let is_removed = blocking(move || shared.remove_server(&name)).await??;
+    if !is_removed {
         let detail = format!("the cluster has no voter `{}`", node.escape_debug());
         return Err(ApiError::new(StatusCode::NOT_FOUND, detail).help("GET /api/v1/cluster lists the voters"));
     }
@@ -310,8 +312,8 @@ pub(super) async fn migrate(
 ) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
     let migration: Migration = super::object::parse(&body, r#"{"peers": {"n1": "10.0.0.1:7946"}}"#)?;
-    let it = Arc::clone(&cluster);
-    blocking(move || it.migrate(&migration.peers, migration.dry_run)).await??;
+    let shared = Arc::clone(&cluster);
+    blocking(move || shared.migrate(&migration.peers, migration.dry_run)).await??;
     Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
 }
 
@@ -347,17 +349,18 @@ pub(super) async fn plan_recovery(
         query.lost.map(|names| names.split(',').map(|it| it.trim().to_owned()).collect());
     let plan = blocking(move || cluster.plan_recovery(lost.as_deref())).await??;
     let mut shown = build!(RecoveryPlan { lost: plan.lost });
-    for it in plan.survivors {
-        if !it.name.is_empty() {
+    for survivor in plan.survivors {
+        // The list of pipelines has an empty name.
+        if !survivor.name.is_empty() {
             let replica = build!(SurvivingReplica {
-                pipeline: it.name,
-                node: it.node,
-                next: it.next,
-                chosen: it.is_chosen
+                pipeline: survivor.name,
+                node: survivor.node,
+                next: survivor.next,
+                chosen: survivor.is_chosen
             });
             shown.replicas.push(replica);
-        } else if it.is_chosen {
-            shown.list = Some(it.node);
+        } else if survivor.is_chosen {
+            shown.list = Some(survivor.node);
         }
     }
     Ok(json(StatusCode::OK, &shown))
@@ -382,6 +385,7 @@ pub(super) async fn recover(State(app): State<Shared>, Payload(body): Payload) -
     let cluster = raft_cluster(&app, RESOLVE_HELP)?;
     let LostServers { lost, .. } = super::object::parse(&body, r#"{"lost": ["n1", "n2"]}"#)?;
     let recovered = blocking(move || cluster.recover(lost.as_deref())).await??;
+    // The list of pipelines has an empty name.
     let (list, pipelines): (Vec<_>, Vec<_>) = recovered.into_iter().partition(|it| it.name.is_empty());
     let pipelines = pipelines
         .into_iter()

@@ -17,15 +17,24 @@ pub(super) struct Conditions {
     if_none_match: Option<String>,
 }
 
+/// How two tags are compared (RFC 9110, section 8.8.3.2).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    Strong,
+    /// Ignores the prefix `W/`.
+    Weak,
+}
+
+/// Returns all values of a header, separated by commas, or `None` if there are none.
 fn joined(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     let values: Vec<_> = headers.get_all(name).iter().map(|it| it.to_str().unwrap_or_default()).collect();
     if values.is_empty() { None } else { Some(values.join(",")) }
 }
 
 /// Whether a list is `*` or has the current tag. As for publishing, the quotes are optional.
-fn has_tag(list: &str, current: Option<&str>, allows_weak: bool) -> bool {
+fn has_tag(list: &str, current: Option<&str>, comparison: Comparison) -> bool {
     list.split(',').map(str::trim).any(|tag| {
-        let opaque = if allows_weak { tag.strip_prefix("W/").unwrap_or(tag) } else { tag };
+        let opaque = if comparison == Comparison::Weak { tag.strip_prefix("W/").unwrap_or(tag) } else { tag };
         tag == "*" || current.is_some_and(|current| current.trim_matches('"') == opaque.trim_matches('"'))
     })
 }
@@ -50,14 +59,14 @@ impl Conditions {
             return response;
         }
         let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
-        if self.if_match.as_ref().is_some_and(|list| !has_tag(list, tag, false)) {
+        if self.if_match.as_ref().is_some_and(|list| !has_tag(list, tag, Comparison::Strong)) {
             let found = tag.map_or("the response has no ETag".to_owned(), |tag| format!("the ETag is {tag}"));
             let detail = format!("If-Match doesn't hold, because {found}");
             let failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
             return failure.help("read again without the header").into_response();
         }
         let tag = if response.extensions().get::<Volatile>().is_some() { None } else { tag };
-        if self.if_none_match.as_ref().is_some_and(|list| has_tag(list, tag, true)) {
+        if self.if_none_match.as_ref().is_some_and(|list| has_tag(list, tag, Comparison::Weak)) {
             response.headers_mut().remove(CONTENT_TYPE);
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             *response.body_mut() = Body::empty();

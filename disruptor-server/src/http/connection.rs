@@ -75,6 +75,7 @@ impl Connection {
         });
     }
 
+    /// Cancels what the previous request has set with `close_after` and `end_when_closed`.
     pub(super) fn begin_request(&self) {
         self.keep_open();
         // Relaxed: as above.
@@ -89,11 +90,12 @@ impl Connection {
         context: &mut Context<'_>,
     ) -> bool {
         // Relaxed: as above.
-        self.0.ends_when_closed.load(Ordering::Relaxed)
-            && matches!(
-                Pin::new(&mut lock(&input.0).reader).poll_fill_buf(context),
-                Poll::Ready(Ok([]) | Err(_))
-            )
+        if !self.0.ends_when_closed.load(Ordering::Relaxed) {
+            return false;
+        }
+        let mut metered = lock(&input.0);
+        // An empty buffer means EOF.
+        matches!(Pin::new(&mut metered.reader).poll_fill_buf(context), Poll::Ready(Ok([]) | Err(_)))
     }
 }
 
@@ -112,23 +114,27 @@ struct Metered<R> {
 }
 
 impl<R: AsyncRead> Metered<R> {
+    /// Returns the size of the largest read that doesn't fill the reserved buffer.
     fn max_read_bytes(&self) -> usize {
         self.buffer.bytes().max(FIRST_BUFFER_BYTES) - 1
     }
 
-    /// Reserves memory after a read of this many bytes.
+    /// Reserves memory after a read of this many bytes, and limits the next read. Fails if the budget has no
+    /// room for a long request head.
     fn count(&mut self, bytes: usize) -> io::Result<()> {
         let max_bytes = self.max_read_bytes();
         if bytes == max_bytes {
+            let buffer_bytes = max_bytes + 1;
             // If the budget has no room, the connection continues with small reads.
-            let _ = self.buffer.try_resize((4 * (max_bytes + 1)).min(MAX_BUFFER_BYTES));
+            let _ = self.buffer.try_resize((4 * buffer_bytes).min(MAX_BUFFER_BYTES));
         }
         let max_bytes = self.max_read_bytes();
         self.reader.get_mut().set_limit(max_bytes as u64);
         let Some(head_bytes) = &mut self.head_bytes else { return Ok(()) };
         // The request head is still incomplete, so hyper's buffer holds the bytes of all earlier reads.
         // Reserve memory for them.
-        let kept = std::mem::replace(head_bytes, *head_bytes + bytes);
+        let kept = *head_bytes;
+        *head_bytes += bytes;
         if kept >= 2 * FIRST_BUFFER_BYTES && !self.head.try_resize(2 * kept) {
             return Err(io::ErrorKind::OutOfMemory.into());
         }

@@ -66,6 +66,7 @@ struct DeadLetterPage {
     letters: Vec<disruptor_api::DeadLetter>,
 }
 
+/// Appends a dead letter as one line of JSON.
 fn write(letter: &DeadLetter<'_>, done: Option<Settlement>, writer: &mut Writer, into: &mut BytesMut) {
     let text = |text: &str| serde_json::to_string(text).unwrap_or_default();
     let number = letter.number;
@@ -111,7 +112,8 @@ pub(super) async fn list(
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     let is_page = prefers_json(&headers);
-    let body = blocking(move || read(&hosted, &query).map(|it| if is_page { to_page(&it) } else { it }));
+    let body =
+        blocking(move || read(&hosted, &query).map(|lines| if is_page { to_page(&lines) } else { lines }));
     let media = if is_page { "application/json" } else { "application/x-ndjson" };
     Ok(([(CONTENT_TYPE, HeaderValue::from_static(media))], body.await??).into_response())
 }
@@ -128,15 +130,18 @@ fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, ApiError> {
     Ok(lines.map_err(unreadable)??.freeze())
 }
 
+/// Returns the dead letters that the query selects, as lines of JSON.
 fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<BytesMut, ApiError> {
     let most = query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS));
     let mut lines = BytesMut::new();
     let mut count = 0;
-    let mut writer = Writer::new(Frame::Nothing, false);
+    let is_bare = false;
+    let mut writer = Writer::new(Frame::Nothing, is_bare);
     let is_wanted = |letter: &DeadLetter<'_>| {
         query.stage.as_ref().is_none_or(|stage| stage == letter.consumer)
             && (query.done || settled.find(letter).is_none())
     };
+    // The result says whether the response has room for more.
     let mut add = |letter: &DeadLetter<'_>| {
         if count < most && is_wanted(letter) {
             write(letter, settled.find(letter), &mut writer, &mut lines);
@@ -160,7 +165,9 @@ fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Resul
     }
     let at_or_below =
         |number: Sequence| if query.done { Some(number) } else { open.range(..=number).next_back().copied() };
-    let mut next = at_or_below(from.unwrap_or(Sequence::MAX).min(letters.len() as Sequence - 1));
+    // The journal only reads forwards, so go back one block at a time, and reverse each block.
+    let newest = letters.len() as Sequence - 1;
+    let mut next = at_or_below(from.unwrap_or(Sequence::MAX).min(newest));
     while let Some(last) = next
         && last >= 0
     {
@@ -173,7 +180,8 @@ fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Resul
             letter.number < last
         })?;
         for number in wanted.into_iter().rev() {
-            if !letters.get(number, &mut add)?.unwrap_or(false) {
+            let has_room = letters.get(number, &mut add)?.unwrap_or(false);
+            if !has_room {
                 return Ok(lines);
             }
         }
@@ -219,10 +227,12 @@ impl Named {
     /// removed the resent event since.
     fn sent(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
         let Some(Settlement::Sent(sent)) = settlement else { return None };
+        // A retry keeps the event's sequence, and publishes nothing that could be lost.
         if sent == self.event.sequence {
             return Some(sent);
         }
-        // The ids of earlier versions may lack the time, or the whole event.
+        // A resent event has an id that begins with `dead/` and ends with `/event-SEQUENCE@TIME`. The ids of
+        // earlier versions may lack the time, or that whole ending.
         let is_own = |id: &str| {
             let event = id.rsplit_once("/event-").and_then(|(_, event)| event.split('@').next());
             id.starts_with("dead/") && event.is_none_or(|event| event.parse() == Ok(self.event.sequence))
@@ -236,7 +246,7 @@ impl Named {
     }
 
     fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), ApiError> {
-        let saved = hosted.settled.settle(&self.letters, (scopes, self.event), settlement);
+        let saved = hosted.settled.settle(&self.letters, scopes, self.event, settlement);
         saved.map_err(|error| {
             ApiError::later(format!("cannot record that the dead letter was resent or dismissed: {error}"))
         })
@@ -280,6 +290,7 @@ pub(super) async fn resend(
     let publish = move || {
         let answer = |sequence, duplicate| build!(Published { sequence, events: 1, duplicate });
         let named = Named::find(&hosted, number)?;
+        // An unchanged event is resent once for all stages, but each letter can get its own corrected data.
         let settlement = if body.is_empty() { named.settlement } else { named.own_settlement };
         let stream = hosted.pipeline.stream();
         // A retry may have come to nothing, for example in a rewind, so it doesn't rule out a resend.

@@ -77,7 +77,8 @@ impl Encoded {
 
     /// Decompresses a little. The first `free_bytes` of the output may have any compression ratio.
     pub(super) fn step(&mut self, free_bytes: u64) -> Result<Step, ApiError> {
-        if self.decompressed_bytes > free_bytes.max(self.compressed_bytes.saturating_mul(MAX_RATIO)) {
+        let max_bytes = free_bytes.max(self.compressed_bytes.saturating_mul(MAX_RATIO));
+        if self.decompressed_bytes > max_bytes {
             let detail = format!("the body expands to more than {MAX_RATIO} times its compressed size");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
                 .help("divide the events among several requests, or send them uncompressed"));

@@ -71,8 +71,11 @@ impl FromRequest<Shared> for Payload {
         let caller = *request.extensions().get().expect("the connection has added the caller");
         // The replacement data of a dead letter is an event, which isn't parsed into a tree. Neither
         // is a request to a group.
-        let is_parsed = !matches!(request.uri().path().split('/').nth(5), Some("dead" | "groups"));
-        let mut memory = BodyMemory::new(app, "", caller).decompressing(Encoded::of(request.headers())?);
+        let segment_after_pipeline = request.uri().path().split('/').nth(5);
+        let is_parsed = !matches!(segment_after_pipeline, Some("dead" | "groups"));
+        let no_pipeline = "";
+        let mut memory =
+            BodyMemory::new(app, no_pipeline, caller).decompressing(Encoded::of(request.headers())?);
         let body = memory.read(request.into_body(), MAX_PAYLOAD_BYTES).await?;
         let body =
             body.ok_or_else(|| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;

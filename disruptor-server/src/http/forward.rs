@@ -104,6 +104,7 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let name = &*name?;
     let reads = method.is_safe() && rule.served_by != ServedBy::Connection;
     let service = || app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone());
+    // The outputs of a service are served by the service's leader.
     let owner = match rule.served_by {
         ServedBy::Any => return None,
         ServedBy::LeaderIfAny if !cluster.is_available(name) => return None,
@@ -134,8 +135,10 @@ async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option
     wait_briefly(|| {
         status = cluster.status(pipeline);
         match &status {
+            // This server leads, or knows of a problem, so waiting is unlikely to help.
             Some(Status { role: Role::Leader, .. } | Status { problem: Some(_), .. }) => true,
             Some(status) => status.leader.is_some() && cluster.is_available(pipeline),
+            // The pipeline is local if it exists here. Otherwise another server may just have created it.
             None => app.pipelines.get(pipeline).is_some(),
         }
     })
@@ -147,6 +150,7 @@ async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option
 async fn wait_briefly(mut check: impl FnMut() -> bool) -> bool {
     let mut deadline = None;
     while !check() {
+        // The clock is read only after a failed check, because the first check usually succeeds.
         if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + LEADER_TIMEOUT) {
             return false;
         }
@@ -168,8 +172,8 @@ impl Leader {
             Some(status) if status.role != Role::Leader => status,
             _ => return Ok(None),
         };
-        let (Some(node), Some(url)) = (status.leader.filter(|node| node != cluster.node()), status.url)
-        else {
+        let other_leader = status.leader.filter(|node| node != cluster.node());
+        let (Some(node), Some(url)) = (other_leader, status.url) else {
             let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
             return Err(ApiError::later(format!("no server leads the pipeline `{pipeline}` now{reason}")));
         };
@@ -258,7 +262,7 @@ impl Leader {
                 app.memory.client(caller.address).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
             let memory =
                 memory.ok_or_else(|| refuse(app, "the server has no memory to relay a connection now"))?;
-            let headers = only(response.headers(), &upgrade::HEADERS);
+            let headers = select_headers(response.headers(), &upgrade::HEADERS);
             tokio::spawn(async move {
                 let _held = (connection, memory);
                 tokio::select! {
@@ -280,9 +284,9 @@ impl Leader {
         address: Uri,
         is_upgrade: bool,
     ) -> Result<(), ApiError> {
-        let mut headers = only(request.headers(), &REQUEST_HEADERS);
+        let mut headers = select_headers(request.headers(), &REQUEST_HEADERS);
         if is_upgrade {
-            headers.extend(only(request.headers(), &upgrade::HEADERS));
+            headers.extend(select_headers(request.headers(), &upgrade::HEADERS));
         }
         let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
         if is_downgrade && headers.contains_key(AUTHORIZATION) {
@@ -308,7 +312,8 @@ impl Leader {
         if wait_briefly(has_successor).await { failure.retry(Duration::ZERO) } else { failure }
     }
 
-    /// On NATS, a standby names a silent leader until another one is elected, which may be never.
+    /// Whether the cluster runs on NATS, and the leader's heartbeats have stopped. A standby there keeps
+    /// naming a silent leader until another one is elected, which may never happen.
     fn is_silent(&self) -> bool {
         let heard_at = self.cluster.details(&self.pipeline).and_then(|details| details.leader_heard_at);
         !self.cluster.is_raft() && heard_at.is_none_or(|time| time.elapsed() >= SILENCE_TIMEOUT)
@@ -348,7 +353,7 @@ async fn pass_back(
     abandoned: BoxFuture<'static, &'static str>,
 ) -> Result<Response, ApiError> {
     let status = response.status();
-    let headers = only(response.headers(), &RESPONSE_HEADERS);
+    let headers = select_headers(response.headers(), &RESPONSE_HEADERS);
     let body = response.into_body();
     let body = if body.size_hint().exact().is_some() {
         let whole = tokio::select! {
@@ -374,7 +379,7 @@ struct Streamed {
 }
 
 impl Streamed {
-    /// As on the leader, an error is reported as the last line.
+    /// Passes the leader's lines on. As on the leader, an error is reported as the last line.
     fn into_body(self) -> Body {
         Body::from_stream(futures_util::stream::unfold(Some(self), async |streamed| {
             let mut streamed = streamed?;
@@ -395,18 +400,18 @@ impl Streamed {
 /// address.
 fn reachable(url: &str, gossip: impl FnOnce() -> Option<IpAddr>) -> String {
     let url = url.trim_end_matches('/');
-    let Some(any) = ["//0.0.0.0:", "//[::]:"].into_iter().find(|any| url.contains(any)) else {
+    let Some(wildcard) = ["//0.0.0.0:", "//[::]:"].into_iter().find(|host| url.contains(host)) else {
         return url.to_owned();
     };
     match gossip() {
-        Some(IpAddr::V4(host)) => url.replacen(any, &format!("//{host}:"), 1),
-        Some(IpAddr::V6(host)) => url.replacen(any, &format!("//[{host}]:"), 1),
+        Some(IpAddr::V4(host)) => url.replacen(wildcard, &format!("//{host}:"), 1),
+        Some(IpAddr::V6(host)) => url.replacen(wildcard, &format!("//[{host}]:"), 1),
         None => url.to_owned(),
     }
 }
 
 /// Returns the headers with these names, and the attributes of a CloudEvent.
-fn only(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
+fn select_headers(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
     let kept = headers
         .iter()
         .filter(|(name, _)| names.contains(name) || name.as_str().starts_with(CLOUD_EVENT_PREFIX));

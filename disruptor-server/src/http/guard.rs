@@ -109,8 +109,8 @@ fn check_single_host(headers: &HeaderMap) -> Result<(), ApiError> {
 
 /// Rejects a change with a precondition that its route would ignore.
 fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Result<(), ApiError> {
-    let is_unsupported =
-        |name: &&HeaderName| headers.contains_key(*name) && (*name != IF_MATCH || !takes_conditions(path));
+    let is_supported = |name: &HeaderName| name == IF_MATCH && takes_conditions(path);
+    let is_unsupported = |name: &&HeaderName| headers.contains_key(*name) && !is_supported(name);
     if !method.is_safe()
         && let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(is_unsupported)
         // An unknown route or method comes first: RFC 9110, section 13.2.1.
@@ -131,7 +131,8 @@ pub(super) struct Pass {
 }
 
 impl Pass {
-    /// Returns `None` if this `Authorization` is refused by now.
+    /// Creates the pass for a head that [`check`] has accepted. `credential` is its `Authorization`. Returns
+    /// `None` if that has become invalid since, as when a ticket expires.
     pub(super) fn new(policy: Arc<Policy>, credential: &str, service: &str) -> Option<Self> {
         let mut access = Access { grant: None };
         if needs_check(&policy, credential) {
@@ -167,6 +168,7 @@ fn authorize(
             return Err(if methods.is_empty() { unknown_route() } else { wrong_method() });
         }
     };
+    // The route decides which tickets can replace a token, and what they must be signed for.
     let of_users = if rule.reach == Reach::Service { pipeline.as_deref() } else { None };
     let connects = of_users.is_some() && method.is_safe();
     let plain = match pipeline.as_deref() {
@@ -192,13 +194,15 @@ fn authorize(
 
 /// Returns the value of the `Allow` header for a path.
 pub(super) fn allowed_methods(path: &str) -> Option<HeaderValue> {
+    // No route has the method OPTIONS, so the search fails with the methods that the path accepts.
     let methods = RULES.find(&Method::OPTIONS, path).err()?.iter();
     let names: Vec<_> =
         methods.map(|(it, _)| if it == Method::GET { "GET,HEAD" } else { it.as_str() }).collect();
     names.join(",").try_into().ok()
 }
 
-/// Returns a future that completes when a reload takes away a request's permission for its pipeline.
+/// Returns a future that completes when a reload takes away a request's permission for its pipeline. Returns
+/// `None` for a request without a token or a pipeline.
 fn revocation(
     app: &Shared,
     access: &Access,
@@ -226,6 +230,7 @@ fn loss_of_role(
         let is_allowed = || {
             let policy = app.settings();
             let current = Access { grant: policy.grant(&grant.sha256).cloned() };
+            // A user's ticket is valid only while its token may issue such tickets.
             let may_issue = |current: &Arc<Grant>| grant.user.is_none() || current.is_issuer();
             let is_known = current.grant.as_ref().is_some_and(may_issue) || policy.grants.is_empty();
             is_known && current.role() >= role && current.allows(&app, &pipeline)

@@ -32,7 +32,8 @@ use crate::observe::{CLUSTER, HttpMetrics};
 )]
 pub(super) async fn health(State(app): State<Shared>, access: Access) -> Response {
     let policy = app.settings();
-    // Otherwise the holder of a scoped token could learn other names by omitting the token.
+    // A caller without a token sees no names, or the holder of a scoped token could learn other names by
+    // omitting the token.
     let hides_all = access.grant.is_none() && policy.has_scopes();
     // This route is public, so it omits the reason. The pipeline's own health route includes the reason, and
     // requires a token.
@@ -90,7 +91,9 @@ pub(super) async fn pipeline_health(
     Path(pipeline): Path<String>,
 ) -> Result<Response, ApiError> {
     let outage = app.outages().0.remove(&pipeline);
-    let (state, problem) = match (outage, app.observer.embedded_status(&pipeline), find(&app, &pipeline)) {
+    let embedded = app.observer.embedded_status(&pipeline);
+    let served = find(&app, &pipeline);
+    let (state, problem) = match (outage, embedded, served) {
         (Some(outage), ..) => (PipelineState::Unavailable, Some(outage.reason)),
         (_, _, Ok(hosted)) => (hosted.pipeline.report().state, None),
         (_, Some(status), _) => (status.state, status.problem),

@@ -70,11 +70,10 @@ impl LastEvent {
 
     /// Whether the id has a time, and names no event that this pipeline has committed.
     pub(super) fn is_foreign_to(self, hosted: &Hosted) -> bool {
-        self.time.is_some_and(|time| {
-            self.sequence >= hosted.pipeline.stream().committed()
-                || self.instance.is_some_and(|instance| hosted.lacks(instance, self.sequence))
-                || hosted.time_of(self.sequence).is_some_and(|own| own != time)
-        })
+        let Some(time) = self.time else { return false };
+        self.sequence >= hosted.pipeline.stream().committed()
+            || self.instance.is_some_and(|instance| hosted.lacks(instance, self.sequence))
+            || hosted.time_of(self.sequence).is_some_and(|own| own != time)
     }
 
     pub(super) fn to_header(self) -> HeaderValue {

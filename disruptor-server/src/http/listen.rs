@@ -131,6 +131,7 @@ fn refuse(mut stream: TcpStream, failure: &ApiError, lingering: Option<&mut Join
         // empty send buffer.
         if let Ok(mut stream) = stream.into_std() {
             let _ = std::io::Write::write_all(&mut stream, response.as_bytes());
+            // Closing a socket with an unread request would reset the connection.
             let _ = std::io::Read::read(&mut stream, &mut [0; 4096]);
         }
         return;
@@ -148,6 +149,8 @@ fn refuse(mut stream: TcpStream, failure: &ApiError, lingering: Option<&mut Join
     });
 }
 
+/// Sets the options of an accepted socket, performs the TLS handshake if there is one, and serves the
+/// connection.
 async fn connect(stream: TcpStream, peer: SocketAddr, acceptor: Acceptor, app: Shared, router: Router) {
     // Send small responses immediately. Nagle's algorithm would delay some of them by 40 ms.
     let _ = stream.set_nodelay(true);
@@ -196,7 +199,8 @@ where
         quick::Rest::Nothing => return,
     };
     let (connection, ended) = Connection::new(socket.clone());
-    if serve_with_hyper(begun, stream, &app, &client, router, connection).await {
+    let has_unread_input = serve_with_hyper(begun, stream, &app, &client, router, connection).await;
+    if has_unread_input {
         // Box this future, so that the task of every other connection stays small.
         Box::pin(linger::discard_input(socket, &app)).await;
     }

@@ -18,12 +18,14 @@ pub(super) const MAX_LISTED_NAMES: usize = 20;
 
 const CREATE_HELP: &str = "create it with POST /api/v1/disruptor";
 
-/// Returns the pipeline with this name.
+/// Returns the pipeline with this name. The error is 503 instead of 404 if the pipeline isn't open, but
+/// exists or may exist.
 pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     if let Some(hosted) = app.pipelines.get(name) {
         return Ok(hosted);
     }
-    // Ask before looking for a replica, which may appear at any moment.
+    // The cluster's doubt ends when a replica appears, which can happen at any moment. Checking the doubt
+    // first ensures that one of the two is seen.
     let is_in_doubt = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
     if let Some(problems) = app.pipelines.failure(name) {
         return Err(ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems));

@@ -77,8 +77,8 @@ pub(super) fn read_definition(
     Ok(definition)
 }
 
-/// Adds the server's defaults. A pipeline that exists gets only those that it has, so that repeating its
-/// definition changes nothing.
+/// Adds the server's defaults. For a pipeline that exists, a default applies only if the pipeline already has
+/// that value, so that repeating its definition changes nothing.
 fn with_defaults(app: &App, definition: Definition) -> Definition {
     let mut defaults = app.settings().defaults.clone();
     if defaults == Defaults::default() {
@@ -210,9 +210,10 @@ pub(super) async fn delete(
     Path(pipeline): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     check_deletion(&app, &pipeline)?;
-    let all = Arc::clone(&app);
+    let shared = Arc::clone(&app);
     let name = pipeline.clone();
-    if blocking(move || all.pipelines.delete(&name)).await?? {
+    let is_deleted = blocking(move || shared.pipelines.delete(&name)).await??;
+    if is_deleted {
         return Ok(StatusCode::NO_CONTENT);
     }
     // Nothing was deleted, and the look-up says why.

@@ -12,14 +12,13 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T
     if body.trim_ascii_start().starts_with(b"[") {
         return Err(ApiError::bad_request("the body is an array").help(format!("send {example}")));
     }
-    serde_json::from_slice(if matches!(body.trim_ascii(), b"" | b"null") { b"{}" } else { body }).map_err(
-        |error| {
-            let code = if error.is_data() { Code::BadRequest } else { Code::NotJson };
-            ApiError::bad_request(format!("the body is invalid: {error}"))
-                .code(code)
-                .help(format!("send {example}"))
-        },
-    )
+    let object: &[u8] = if matches!(body.trim_ascii(), b"" | b"null") { b"{}" } else { body };
+    serde_json::from_slice(object).map_err(|error| {
+        let code = if error.is_data() { Code::BadRequest } else { Code::NotJson };
+        ApiError::bad_request(format!("the body is invalid: {error}"))
+            .code(code)
+            .help(format!("send {example}"))
+    })
 }
 
 /// Rejects a body that would be ignored. Many clients send `{}` with every request, so that is accepted.

@@ -65,6 +65,7 @@ impl ApiError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry(Duration::from_secs(1))
     }
 
+    /// Creates one failure from several problems. It joins their texts, and has the help of the first.
     pub(crate) fn problems(status: StatusCode, mut problems: Vec<Problem>) -> Self {
         let detail = problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; ");
         let help = problems.first().and_then(|problem| problem.help.clone());
@@ -120,6 +121,7 @@ impl ApiError {
         }
     }
 
+    /// Lists the names that exist, in the error for an unknown name.
     pub(crate) fn known(mut self, names: Vec<String>) -> Self {
         self.0.known = names;
         self
@@ -243,6 +245,7 @@ fn key_expired(last: Sequence, is_complete: bool) -> ApiError {
     ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail).code(Code::IdempotencyKeyExpired).help(help)
 }
 
+/// The error for a condition that doesn't hold. `actual` is the last event that the condition concerns.
 fn conflict(actual: Option<Sequence>) -> ApiError {
     let found = actual.map_or("there is no event".to_owned(), |it| format!("the last event is {it}"));
     let detail = format!("the condition doesn't hold, because {found}");

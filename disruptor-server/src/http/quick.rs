@@ -121,7 +121,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         loop {
             self.start_requests(gather, context);
             let has_responses = self.collect_responses(context);
-            if has_responses && self.queue.is_empty() && !self.output.is_last && gather.gives_way(context) {
+            // Let the other connections build their responses before this one sends.
+            let has_answered_all = has_responses && self.queue.is_empty();
+            if has_answered_all && !self.output.is_last && gather.gives_way(context) {
                 return Poll::Pending;
             }
             let was_full = !self.output.has_room();
@@ -131,7 +133,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                 // A write error means that the client has disconnected.
                 Poll::Ready(_) => return Poll::Ready(Ending::Close),
             };
-            if has_responses || was_full && is_sent {
+            // Further requests may start after a response, and further responses may fit after a write.
+            let has_made_room = was_full && is_sent;
+            if has_responses || has_made_room {
                 continue;
             }
             if is_sent && !self.queue.is_empty() {
@@ -170,7 +174,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                 {
                     self.last_request = now;
                     self.input.skip(bytes);
-                    self.queue.push(answer, bytes, true);
+                    let is_logged = true;
+                    self.queue.push(answer, bytes, is_logged);
                     gather.count_request();
                     continue;
                 }
@@ -179,15 +184,16 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                 self.repeats.propose(if self.input.next.is_some() { head } else { None });
             }
             let Some(next) = self.input.next.take() else { continue };
-            if !self.queue.is_empty()
-                && (needs_earlier_results(&next.request) || !self.queue.may_overlap(account))
-            {
+            let must_wait = !self.queue.is_empty()
+                && (needs_earlier_results(&next.request) || !self.queue.may_overlap(account));
+            if must_wait {
                 self.input.next = Some(next);
                 break;
             }
             self.last_request = Instant::now();
             let answer = self.start(next.request, self.last_request);
-            self.queue.push(answer, next.bytes, false);
+            let is_logged = false;
+            self.queue.push(answer, next.bytes, is_logged);
             gather.count_request();
         }
     }
@@ -217,11 +223,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         has_responses
     }
 
-    /// Ends the fast path if the client takes too long to send a request or, unless `is_sent`, to read.
+    /// Ends the fast path if the client takes too long. If all responses are sent (`is_sent`), the deadline
+    /// is for the next request. Otherwise it is for reading the responses.
     #[inline]
     fn poll_deadline(&mut self, is_sent: bool, context: &mut Context<'_>) -> Poll<Ending> {
         let mut deadline = self.last_request + self.pause;
         if is_sent && !self.input.read.is_empty() {
+            // A time from before the last request belongs to an earlier incomplete request.
             self.incomplete_since.take_if(|since| *since < self.last_request);
             deadline = *self.incomplete_since.get_or_insert_with(Instant::now) + MAX_INCOMPLETE_TIME;
             if self.timer.deadline().into_std() > deadline {
@@ -253,6 +261,7 @@ fn needs_earlier_results(request: &Request<Bytes>) -> bool {
     let is_query = matches!(find_route(request.uri().path()), Some(Target { route: Route::Query(_), .. }));
     // The response to a request without events names the last committed event.
     let may_be_empty = !request.body().iter().any(|byte| byte.is_ascii_graphic() && !b"[]".contains(byte));
+    // A compressed body may be empty too, and a condition is about the last event.
     is_query
         || may_be_empty
         || [IF_MATCH, CONTENT_ENCODING].iter().any(|it| request.headers().contains_key(it))

@@ -90,9 +90,11 @@ pub(super) async fn create_ticket(
     let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + ttl_seconds + 1;
     let ticket = match grant {
         Some(grant) => {
-            let purpose = ticket_purpose(&pipeline, query.connect == Some(true) && query.subject.is_none());
+            // A user's ticket is signed for the whole service, which includes connecting.
+            let only_connects = query.connect == Some(true) && query.subject.is_none();
+            let purpose = ticket_purpose(&pipeline, only_connects);
             blocking(move || {
-                app.settings().ticket_keys.issue(&grant, (&purpose, query.subject.as_deref()), expiry)
+                app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry)
             })
             .await?
             .map_err(|error| {

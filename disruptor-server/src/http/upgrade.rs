@@ -74,14 +74,15 @@ pub(super) async fn relay(client: OnUpgrade, server: OnUpgrade) {
     let (from_server, mut to_server) = split(TokioIo::new(server));
     let mut from_client = BufReader::with_capacity(RELAY_BUFFER_BYTES, from_client);
     let mut from_server = BufReader::with_capacity(RELAY_BUFFER_BYTES, from_server);
-    let up = async {
+    let upload = async {
         // After an error or the end of the client's input, the other server closes its side.
         let _ = copy_buf(&mut from_client, &mut to_server).await;
         let _ = to_server.shutdown().await;
+        // The other server may still send, so only the other direction ends the relay.
         std::future::pending().await
     };
     tokio::select! {
-        () = up => {}
+        () = upload => {}
         _ = copy_buf(&mut from_server, &mut to_client) => {}
     }
 }

@@ -35,7 +35,8 @@ pub(crate) fn check(setting: Option<ByteSize>) -> Option<Problem> {
 pub(crate) fn limit(setting: Option<ByteSize>) -> ByteSize {
     setting.unwrap_or_else(|| {
         let bytes = system::available_bytes().map_or(FALLBACK_LIMIT_BYTES, |bytes| bytes / 2);
-        ByteSize(bytes.max(MIN_LIMIT_BYTES) >> 20 << 20)
+        let whole_mib = bytes.max(MIN_LIMIT_BYTES) >> 20;
+        ByteSize(whole_mib << 20)
     })
 }
 
@@ -60,7 +61,8 @@ pub(crate) fn attach(
     }
     if let Some(name) = existing {
         let fits = |slots: &usize| options.clone().ring(*slots).running_bytes() <= share;
-        let slots = (0..usize::BITS).rev().map(|bits| 1 << bits).find(fits).unwrap_or(1);
+        let powers_of_two = (0..usize::BITS).map(|bits| 1 << bits);
+        let slots = powers_of_two.rev().find(fits).unwrap_or(1);
         options = options.ring(slots);
         log(format_args!(
             "warning: the pipeline `{name}` runs with a queue of {slots} slots, because its `size` needs {} \
@@ -95,7 +97,8 @@ pub(crate) async fn return_unused(budget: Budget) {
         tokio::time::sleep(TRIM_INTERVAL).await;
         let recent = budget.take_peak_bytes();
         highest = recent.max(highest);
-        if highest - recent >= MIN_TRIM_BYTES.max(highest / 4) {
+        let has_load_dropped = highest - recent >= MIN_TRIM_BYTES.max(highest / 4);
+        if has_load_dropped {
             highest = recent;
             // If the task fails, the runtime is shutting down.
             let _ = tokio::task::spawn_blocking(allocator::trim).await;

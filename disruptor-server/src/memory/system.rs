@@ -34,7 +34,9 @@ fn read_kib(file: &str, key: &str) -> Option<u64> {
 /// mounted at a different path under `root` than the path in `groups`, so missing directories are skipped.
 fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
     let limit_of = |line: &str| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        // A line is `ID:CONTROLLERS:PATH`. It names no controllers in version 2 of control groups.
+        let (_id, rest) = line.split_once(':')?;
+        let (controllers, group) = rest.split_once(':')?;
         let (mount, files) = if controllers.is_empty() {
             (root.to_owned(), &["memory.max", "memory.high"][..])
         } else if controllers.split(',').any(|controller| controller == "memory") {

@@ -151,7 +151,8 @@ pub(crate) fn with_scheme(url: &str, scheme: &str) -> String {
 }
 
 impl ClusterOptions {
-    /// Returns where others reach a server that listens at `local`. An address such as 0.0.0.0 doesn't tell.
+    /// Returns where others reach a server that listens at `local`. A wildcard such as 0.0.0.0 is replaced
+    /// with this server's host in `peers`.
     pub(crate) fn reachable_address(&self, settings: &ClusterSettings, local: SocketAddr) -> String {
         let own = settings.node.as_ref().and_then(|node| self.peers.as_ref()?.get(node));
         match own.and_then(|address| address.rsplit_once(':')) {
@@ -160,6 +161,7 @@ impl ClusterOptions {
         }
     }
 
+    /// Returns the files with the credentials and certificates for NATS.
     pub(crate) fn access(&self) -> Access {
         let mut access = Access::default();
         access.token_file.clone_from(&self.nats_token_file);
@@ -176,18 +178,18 @@ impl ClusterSettings {
     /// Fills unset settings from `other`.
     #[must_use]
     pub(crate) fn or(self, other: Self) -> Self {
-        let all = |own: Vec<String>, other| if own.is_empty() { other } else { own };
+        let own_or = |own: Vec<String>, other| if own.is_empty() { other } else { own };
         Self {
             name: self.name.or(other.name),
             node: self.node.or(other.node),
             bind: self.bind.or(other.bind),
             advertise: self.advertise.or(other.advertise),
-            seeds: all(self.seeds, other.seeds),
+            seeds: own_or(self.seeds, other.seeds),
             secrets: if self.secrets.is_empty() { other.secrets } else { self.secrets },
             probe_interval: self.probe_interval.or(other.probe_interval),
             gossip_interval: self.gossip_interval.or(other.gossip_interval),
             suspicion: self.suspicion.or(other.suspicion),
-            nats: all(self.nats, other.nats),
+            nats: own_or(self.nats, other.nats),
             url: self.url.or(other.url),
             lease: self.lease.or(other.lease),
             replicas: self.replicas.or(other.replicas),
@@ -267,7 +269,7 @@ impl ClusterSettings {
         Ok(gossip)
     }
 
-    /// Returns the fingerprints of the secrets. Having no secret has a fingerprint, too.
+    /// Returns the fingerprints of the secrets, or the single fingerprint `none` if there are no secrets.
     pub(crate) fn fingerprints(&self) -> Result<BTreeSet<String>, membership::Error> {
         if self.secrets.is_empty() {
             return Ok(BTreeSet::from(["none".to_owned()]));
@@ -321,7 +323,7 @@ impl ClusterSettings {
         }
     }
 
-    /// Returns this server's name.
+    /// Returns this server's name. The default is the host name, with `-` in place of any punctuation.
     fn node(&self) -> String {
         self.node.clone().unwrap_or_else(|| {
             let name = rustix::system::uname().nodename().to_string_lossy().into_owned();

@@ -84,9 +84,10 @@ pub(super) async fn change<T: Send + 'static>(
     change: impl FnOnce(&Hosted) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
-    let service = hosted.pipeline.spec().service.as_ref().filter(|it| **it != hosted.pipeline.spec().name);
+    let definition = hosted.pipeline.spec();
+    let outputs_of = definition.service.as_ref().filter(|service| **service != definition.name);
     // The groups of a service's outputs are replicated as notes of the service's log.
-    let log = match service {
+    let log = match outputs_of {
         Some(service) if app.cluster.is_some() => Some(find(app, service)?),
         _ => None,
     };
@@ -107,6 +108,7 @@ pub(super) async fn change<T: Send + 'static>(
     blocking(run).await?
 }
 
+/// Converts the start that a request names into a start in the stream.
 fn resolve(stream: &Stream, start: GroupStart) -> Result<Start, ApiError> {
     Ok(match start {
         GroupStart::New => Start::Live,
@@ -165,11 +167,13 @@ pub(super) async fn put_group(
     options.ack_wait = settings.ack_wait.map_or(options.ack_wait, |span| span.0);
     options.attempts = settings.attempts.unwrap_or(options.attempts);
     options.max_pending = settings.max_pending.unwrap_or(options.max_pending);
+    // Every event has passed the journal, so naming it is the same as naming no stage.
     options.after = settings.after.filter(|stage| stage != "journal");
     let may_change = access.require(crate::Role::Admin);
     hosted.flush().await;
     let put = move |hosted: &Hosted| {
         let stream = hosted.pipeline.stream();
+        // An existing group keeps its progress, so `start` matters only for a new one.
         let (status_code, start) = match stream.group(&names.group) {
             Ok(group) if group.info().options == options => (StatusCode::OK, Start::First),
             Ok(_) => {

@@ -50,6 +50,9 @@ const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a pull keeps searching after `wait` has passed, while filters skip all events.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The lease in a response without events.
+const NO_LEASE: u64 = 0;
+
 /// How many events to pull, and how long to wait.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields, default)]
@@ -73,6 +76,7 @@ impl PullQuery {
         Ok(max as usize)
     }
 
+    /// Parses `wait` as a number of seconds, or as a time with a unit.
     fn wait(&self) -> Result<Duration, ApiError> {
         let text = self.wait.as_deref().unwrap_or("0");
         let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
@@ -110,10 +114,13 @@ impl Obstacle {
 
 impl Page {
     fn new(memory: Reservation, hosted: &Hosted) -> Self {
-        let writer = Writer::new(Frame::Nothing, false).converting(hosted.pipeline.output_as_json());
+        let is_bare = false;
+        let writer = Writer::new(Frame::Nothing, is_bare).converting(hosted.pipeline.output_as_json());
         Self { bytes: BytesMut::from("{\"events\":["), memory, writer, events: 0, obstacle: None }
     }
 
+    /// Appends an event, unless the response is full or the budget has no room. Only the first event may
+    /// exceed the size limit or wait for memory.
     fn add(&mut self, event: &Event<'_>, attempt: u32) -> PullChoice {
         let wanted = self.bytes.len() + event.payload().len();
         if self.events > 0 && wanted > MAX_RESPONSE_BYTES {
@@ -181,6 +188,7 @@ fn view_of(app: &App, hosted: &Hosted, group: &Group, account: &Account) -> View
     view
 }
 
+/// Leases up to `max` events that pass `view`, and writes them to the page.
 fn pull(
     hosted: &Hosted,
     group: Group,
@@ -270,6 +278,7 @@ pub(in crate::http) async fn pull_events(
 
             let mut leased;
             (leased, page) = lease(&app, hosted, group.clone(), max, view, page).await?;
+            // Taking the events keeps `leased` from returning them to the group.
             if let Some(pulled) = leased.pulled.take()
                 && !pulled.is_empty()
             {
@@ -282,11 +291,11 @@ pub(in crate::http) async fn pull_events(
             return Err(obstacle.into_failure(&app));
         }
         if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
-            return Ok(page.finish(0));
+            return Ok(page.finish(NO_LEASE));
         }
         if !group.is_ready() {
             if Instant::now() >= deadline {
-                return Ok(page.finish(0));
+                return Ok(page.finish(NO_LEASE));
             }
             // A worker that has gone must not get events, or they would be stuck until their lease ends.
             connection.end_when_closed();

@@ -17,6 +17,7 @@ const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42]}"#;
 /// Applies a report to these sequences, and returns the sequences that were ignored.
 type Call = dyn FnOnce(&Group, &[Sequence]) -> Result<Vec<Sequence>, GroupError> + Send;
 
+/// Applies a worker's report to its group, and responds with the sequences that the group has ignored.
 async fn report(
     app: &Shared,
     names: Names,

@@ -34,8 +34,10 @@ pub(in crate::http) fn move_ticket_to_header<B>(request: &mut Request<B>) {
     let (Ok(header), Ok(uri)) = (header, uri) else { return };
     *request.uri_mut() = uri;
     // A browser behind a proxy with a login may send the proxy's credentials in this header.
-    let sent = request.headers().get(AUTHORIZATION).and_then(|sent| sent.as_bytes().get(..7));
-    if !sent.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer ")) {
+    let bearer = b"bearer ";
+    let scheme = request.headers().get(AUTHORIZATION).and_then(|sent| sent.as_bytes().get(..bearer.len()));
+    let has_token = scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(bearer));
+    if !has_token {
         request.headers_mut().insert(AUTHORIZATION, header);
     }
 }
@@ -45,7 +47,7 @@ pub(super) fn credential(headers: &HeaderMap) -> &str {
     headers.get(AUTHORIZATION).and_then(|sent| sent.to_str().ok()).unwrap_or_default()
 }
 
-/// A server without tokens ignores every credential but a user's ticket.
+/// Whether the credential must be verified. A server without tokens verifies only a user's ticket.
 pub(super) fn needs_check(policy: &Policy, credential: &str) -> bool {
     !policy.grants.is_empty()
         || credential.split_once(' ').is_some_and(|(_, ticket)| names_user(ticket.trim()))
@@ -54,7 +56,9 @@ pub(super) fn needs_check(policy: &Policy, credential: &str) -> bool {
 /// What the tickets that a route accepts are signed for.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Tickets<'a> {
+    /// The purpose of a ticket without a user, if the route takes one.
     pub(super) plain: Option<&'a str>,
+    /// The service of a user's ticket, if the route takes one.
     pub(super) of_users: Option<&'a str>,
 }
 

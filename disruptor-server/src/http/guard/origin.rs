@@ -25,6 +25,7 @@ pub(in crate::http) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> boo
     text(headers, ORIGIN).is_some_and(|origin| is_allowed(&app.settings(), &origin, headers))
 }
 
+/// Whether `origin` is the server's own origin, or is listed in `server.origins`.
 fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
     let is_own = site(origin).is_some_and(|site| {
         // Behind a proxy, `Host` doesn't match the page's origin, so trust the browser's `Sec-Fetch-Site:

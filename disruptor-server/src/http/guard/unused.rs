@@ -124,7 +124,7 @@ fn check_parameters(
     for (name, value) in pairs.clone() {
         let name = percent_decode_str(name).decode_utf8_lossy();
         if !operation.takes_parameter(&name) {
-            if !method.is_safe() && SAFEGUARDS.contains(&&*name.to_lowercase().replace(['_', '-'], "")) {
+            if !method.is_safe() && is_safeguard(&name) {
                 let detail = format!("this route has no parameter {}, so nothing was changed", quote(&name));
                 let help = "correct the parameter's name, or remove the parameter";
                 return Err(ApiError::invalid_parameter(detail).help(help));
@@ -142,14 +142,18 @@ fn check_parameters(
     Ok(())
 }
 
+fn is_safeguard(parameter: &str) -> bool {
+    let normalized = parameter.to_lowercase().replace(['_', '-'], "");
+    SAFEGUARDS.contains(&normalized.as_str())
+}
+
 /// Whether a header that the server knows has no effect on this request.
 #[inline]
 fn is_unused(operation: &Operation, name: &HeaderName, headers: &HeaderMap, publishes: bool) -> bool {
     if name.as_str().starts_with(CLOUD_EVENT_PREFIX) {
-        !publishes
-            || !headers.contains_key("ce-specversion")
-            || is_structured(headers)
-            || name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE)
+        let is_binary_mode = publishes && headers.contains_key("ce-specversion") && !is_structured(headers);
+        let is_overridden = name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE);
+        !is_binary_mode || is_overridden
     } else if name == DRY_RUN {
         !publishes || !headers.contains_key(IDEMPOTENCY_KEY)
     } else {
@@ -162,7 +166,8 @@ fn has_body(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_LENGTH).is_some_and(|it| it != "0") || headers.contains_key(TRANSFER_ENCODING)
 }
 
-/// Hyper removes only the coding `chunked`, and would pass on a body that is still compressed.
+/// Rejects a `Transfer-Encoding` that compresses. Hyper removes only the coding `chunked`, and would pass on
+/// a body that is still compressed.
 fn check_transfer_coding(headers: &HeaderMap) -> Result<(), ApiError> {
     let values = headers.get_all(TRANSFER_ENCODING).iter().filter_map(|value| value.to_str().ok());
     let is_known =

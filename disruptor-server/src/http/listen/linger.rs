@@ -54,13 +54,14 @@ impl Unread {
         self.0.is_unread.store(is_unread, Ordering::Relaxed);
     }
 
-    /// Sets the flag until this body has been read to its end.
+    /// Wraps a request's body, so that its input counts as unread until the body has been read to its end.
+    /// With `may_skip`, a body that is dropped earlier is kept for [`take_dropped`](Self::take_dropped).
     pub(super) fn watch(&self, body: Incoming, may_skip: bool) -> Body {
         self.set(!body.is_end_stream());
         Body::new(Watched { body: Some(body), may_skip, unread: self.clone() })
     }
 
-    /// Returns a body that may be skipped, if its handler has dropped it before its end.
+    /// Returns the rest of a body that its handler has dropped unfinished, if the server may skip that rest.
     pub(super) fn take_dropped(&self) -> Option<Incoming> {
         lock(&self.0.dropped).take()
     }

@@ -93,7 +93,7 @@ where
     if !has_ended {
         served.as_mut().graceful_shutdown();
         // Relaxed: only this connection's task uses the flag.
-        if state.reads.load(Ordering::Relaxed) {
+        if state.is_get.load(Ordering::Relaxed) {
             // A reader that doesn't drain its response would delay the shutdown. The reader can resume from
             // its last sequence later.
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, served).await;
@@ -113,7 +113,7 @@ struct State<'a, R> {
     stalled: Mutex<Option<BoxFuture<'static, ()>>>,
     unread: Unread,
     /// Whether the latest request is a GET.
-    reads: AtomicBool,
+    is_get: AtomicBool,
 }
 
 impl<'a, R: AsyncRead + Unpin> State<'a, R> {
@@ -124,14 +124,14 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
             connection,
             stalled: Mutex::new(None),
             unread: Unread::default(),
-            reads: AtomicBool::new(false),
+            is_get: AtomicBool::new(false),
         }
     }
 
     /// Notes that a request's head has arrived, and returns the request for its handler.
     fn begin_request(&self, request: Request<Incoming>) -> Request<Body> {
         // Relaxed: only this connection's task uses the flag.
-        self.reads.store(*request.method() == Method::GET, Ordering::Relaxed);
+        self.is_get.store(*request.method() == Method::GET, Ordering::Relaxed);
         self.connection.begin_request();
         self.input.expect_head(false);
         let is_small = request.body().size_hint().exact().is_some_and(|bytes| bytes <= MAX_SKIPPED_BYTES);
@@ -175,7 +175,9 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
         // itself.
         if let Poll::Ready(result) = served.poll(context) {
             // Hyper responds by itself to a head that is invalid or too large, and leaves the rest unread.
-            self.unread.set(self.unread.get() || result.is_err_and(|error| error.is_parse()));
+            if result.is_err_and(|error| error.is_parse()) {
+                self.unread.set(true);
+            }
             Poll::Ready(true)
         } else if self.connection.is_abandoned(self.input, context) || self.is_stalled(context) {
             Poll::Ready(true)

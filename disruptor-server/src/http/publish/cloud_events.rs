@@ -70,6 +70,8 @@ fn text_of(value: &RawValue) -> Cow<'_, str> {
 }
 
 impl Identity<'_> {
+    /// Returns the event's key, kind and id. The id is a hash, by which a repeated event is recognised.
+    ///
     /// `source` and `id` identify a CloudEvent. The hash also covers the data, so that no event is lost if a
     /// sender reuses an id. It omits attributes such as `traceparent`, which can change in a retry.
     fn to_fields(&self, data: &[u8], query: &PublishQuery) -> Result<CloudFields, ApiError> {
@@ -215,7 +217,9 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError>
     let is_array = text.trim_ascii_start().starts_with(b"[");
     let text = if is_array { [b"[", &text[..], b"]"].concat().into() } else { text };
     let several = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
-    match Events::find_at_most(text, false, 2) {
+    let takes_text = false;
+    let max_events = 2;
+    match Events::find_at_most(text, takes_text, max_events) {
         Ok(events) if events.len() == 1 => Ok(events),
         Err(error) if error.kind != disruptor_decode::ErrorKind::TooLarge => Err(error.into()),
         _ => Err(several()),

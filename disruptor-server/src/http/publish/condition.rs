@@ -19,8 +19,10 @@ pub(super) enum Expectation {
     Pipeline(Vec<LastEvent>),
 }
 
+/// Parses the id of an event. `none` stands for the id before the first event.
 fn parse_event(text: &str) -> Option<LastEvent> {
-    if text == "none" { "-1" } else { text }.parse().ok()
+    let id = if text == "none" { "-1" } else { text };
+    id.parse().ok()
 }
 
 impl Expectation {
@@ -43,6 +45,8 @@ impl Expectation {
         }
     }
 
+    /// Parses `If-Match`. Returns `None` if the header is missing or `*`, which sets no condition.
+    ///
     /// Tags count with or without quotes. Weak tags count too, because proxies that compress a response
     /// weaken its tag. A tag that names no event matches nothing.
     fn of_header(headers: &HeaderMap) -> Option<Self> {
@@ -68,8 +72,9 @@ impl Expectation {
         self.events().iter().any(|event| event.time.is_some())
     }
 
-    /// Returns the condition for a request with this key. A committed event never changes while its pipeline
-    /// is open, so the condition needs only the sequence of an event that is verified here.
+    /// Returns the condition for a request with this key. Fails if the request names only events that belong
+    /// to another history. A committed event never changes while its pipeline is open, so the condition needs
+    /// only the sequence of an event that is verified here.
     pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, ApiError> {
         let own: Vec<Sequence> =
             self.events().iter().filter(|it| !it.is_foreign_to(hosted)).map(|it| it.sequence).collect();
@@ -80,15 +85,15 @@ impl Expectation {
             let help = "it was replaced or has lost events: read it from the start, and then decide again";
             return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
         }
-        let event = |last: Sequence| if last == -1 { None } else { Some(last) };
+        let expected = |last: Sequence| if last == -1 { None } else { Some(last) };
         Ok(match self {
-            Self::Key(last) => Condition::key(key, event(last.sequence)),
+            Self::Key(last) => Condition::key(key, expected(last.sequence)),
             Self::NoRetainedEvent => Condition::no_retained_event(key),
             Self::Pipeline(_) => {
-                // Older sequences can't match any more.
+                // Older sequences can't match any more. If none is left, `MIN` makes the condition fail.
                 let committed = hosted.pipeline.stream().committed();
                 let last = own.into_iter().filter(|last| *last >= committed - 1).min();
-                Condition::stream(event(last.unwrap_or(Sequence::MIN)))
+                Condition::stream(expected(last.unwrap_or(Sequence::MIN)))
             }
         })
     }

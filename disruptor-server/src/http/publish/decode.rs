@@ -31,6 +31,7 @@ pub(super) enum Layout {
 /// Returns the events of a body, or `None` if decoding needs more than `max_bytes` of additional memory.
 fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Option<Result<Events, Error>> {
     let max_events = max_bytes / INDEX_BYTES_PER_EVENT;
+    // `is_limited` says that `TooLarge` refers to `max_bytes`, and not to a limit of the format.
     let (decoded, is_limited) = match layout {
         Layout::Bytes => (Ok(Events::one(body.clone())), false),
         Layout::Json { takes_text } => (Events::find_at_most(body.clone(), *takes_text, max_events), true),
@@ -65,6 +66,7 @@ pub(super) async fn decode(
         max_bytes = (2 * max_bytes).max(body.len()).min(available);
         memory.reserve(before + max_bytes).await?;
     };
-    memory.charge(before + COPIES * events.held_bytes().saturating_sub(body.len()));
+    let added_bytes = events.held_bytes().saturating_sub(body.len());
+    memory.charge(before + COPIES * added_bytes);
     Ok(events)
 }

@@ -149,7 +149,8 @@ impl Envelope {
         };
         // A tab is the only control character that a header can have, and means the same as a space.
         let kept = kept.replace('\t', " ");
-        self.content_type.insert(Attributes::default()).add(Attributes::CONTENT_TYPE, &kept)?;
+        let attributes = self.content_type.insert(Attributes::default());
+        attributes.add(Attributes::CONTENT_TYPE, &kept)?;
         Ok(())
     }
 
@@ -195,7 +196,10 @@ impl Envelope {
 
     /// Claims the idempotency key, if there is one.
     pub(super) async fn claim<'a>(&self, hosted: &'a Hosted) -> Option<Claim<'a>> {
-        Some(hosted.claim(&self.key.as_ref()?.key).await)
+        match &self.key {
+            Some(key) => Some(hosted.claim(&key.key).await),
+            None => None,
+        }
     }
 
     /// Returns the messages for a part of the request. `before` is the number of earlier events.
@@ -258,7 +262,8 @@ impl Envelope {
         }
         let end = before + events.len() as u64;
         for part in events.parts(max_events) {
-            let next = if before + (part.len() as u64) < end { Some(Next::Event) } else { next };
+            let has_more_parts = before + (part.len() as u64) < end;
+            let next = if has_more_parts { Some(Next::Event) } else { next };
             let key = key.map(|key| match next {
                 Some(next) => key.followed_by(next).after(before as u32),
                 None => key.after(before as u32),

@@ -18,6 +18,7 @@ impl Media {
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let media = headers.get(CONTENT_TYPE).map_or("", |media| media.to_str().unwrap_or_default());
         let media = media.split(';').next().unwrap_or_default().trim();
+        // The most common type needs no copy in lower case.
         if media == "application/json" {
             return Self::Json;
         }

@@ -103,7 +103,8 @@ pub(super) async fn publish_to(
         return Err(failure.help("remove `format`, or the `ce-` headers"));
     }
     let is_dry_run = envelope.has_key() && headers.contains_key(DRY_RUN);
-    if media == Media::Lines && table.is_none() && !envelope.needs_whole_body() && !is_dry_run {
+    let can_stream = media == Media::Lines && table.is_none() && !envelope.needs_whole_body() && !is_dry_run;
+    if can_stream {
         let lines = async {
             let body = verify_compression(app, pipeline, caller, headers, body).await?;
             let encoded = Encoded::of(headers)?;
@@ -128,7 +129,9 @@ pub(super) async fn publish_to(
         decode(body, &layout, &mut memory).await?
     };
     envelope.read_cloud_fields(&events, &mut memory).await?;
-    let field_bytes = envelope.field_bytes(events.len().min(hosted.pipeline.stream().ring_size()));
+    // The fields are copied only for the events that are in the queue at the same time.
+    let queued_events = events.len().min(hosted.pipeline.stream().ring_size());
+    let field_bytes = envelope.field_bytes(queued_events);
     memory.reserve(memory.bytes() + field_bytes).await?;
     if is_dry_run {
         envelope.check(&hosted, &events, 0)?;

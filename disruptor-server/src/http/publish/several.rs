@@ -154,6 +154,7 @@ impl Remote {
 /// Returns the JSON that a body has for each pipeline.
 fn parse(body: &[u8]) -> Result<BTreeMap<String, &RawValue>, ApiError> {
     let mut json_text = serde_json::Deserializer::from_slice(body);
+    // `end` rejects anything after the object.
     let all = json_text.deserialize_map(ByPipeline).and_then(|all| json_text.end().map(|()| all));
     all.map_err(|error| {
         ApiError::bad_request(format!("this isn't an object with pipelines: {error}"))

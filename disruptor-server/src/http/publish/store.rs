@@ -44,12 +44,14 @@ pub(super) async fn store(
     let turn = take_turn(hosted)?;
     let mut sent = Vec::new();
     let stream = hosted.pipeline.stream();
-    let result = envelope.publish(hosted, events, stream.ring_size() / 2, Place::default(), &mut sent).await;
+    let max_events = stream.ring_size() / 2;
+    let result = envelope.publish(hosted, events, max_events, Place::default(), &mut sent).await;
     drop(claim);
     // The next request of a single producer needs the turn, which this one keeps until its events are committed.
     if !turn.is_exclusive() {
         on_logged();
     }
+    // Even if publishing has failed, wait for the events that were sent, so that the error can count them.
     let mut progress = Progress::default();
     for sent in &sent {
         let sequence = committed(hosted, &sent.receipt).await.map_err(|failure| progress.fail(failure))?;
@@ -58,6 +60,7 @@ pub(super) async fn store(
     result.map_err(|failure| progress.fail(failure))?;
     drop(turn);
     let Some(Sent { receipt, .. }) = sent.last() else {
+        // The request has no events, but its key may have been used for some.
         envelope.check(hosted, events, 0)?;
         return Ok(build!(Published { sequence: stream.committed() - 1 }));
     };

@@ -59,7 +59,7 @@ pub(super) async fn publish_lines(
     let app = Arc::clone(app);
     let work = async move {
         let memory = BodyMemory::new(&app, &hosted.pipeline.spec().name, caller).decompressing(encoded);
-        let end = take_in(&hosted, &envelope, body, linger, memory, app.stops(), &sender).await;
+        let end = publish_and_commit(&hosted, &envelope, body, linger, memory, app.stops(), &sender).await;
         drop(turn);
         sender.send_modify(|state| state.end = Some(end));
     };
@@ -92,6 +92,7 @@ pub(super) async fn publish_lines(
     Ok((headers, Body::from_stream(lines)).into_response())
 }
 
+/// Returns the progress so far, or the request's failure. A request without events counts as failed.
 fn result(State { progress, end }: &State) -> Result<Progress, ApiError> {
     match end {
         Some(Err(failure)) => Err(progress.fail(failure.clone())),
@@ -100,8 +101,8 @@ fn result(State { progress, end }: &State) -> Result<Progress, ApiError> {
     }
 }
 
-/// Publishes all lines, and reports its progress.
-async fn take_in(
+/// Publishes all lines, and meanwhile waits for their commits, which it reports in `state`.
+async fn publish_and_commit(
     hosted: &Hosted,
     envelope: &Envelope,
     body: Body,
@@ -122,6 +123,7 @@ async fn take_in(
         Ok::<_, ApiError>(())
     };
     match select(pin!(publish), pin!(acknowledge)).await {
+        // A failed commit takes precedence, because it concerns earlier events.
         Either::Left((published, acknowledge)) => acknowledge.await.and(published),
         Either::Right((Ok(()), publish)) => publish.await,
         // The journal has failed, so stop reading the request.
@@ -145,6 +147,7 @@ struct Intake<'a> {
 }
 
 impl Intake<'_> {
+    /// Publishes the whole body. If reading fails, the events that were held back are still published.
     async fn run(
         mut self,
         mut body: Body,
@@ -162,6 +165,8 @@ impl Intake<'_> {
         self.envelope.check(self.hosted, &events, self.published - events.len() as u64)
     }
 
+    /// Decodes the body as it arrives, and passes its events to [`add`](Self::add). Held events are published
+    /// once nothing has arrived for `linger`.
     async fn read(
         &mut self,
         body: &mut Body,

@@ -19,20 +19,23 @@ thread_local! {
 pub(super) struct Gather {
     /// The thread's count when this connection last looked at it.
     seen: u32,
+    /// Whether other connections had started requests when this one started its latest.
     has_company: bool,
+    /// Holds the sync back.
     cork: Option<Cork>,
     /// The number of turns for which `cork` has been held.
     turns: u32,
 }
 
 impl Gather {
-    /// Advances the connection, unless a sync waits for it.
+    /// Calls `advance`, and holds back the sync of what it has published if other connections are active.
+    /// While they keep starting requests, further polls only yield to them, for up to [`MAX_TURNS`] turns.
     pub(super) fn poll<T>(
         &mut self,
         context: &mut Context<'_>,
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        if self.cork.is_some() && self.turns < MAX_TURNS && self.look() {
+        if self.cork.is_some() && self.turns < MAX_TURNS && self.have_others_started() {
             self.turns += 1;
             wake_after_others(context);
             return Poll::Pending;
@@ -48,8 +51,9 @@ impl Gather {
         polled
     }
 
+    /// Counts a request that this connection has started, and notes whether other connections are active.
     pub(super) fn count_request(&mut self) {
-        self.has_company = self.look();
+        self.has_company = self.have_others_started();
         self.seen = self.seen.wrapping_add(1);
         REQUESTS.set(self.seen);
     }
@@ -62,8 +66,8 @@ impl Gather {
         self.has_company
     }
 
-    /// Returns true if other connections have started requests since the last look.
-    fn look(&mut self) -> bool {
+    /// Whether other connections have started requests since this one last read the thread's count.
+    fn have_others_started(&mut self) -> bool {
         let before = self.seen;
         self.seen = REQUESTS.get();
         self.seen != before
@@ -73,5 +77,6 @@ impl Gather {
 /// Wakes the task once the other ready tasks have run and the sockets have been polled, or earlier if the
 /// thread is about to block.
 fn wake_after_others(context: &mut Context<'_>) {
+    // The first poll of `yield_now` schedules exactly that wake-up.
     let _ = pin!(tokio::task::yield_now()).poll(context);
 }

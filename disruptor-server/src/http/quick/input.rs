@@ -46,19 +46,23 @@ impl Input {
         account: impl Fn() -> Account,
         context: &mut Context<'_>,
     ) -> bool {
-        // Without memory for a larger buffer, the request waits for memory in hyper, like any large one.
-        self.has_ended = self.has_ended || self.read.len() >= READ_BYTES && !self.enlarge(account);
         if self.has_ended {
+            return false;
+        }
+        if self.read.len() >= READ_BYTES && !self.enlarge(account) {
+            // Without memory for a larger buffer, the request waits for memory in hyper, like any large one.
+            self.has_ended = true;
             return false;
         }
         // A request in flight shares the buffer, so more room would take a new allocation.
         self.read.reserve(if is_idle { READ_BYTES } else { MIN_READ_BYTES });
         let Poll::Ready(bytes) = pin!(stream.read_buf(&mut self.read)).poll(context) else { return false };
-        self.has_ended = bytes.unwrap_or(0) == 0;
+        self.has_ended = matches!(bytes, Ok(0) | Err(_));
         !self.has_ended
     }
 
-    /// Moves the first request to `next`, if it is complete.
+    /// Moves the first request to `next`, if it is complete. A request that doesn't suit the fast path stays
+    /// in the buffer, and ends the input.
     pub(super) fn parse(&mut self) {
         let before = self.read.len();
         let taken = take_request(&mut self.read);
@@ -72,6 +76,7 @@ impl Input {
         self.needs_more = self.read.is_empty();
     }
 
+    /// Reserves memory for the largest request, unless that is done. Returns false if the budget has no room.
     fn enlarge(&mut self, account: impl Fn() -> Account) -> bool {
         if self.enlarged.is_none() {
             self.enlarged = account().try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);

@@ -30,6 +30,7 @@ impl Answer {
     }
 }
 
+/// Reads the whole body of a response. A body of one chunk isn't copied.
 pub(super) async fn collect(response: Response) -> Answer {
     let (parts, mut body) = response.into_parts();
     let mut text = Bytes::new();
@@ -89,7 +90,7 @@ impl Output {
         for (name, value) in headers {
             push_header(name, value);
         }
-        // RFC 9110, section 8.6.
+        // A 204 must not have a length (RFC 9110, section 8.6).
         if status != StatusCode::NO_CONTENT {
             push_header("content-length", itoa::Buffer::new().format(text.len()).as_bytes());
         }

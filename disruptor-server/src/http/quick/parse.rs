@@ -29,8 +29,8 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
     }
     let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
     let mut head = httparse::Request::new(&mut []);
-    let begin = match head.parse_with_uninit_headers(read, &mut headers) {
-        Ok(Status::Complete(begin)) => begin,
+    let head_bytes = match head.parse_with_uninit_headers(read, &mut headers) {
+        Ok(Status::Complete(head_bytes)) => head_bytes,
         Ok(Status::Partial) if read.len() < MAX_REQUEST_BYTES => return Ok(None),
         _ => return Err(Unusual),
     };
@@ -40,11 +40,11 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
         return Err(Unusual);
     }
     let length = body_length(head.headers).ok_or(Unusual)?;
-    if begin.saturating_add(length) > MAX_REQUEST_BYTES {
+    if head_bytes.saturating_add(length) > MAX_REQUEST_BYTES {
         return Err(Unusual);
     }
     // The target and the values of the headers share one copy of the head.
-    let copy = Bytes::copy_from_slice(&read[..begin]);
+    let copy = Bytes::copy_from_slice(&read[..head_bytes]);
     let share = |part: &[u8]| {
         let start = part.as_ptr().addr().wrapping_sub(read.as_ptr().addr());
         if part.is_empty() { Bytes::new() } else { copy.slice(start..start + part.len()) }
@@ -54,11 +54,11 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
     if wants_lines(&headers) {
         return Err(Unusual);
     }
-    if read.len() < begin + length {
+    if read.len() < head_bytes + length {
         return Ok(None);
     }
     let uri = Uri::from_maybe_shared(share(path.as_bytes())).map_err(|_| Unusual)?;
-    read.advance(begin);
+    read.advance(head_bytes);
     let mut request = Request::new(read.split_to(length).freeze());
     *request.method_mut() = Method::POST;
     *request.uri_mut() = uri;
@@ -77,7 +77,8 @@ fn body_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
     str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Returns the headers, unless one requires something that the fast path doesn't support.
+/// Returns the headers, unless one requires something that the fast path doesn't support. `share` turns a
+/// value into `Bytes` without copying it.
 fn to_map(headers: &[httparse::Header<'_>], share: impl Fn(&[u8]) -> Bytes) -> Option<HeaderMap> {
     let mut map = HeaderMap::with_capacity(headers.len());
     for header in headers {
@@ -85,8 +86,8 @@ fn to_map(headers: &[httparse::Header<'_>], share: impl Fn(&[u8]) -> Bytes) -> O
         let is_key = header.name.eq_ignore_ascii_case(IDEMPOTENCY_KEY.as_str());
         let name =
             if is_key { IDEMPOTENCY_KEY } else { HeaderName::from_bytes(header.name.as_bytes()).ok()? };
-        let keeps = name == CONNECTION && header.value.eq_ignore_ascii_case(b"keep-alive");
-        if !keeps && [CONNECTION, EXPECT, ORIGIN, TRANSFER_ENCODING, UPGRADE].contains(&name) {
+        let is_keep_alive = name == CONNECTION && header.value.eq_ignore_ascii_case(b"keep-alive");
+        if !is_keep_alive && [CONNECTION, EXPECT, ORIGIN, TRANSFER_ENCODING, UPGRADE].contains(&name) {
             return None;
         }
         map.append(name, HeaderValue::from_maybe_shared(share(header.value)).ok()?);

@@ -67,7 +67,8 @@ impl Repeats {
         self.proposed = head;
     }
 
-    /// Notes that this server has logged the newest request.
+    /// Notes that this server has logged the newest request. Its head has therefore passed all checks, and
+    /// its repetitions may skip them.
     pub(super) fn confirm(&mut self) {
         if let Some((head, policy)) = self.proposed.take() {
             let credential = str::from_utf8(&head.text[head.credential.clone()]).unwrap_or_default();
@@ -139,6 +140,8 @@ struct Call<'a> {
 }
 
 impl Head {
+    /// Returns the head at the start of `read`, if it is the complete head of a call, and has only a key, a
+    /// length and [`PLAIN_HEADERS`].
     fn parse(read: &[u8]) -> Option<Self> {
         let target = read.strip_prefix(b"POST ")?.split(|byte| *byte == b' ').next()?;
         // Other requests are recognised before their headers are parsed.
@@ -151,12 +154,12 @@ impl Head {
         let mut request = httparse::Request::new(&mut headers);
         let parsed = request.parse(&read[..read.len().min(MAX_HEAD_BYTES)]).ok()?;
         let httparse::Status::Complete(end) = parsed else { return None };
-        let place = |value: &[u8]| {
+        let range_of = |value: &[u8]| {
             let start = value.as_ptr().addr() - read.as_ptr().addr();
             start..start + value.len()
         };
         let credential = request.headers.iter().find(|it| it.name.eq_ignore_ascii_case("authorization"));
-        let credential = credential.filter(|it| !it.value.is_empty()).map_or(0..0, |it| place(it.value));
+        let credential = credential.filter(|it| !it.value.is_empty()).map_or(0..0, |it| range_of(it.value));
         let mut fields = Vec::new();
         for header in request.headers.iter() {
             let is = |name: &str| header.name.eq_ignore_ascii_case(name);
@@ -172,7 +175,7 @@ impl Head {
             if header.value.is_empty() || fields.iter().any(|(known, _)| *known == field) {
                 return None;
             }
-            fields.push((field, place(header.value)));
+            fields.push((field, range_of(header.value)));
         }
         Some(Self { text: read[..end].into(), fields, credential, service: service.to_owned() })
     }
@@ -183,18 +186,19 @@ impl Head {
         let mut offset = 0;
         let mut key = None;
         let mut length = None;
-        for (field, place) in &self.fields {
-            rest = rest.strip_prefix(&self.text[offset..place.start])?;
+        for (field, range) in &self.fields {
+            rest = rest.strip_prefix(&self.text[offset..range.start])?;
             // Such characters can't end a header, so the head keeps its structure.
             let (value, after) = rest.split_at(rest.iter().position(|byte| !byte.is_ascii_graphic())?);
             let value = str::from_utf8(value).ok()?;
             match field {
                 Field::Key => key = Some(value),
+                // Rust's parser accepts a sign, but HTTP doesn't.
                 Field::Length if value.starts_with('+') => return None,
                 Field::Length => length = value.parse().ok(),
             }
             rest = after;
-            offset = place.end;
+            offset = range.end;
         }
         rest = rest.strip_prefix(&self.text[offset..])?;
         let body = rest.get(..length?)?;

@@ -193,7 +193,8 @@ pub(super) async fn read(
         // another pipeline.
         let greets = beginning.last.is_none() && resume.sequence < stream.committed();
         let greeting = if greets { Some(id_block(resume)) } else { None };
-        body(reading, frame, greeting, Some(":\n\n"))
+        let empty_comment = ":\n\n";
+        body(reading, frame, greeting, Some(empty_comment))
     } else if frame == Frame::Array {
         page::body(reading, beginning.sequence..end).await?
     } else {
@@ -242,7 +243,7 @@ fn with_headers(
     ];
     // The tag changes only with a new event. A stage's progress changes the response too, and so does
     // retention, unless the request names its first event.
-    let is_volatile = query.after.is_some() || beginning.oldest > 0 && !beginning.is_named;
+    let is_volatile = query.after.is_some() || (beginning.oldest > 0 && !beginning.is_named);
     let volatile = if is_volatile { Some(Extension(Volatile)) } else { None };
     let instance = hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
     let tag = until.map(|end| match query.strict_etag {

@@ -39,7 +39,7 @@ impl Outlet {
         Self { connection, room: 0, reservation, reserved_at: Instant::now(), wanted: 0 }
     }
 
-    /// Returns the number of bytes that the reader may send now.
+    /// Returns the number of bytes that the reader may send now, which is 0 while it has to wait for memory.
     pub(super) fn room(&self) -> usize {
         if self.wanted == 0 { self.room } else { 0 }
     }
@@ -59,6 +59,7 @@ impl Outlet {
     pub(super) fn wait_for_socket(&self) -> impl Future<Output = usize> + Unpin + use<> {
         let account = self.reservation.account();
         let socket = self.connection.socket().clone();
+        // This says how many times the current connections would fit into their share of the budget.
         let headroom = account.share(Use::Connections) / account.used(Use::Connections).max(1);
         let max_bytes = headroom.saturating_mul(MIN_SEND_BYTES).clamp(MIN_SEND_BYTES, MAX_SEND_BYTES);
         poll_fn(move |context| socket.poll_room(context, max_bytes))

@@ -48,7 +48,8 @@ impl Page {
         };
         self.is_complete = true;
         let next = self.reading.next_sequence().max(self.range.start);
-        Ok(format!("],\"next\":{next},\"more\":{}}}\n", is_cut_short && next < self.range.end).into())
+        let has_more = is_cut_short && next < self.range.end;
+        Ok(format!("],\"next\":{next},\"more\":{has_more}}}\n").into())
     }
 }
 

@@ -186,6 +186,8 @@ impl Reading {
         self.step(max_bytes, Some(permit))
     }
 
+    /// Whether the next step polls a consumer that may block, and so needs a permit. Sending the buffered
+    /// rest of an event doesn't poll.
     fn must_filter(&self) -> bool {
         self.consumer.may_block() && self.partial.as_ref().is_none_or(|partial| partial.rest.is_empty())
     }
@@ -228,8 +230,10 @@ impl Reading {
             ready = self.consumer.wait_async() => ready,
             _ = self.stops.wait_for(|stops| *stops) => return Some(Step::End(End::Stopping)),
             _ = self.ticks.tick() => {
-                self.has_sent_since_tick = !self.has_sent_since_tick;
-                let is_due = self.has_sent_since_tick && self.partial.is_none();
+                // The heartbeat that follows a silent interval counts as sent in the next one.
+                let was_silent = !self.has_sent_since_tick;
+                self.has_sent_since_tick = was_silent;
+                let is_due = was_silent && self.partial.is_none();
                 return if is_due { Some(Step::Heartbeat) } else { None };
             }
             () = expired, if limit.is_some() => {
@@ -247,11 +251,14 @@ impl Reading {
         }
     }
 
-    /// Frees all buffers.
+    /// Frees all buffers. If they held the unsent rest of an event, the consumer will repeat that event.
     fn release(&mut self) {
         let rest = self.partial.as_mut().map(|partial| std::mem::take(&mut partial.rest));
         let repeats = rest.is_some_and(|rest| !rest.is_empty());
-        self.left += u64::from(repeats);
+        if repeats {
+            // The event will be serialized and counted again.
+            self.left += 1;
+        }
         self.consumer.release_memory(repeats);
         self.outlet.release();
     }
@@ -310,9 +317,8 @@ impl Reading {
                 self.partial = Some(partial);
                 return Bytes::new();
             }
-            if filled != Some(Written { sequence: partial.sequence, offset: 0 })
-                || buffer.len() <= partial.sent_bytes
-            {
+            let is_same_event = filled == Some(Written { sequence: partial.sequence, offset: 0 });
+            if !is_same_event || buffer.len() <= partial.sent_bytes {
                 // The partly sent event can't be serialized again, because retention has removed it.
                 self.end = Some(End::Closed);
                 self.partial = Some(partial);
@@ -329,7 +335,8 @@ impl Reading {
         bytes
     }
 
-    /// Serializes the available events until the buffer has `enough` bytes. Returns the last of them.
+    /// Serializes the available events until the buffer has `enough` bytes, and returns the last of them.
+    /// Sets `end` if reading is complete or has failed.
     fn fill(&mut self, buffer: &mut BytesMut, enough: usize) -> Option<Written> {
         let is_server_sent = self.writer.frame() == Frame::ServerSent;
         let mut last = None;
@@ -380,7 +387,7 @@ impl Reading {
         last
     }
 
-    /// Finds out why the stream has ended or failed.
+    /// Returns why reading ends. `error` is `None` if the consumer has no more events, or was interrupted.
     fn explain(&self, error: Option<ConsumeError>) -> End {
         if self.deletion.has_begun() {
             let failure =

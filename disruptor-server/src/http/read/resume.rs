@@ -26,23 +26,24 @@ impl LastEvent {
         // Don't compare instance ids for the outputs of a replicated service. Each replica has its own
         // outputs pipeline with a different id, although the events are the same.
         let cluster = app.cluster.as_ref();
+        let is_replicated = |service: &str| cluster.is_some_and(|cluster| cluster.has(service));
         let service = hosted.pipeline.spec().service.as_deref();
-        let service = service.filter(|it| *it != name && cluster.is_some_and(|cluster| cluster.has(it)));
-        let instance = if service.is_none() { self.instance } else { None };
-        let is_other = if instance.is_some_and(|instance| hosted.lacks(instance, self.sequence)) {
+        let outputs_of = service.filter(|service| *service != name && is_replicated(service));
+        let instance = if outputs_of.is_none() { self.instance } else { None };
+        let is_replaced = if instance.is_some_and(|instance| hosted.lacks(instance, self.sequence)) {
             true
         } else if self.sequence < stream.committed() {
             self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time))
-        } else if let Some(leader) = Leader::find(app, service.unwrap_or(name), headers).await? {
+        } else if let Some(leader) = Leader::find(app, outputs_of.unwrap_or(name), headers).await? {
             // The event isn't committed here, but this replica may just be behind the server that the reader
             // used before.
             self.is_unknown_to(leader, app, name, caller, headers).await?
-        } else if self.sequence < stream.next_sequence() || service.is_some_and(|it| is_behind(app, it)) {
+        } else if self.sequence < stream.next_sequence() || outputs_of.is_some_and(|it| is_behind(app, it)) {
             return Err(ApiError::later(format!("event {} isn't committed here yet", self.sequence)));
         } else {
             true
         };
-        if !is_other {
+        if !is_replaced {
             return Ok(());
         }
         let detail = format!("the pipeline `{name}` was replaced: it doesn't have the event {self}");

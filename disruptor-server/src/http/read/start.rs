@@ -32,7 +32,8 @@ pub(super) struct Beginning {
 }
 
 impl Beginning {
-    /// Fails if the first event is gone, or if the reader's last event belongs to another pipeline.
+    /// Finds where a read begins. Fails if the first event is gone, or if the reader's last event belongs to
+    /// another pipeline.
     pub(super) async fn find(
         app: &Shared,
         name: &str,
@@ -74,6 +75,7 @@ impl Beginning {
     }
 }
 
+/// Returns the start that `from`, `since` and `key` select.
 async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
     let since = query.since.as_deref().map(parse_time).transpose();
     let since =
@@ -109,7 +111,9 @@ async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Star
         // was removed must then get an error.
         let first = stream.first_sequence()?;
         let since = since.filter(|since| *since > first || from.is_none());
-        Ok::<_, ApiError>(from.max(since).map_or(Start::First, Start::At))
+        // `None` is less than any sequence, so this is the later of those that are set.
+        let later = from.max(since);
+        Ok::<_, ApiError>(later.map_or(Start::First, Start::At))
     };
     blocking(search).await?
 }

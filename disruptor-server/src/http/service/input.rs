@@ -23,7 +23,8 @@ pub(super) fn check_timeout(seconds: f64) -> Result<Duration, ApiError> {
     Ok(Duration::from_secs_f64(seconds))
 }
 
-/// Call this before parsing, because parsed values need memory that the budget doesn't cover.
+/// Rejects a body above `max_bytes`. Call this before parsing, because parsed values need memory that the
+/// budget doesn't cover.
 pub(super) fn check_size(body: &[u8], max_bytes: usize) -> Result<(), ApiError> {
     if body.len() > max_bytes {
         let detail = format!("the request has {} bytes, and the service accepts {max_bytes}", body.len());

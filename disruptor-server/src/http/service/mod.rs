@@ -240,13 +240,15 @@ pub(super) async fn respond(
             run_query(app, &service, name, identity.as_ref(), &body, limits).await
         }
     };
-    let mut response = Response::new(replied.map_err(|error| failure(&service, route, error))?.text.into());
+    let replied = replied.map_err(|error| failure(&service, route, error))?;
+    let mut response = Response::new(replied.text.into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
 }
 
-/// Tries once to log a call that has passed all checks of its request, with the default timeout. `may_call` is
-/// asked last. The future returns the body of the response.
+/// Tries once to log a call whose request has passed all checks. Returns a future with the body of the
+/// response, or `None` if the call wasn't logged. `may_call` counts against the rate limit, so it runs only
+/// after the other checks. The call has the default timeout.
 pub(super) fn try_call(
     app: &App,
     name: &str,

@@ -175,6 +175,7 @@ pub(in crate::http) async fn resume_channel(
     operate(&app, &pipeline, Action::ResumeChannel(target)).await
 }
 
+/// Runs an operator's action, and responds with the service's status afterwards.
 async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, ApiError> {
     let service = service_of(&*find(app, pipeline)?)?;
     let host = Arc::clone(&service);

@@ -20,7 +20,7 @@ pub(super) async fn wait_for_reply(
     replied.unwrap_or(Err(CallError::Timeout.into()))
 }
 
-/// Returns the sequence that a linearizable query waits for.
+/// Returns the sequence that a linearizable query waits for, or -1 if it needn't wait.
 pub(super) async fn read_index(
     app: &App,
     service: &ServiceHost,
@@ -37,7 +37,8 @@ pub(super) async fn read_index(
     }
 }
 
-/// A query applies its own timeout, and its error says what it was waiting for.
+/// Runs a query. There is no timeout here, because the query applies its own, with an error that says what it
+/// was waiting for.
 pub(super) async fn run_query(
     app: &App,
     service: &ServiceHost,
@@ -48,6 +49,7 @@ pub(super) async fn run_query(
 ) -> Result<Replied, RequestError> {
     let query = || service.backend.query(name, body, identity, limits);
     let mut responding = send_patiently(app, service, limits.arrived, limits.timeout, query).await?;
+    // A query that still waits for its sequence must not delay a shutdown.
     if limits.after >= 0 {
         let mut stops = app.stops();
         tokio::select! {
@@ -89,7 +91,7 @@ pub(super) async fn send_patiently<T>(
     }
 }
 
-/// Returns false if the deadline passes first, or the server stops.
+/// Waits until the service changes. Returns false if the deadline passes first, or the server stops.
 pub(super) async fn wait_for_change(app: &App, changed: Changed, deadline: Instant) -> bool {
     let mut stops = app.stops();
     if Instant::now() >= deadline {

@@ -34,6 +34,11 @@ const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The memory of a running query, without its body.
 const QUERY_BYTES: usize = 2 << 10;
 
+enum RequestKind {
+    Call,
+    Query,
+}
+
 /// A running query.
 struct Querying<'a> {
     number: u64,
@@ -130,8 +135,8 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Tells a client of version 2 why its session is over, if that has ended the connection. Otherwise it would
-    /// have to connect again to ask, perhaps with a ticket that has expired.
+    /// Tells a client of version 2 why its session is over, if the session's end has ended the connection.
+    /// Otherwise the client would have to connect again to ask, perhaps with a ticket that has expired.
     pub(super) async fn tell_end_of_session(&mut self) {
         let Ok(calls) = &mut self.calls else { return };
         if self.inbox.extension.is_none() {
@@ -154,11 +159,12 @@ impl<'a> Exchange<'a> {
     /// Whether any request will still be answered.
     fn is_waiting(&self) -> bool {
         let has_outcomes = self.calls.as_ref().is_ok_and(|calls| calls.has_outcomes());
-        has_outcomes
-            || self.refused.is_some()
-            || self.expects_outcomes && (self.unanswered > 0 || !self.queries.is_empty())
+        let has_running_requests = self.unanswered > 0 || !self.queries.is_empty();
+        has_outcomes || self.refused.is_some() || (self.expects_outcomes && has_running_requests)
     }
 
+    /// Receives and sends until neither can go on, and then runs the checks that are due. An error ends the
+    /// connection at once, without waiting for outcomes.
     fn advance(&mut self, context: &mut Context<'_>) -> Result<(), End> {
         if self.peer.app.is_stopping() {
             self.finish(End::stopping());
@@ -197,7 +203,9 @@ impl<'a> Exchange<'a> {
             return Ok(false);
         }
         let read = self.read(context);
-        if self.admit(context)
+        // The session closes only after the calls that came before the request to leave.
+        let has_admitted_all = self.admit(context);
+        if has_admitted_all
             && std::mem::take(&mut self.is_leaving)
             && let Ok(calls) = &self.calls
         {
@@ -211,15 +219,11 @@ impl<'a> Exchange<'a> {
         Ok(self.requests != before)
     }
 
+    /// Handles the frames that have arrived, as far as there is room: it stages calls, and starts queries.
     fn read(&mut self, context: &mut Context<'_>) -> Result<(), End> {
         let peer = self.peer;
         let window = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
-        // A client can acknowledge replies that it hasn't read, so the credit alone doesn't bound the calls.
-        while (self.unanswered < window || self.silence.of_client.is_some() && !self.inbox.has_requests())
-            && self.queries.len() <= MAX_QUERIES
-            && self.refused.is_none()
-            && self.socket.may_grow(self.calls.as_ref().map_or(0, |calls| calls.staged_bytes()))
-        {
+        while self.may_read(window) {
             if self.inbox.poll_frame(peer, self.socket, context)?.is_pending() {
                 self.is_drained = !self.inbox.is_throttled();
                 break;
@@ -257,7 +261,19 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Otherwise, queries that nobody waits for could keep the server from reading calls.
+    /// Whether there is room for another frame. `window` is the number of calls that may be unanswered. The
+    /// credit alone doesn't bound them, because a client can acknowledge replies that it hasn't read.
+    #[inline]
+    fn may_read(&mut self, window: usize) -> bool {
+        // A client with a session is heard even while the window is full, but only up to its next request.
+        let awaits_sign_of_life = self.silence.of_client.is_some() && !self.inbox.has_requests();
+        (self.unanswered < window || awaits_sign_of_life)
+            && self.queries.len() <= MAX_QUERIES
+            && self.refused.is_none()
+            && self.socket.may_grow(self.calls.as_ref().map_or(0, |calls| calls.staged_bytes()))
+    }
+
+    /// Drops a running query, so that queries that nobody waits for can't keep the server from reading calls.
     fn cancel_query(&mut self, number: u64) {
         if self.queries.iter().any(|query| query.number == number) {
             let all = std::mem::take(&mut self.queries);
@@ -286,6 +302,7 @@ impl<'a> Exchange<'a> {
             match calls.admit(self.inbox.acknowledged, arrived) {
                 Ok(()) => return true,
                 Err(CallError::Busy) => {
+                    // After the first refusal, a future that is ready makes the loop try again at once.
                     self.busy = retry.or_else(|| Some(Busy { arrived, changed: Box::pin(async {}) }))
                 }
                 Err(error) => {
@@ -323,14 +340,18 @@ impl<'a> Exchange<'a> {
         let max_bytes = self.socket.outgoing_bytes();
         let counters = &self.peer.app.counters;
         let message = self.socket.outgoing();
-        let write_failure = |is_call: bool, number, failure: ApiError, into: &mut _| {
+        let write_failure = |kind: RequestKind, number, failure: ApiError, into: &mut _| {
             let problem = failure.to_line();
             let outcome = Outcome::problem(number, failure.status(), problem.as_bytes());
-            if is_call { Frame::Reply(outcome) } else { Frame::Answer(outcome) }.encode(into);
+            let frame = match kind {
+                RequestKind::Call => Frame::Reply(outcome),
+                RequestKind::Query => Frame::Answer(outcome),
+            };
+            frame.encode(into);
             counters.count_answers(failure.status(), 1);
         };
         if let Some((number, failure)) = self.refused.take() {
-            write_failure(true, number, failure, message);
+            write_failure(RequestKind::Call, number, failure, message);
         } else if let Ok(calls) = &mut self.calls
             && calls.has_outcomes()
         {
@@ -340,7 +361,7 @@ impl<'a> Exchange<'a> {
             self.unanswered -= outcomes;
             self.outcomes += outcomes as u64;
             if let Some((number, error)) = failed {
-                write_failure(true, number, self.peer.failure(error), message);
+                write_failure(RequestKind::Call, number, self.peer.failure(error), message);
             }
         } else if self.queries.is_empty() {
             return false;
@@ -351,7 +372,7 @@ impl<'a> Exchange<'a> {
                     counters.count_answers(OK, 1);
                 }
                 Poll::Ready(Some((number, Err(failure)))) => {
-                    write_failure(false, number, failure, message);
+                    write_failure(RequestKind::Query, number, failure, message);
                 }
                 Poll::Ready(None) | Poll::Pending => return false,
             }
@@ -359,13 +380,14 @@ impl<'a> Exchange<'a> {
         true
     }
 
-    /// Gives the client a sign of life, and asks one with a session for its own. A browser answers even while it
-    /// throttles a page's timers.
+    /// Sends a heartbeat if one is due. It is the server's sign of life, and a client with a session responds
+    /// with its own. A browser can respond even while it throttles a page's timers.
     fn send_heartbeat(&mut self, tick: Duration, context: &mut Context<'_>) -> Result<(), End> {
         self.since_heartbeat += tick;
-        if self.silence.for_heartbeats().is_some_and(|silence| self.since_heartbeat + tick > silence / 3)
-            && self.socket.backlog().is_none()
-        {
+        // A heartbeat is due if the next tick would come later than a third of the allowed silence.
+        let at_next_tick = self.since_heartbeat + tick;
+        let is_due = self.silence.for_heartbeats().is_some_and(|silence| at_next_tick > silence / 3);
+        if is_due && self.socket.backlog().is_none() {
             self.since_heartbeat = Duration::ZERO;
             let sequence = self.calls.as_ref().map_or(-1, |calls| calls.processed());
             Frame::Heartbeat { sequence }.encode(self.socket.outgoing());
@@ -410,11 +432,14 @@ impl<'a> Exchange<'a> {
     }
 }
 
+/// Returns the frame that tells a client why its session is over.
 pub(super) fn closed(ending: Ending) -> Frame<'static> {
     let reason = ending.reason.map_or("unknown", CloseReason::as_str);
     Frame::Closed { missed: ending.missed, reason: reason.as_bytes() }
 }
 
+/// Checks a call, and keeps it for the next batch. A retry isn't refused for its size, because the service
+/// may already have applied it.
 #[inline]
 fn stage(
     peer: &Peer,
@@ -433,6 +458,7 @@ fn stage(
     calls.stage(number, encoding, input).map_err(|error| peer.failure(error))
 }
 
+/// Checks a query and reserves its memory. Returns the future that runs it.
 fn start_query<'a>(
     peer: &'a Peer,
     name: &str,

@@ -144,17 +144,19 @@ impl Inbox {
         self.poll_allowance(peer, context).map(Ok)
     }
 
-    /// Takes the next frame, and returns it unless it acknowledges replies.
+    /// Takes the next frame. An acknowledgement of replies is applied here, and gives `None`. Fails if the
+    /// frame violates the protocol.
     #[inline]
     pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, ApiError> {
         let mut frames = Frames::at(&self.message, self.offset);
         let start = self.offset;
         let frame = frames.next().and_then(Result::ok).expect("`accept` has checked the frames");
         self.offset = frames.offset();
-        let end = self.acknowledged.saturating_add(credit as u64);
+        let credit_end = self.acknowledged.saturating_add(credit as u64);
         match frame {
+            // A call's number must ascend within the credit, and its kind must be that of the first call.
             Frame::Call { number, .. } | Frame::BinaryCall { number, .. }
-                if (self.next_call..end).contains(&number)
+                if (self.next_call..credit_end).contains(&number)
                     && *self.call_kind.get_or_insert(frame.kind()) == frame.kind() =>
             {
                 self.next_call = number + 1
@@ -172,6 +174,7 @@ impl Inbox {
         Ok(Some(frame))
     }
 
+    /// Explains why a frame isn't allowed at this point.
     #[cold]
     fn misplaced(&self, offset: usize, frame: Frame<'_>, credit: usize) -> ApiError {
         let next = self.next_call;

@@ -11,18 +11,19 @@ use super::Peer;
 use crate::http::problem::ApiError;
 use crate::util::lock;
 
-/// Fails if no majority has confirmed this leader for a quarter of `silence`. Call this at every
-/// tick, because it also starts the checks.
+/// Fails if no majority has confirmed this leader for a quarter of `silence`. Call this at every tick,
+/// because it also asks for a confirmation in the background, at most once in each tenth of `silence`.
 pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
     let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return Ok(()) };
     let mut check = lock(&peer.service.leader_check);
     let now = Instant::now();
     check.silence = Some(silence);
-    let age = check.began.map_or(Duration::MAX, |began| now - began);
-    if !check.is_running && age >= silence / 10 {
-        // A failure from before all connections were gone says nothing about now.
+    let since_last_check = check.began.map_or(Duration::MAX, |began| now - began);
+    let is_check_due = !check.is_running && since_last_check >= silence / 10;
+    if is_check_due {
+        // Checks run only while there are connections. After a long gap, an earlier failure no longer counts.
         let since = match check.unconfirmed_since {
-            Some(since) if age < 2 * silence => since,
+            Some(since) if since_last_check < 2 * silence => since,
             _ => now,
         };
         check.is_running = true;
@@ -46,7 +47,8 @@ pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Ends when [`confirm`] fails, so that a returning client doesn't spend its grace period waiting here.
+/// Completes with the error once [`confirm`] fails, so that a returning client doesn't spend its grace period
+/// waiting for this server. Never completes unless an earlier connection has called `confirm`.
 pub(super) async fn doubt(peer: &Peer) -> ApiError {
     let Some(silence) = lock(&peer.service.leader_check).silence else { return std::future::pending().await };
     loop {

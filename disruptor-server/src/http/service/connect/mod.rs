@@ -95,8 +95,8 @@ impl Peer {
         self.failure(error).into()
     }
 
-    /// Ties a client's id to its identity, so that nobody reaches another's replies or session with an id from
-    /// the log.
+    /// Replaces the id that a client has chosen with a hash of that id and its verified identity, so that
+    /// nobody reaches another's replies or session with an id from the log.
     fn identify(&self, hello: Hello) -> Hello {
         let Some(identity) = &self.identity else { return hello };
         let hash =
@@ -168,6 +168,8 @@ pub(in crate::http) async fn connect(
     Ok(upgrade::switch_protocols(&headers))
 }
 
+/// Greets the client, and exchanges frames until the connection ends. `Ok` and `Err` both say why it has
+/// ended: the result exists only for `?`.
 async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>) -> Result<End, End> {
     let mut inbox = Inbox::new(peer);
     let mut stops = peer.app.stops();
@@ -177,6 +179,7 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
         let hello = tokio::time::timeout(peer.app.settings().limits.pause.0, hello).await;
         let message = hello.map_err(|_| End::Idle)??;
         let hello = peer.identify(inbox.begin(message)?);
+        // A token that may only query keeps its connection. The inner error is the response to its calls.
         Ok::<_, End>(match may_call {
             Ok(()) => Ok(Box::pin(open(peer, hello)).await?),
             Err(forbidden) => Err(forbidden),

@@ -19,12 +19,13 @@ pub(super) struct Silence {
 }
 
 impl Silence {
+    /// Returns the limits that a client's hello asks for. Only a hello of version 2 has an extension.
     pub(super) fn asked_by(hello: Option<Extension>) -> Self {
         let asked = hello.map(|hello| Duration::from_millis(hello.silence_millis.into()));
         Self { of_client: None, of_server: asked.map(|asked| asked.max(MIN_SERVER_SILENCE)) }
     }
 
-    /// Sets and returns the silence of a client with a session.
+    /// Sets and returns for how long a client with a session may be silent.
     pub(super) fn allow_client(&mut self, grace: Duration, read_timeout: Duration) -> Duration {
         *self.of_client.insert(grace.max(MIN_CLIENT_SILENCE).min(read_timeout))
     }

@@ -129,6 +129,7 @@ impl Socket {
                     ApiError::bad_request("the message is text").help("send frames in binary messages")
                 }
                 Some(Ok(control @ (Message::Ping(_) | Message::Pong(_) | Message::Frame(_)))) => {
+                    // A control frame isn't part of a message, so its bytes don't count towards one.
                     let bytes = &mut self.stream.get_mut().message_bytes;
                     *bytes = bytes.saturating_sub(CONTROL_HEADER_BYTES + control.len());
                     continue;
@@ -169,7 +170,8 @@ impl Socket {
         bytes < self.batch_bytes()
     }
 
-    /// A client sees only whole messages, so on a slow link it would take a large one for silence.
+    /// Limits outgoing messages to a small batch. A client sees only whole messages, so on a slow link it
+    /// would mistake a large one for silence.
     pub(super) fn keep_messages_small(&mut self) {
         self.has_small_messages = true;
     }
@@ -191,6 +193,7 @@ impl Socket {
 
     /// Counts the buffers against the budget. `other_bytes` is the size of the connection's other buffers.
     pub(super) fn account(&mut self, other_bytes: usize) {
+        // The connection's other reservations cover one batch of calls and one of replies.
         let excess = (self.outgoing.capacity() + other_bytes).saturating_sub(2 * self.batch_bytes());
         let excess = excess.next_multiple_of(STEP_BYTES);
         if excess != self.excess.bytes() {
@@ -207,9 +210,9 @@ impl Socket {
     /// Whether other requests wait for the buffer that an earlier large message has left behind.
     pub(super) fn hoards_memory(&self) -> bool {
         let Metered { memory, message_bytes, .. } = self.stream.get_ref();
-        memory.bytes() > BATCH_COPIES * LARGE_BATCH_BYTES
-            && *message_bytes <= READ_BYTES
-            && self.is_in_the_way()
+        let has_large_buffer = memory.bytes() > BATCH_COPIES * LARGE_BATCH_BYTES;
+        let is_receiving_large_message = *message_bytes > READ_BYTES;
+        has_large_buffer && !is_receiving_large_message && self.is_in_the_way()
     }
 
     /// Returns a number that changes whenever the client has taken more bytes, or `None` if all are sent.
