@@ -193,28 +193,30 @@ impl Drop for Server {
 }
 
 impl Running {
+    /// Ends the requests, hands over the leaderships, and then closes the services and the pipelines.
     fn stop(self, limit: Duration) -> Result<(), Error> {
         let deadline = Instant::now() + limit;
         let Self { opener, watch, runtime, app, connections, traces, .. } = self;
         app.stop();
         drop(watch);
         app.observer.save_history();
-        let ended = runtime.block_on(async { tokio::time::timeout(limit, connections).await.is_ok() });
+        let have_requests_ended =
+            runtime.block_on(async { tokio::time::timeout(limit, connections).await.is_ok() });
         // Stop the background opening only now, because requests in flight may have been waiting for all
         // pipelines to open.
         drop(opener);
         let left = || deadline.saturating_duration_since(Instant::now());
         // Other servers take over the pipelines that this server leads.
-        let mut stages = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(left()));
+        let mut busy = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(left()));
         // Stopping writes a snapshot, so the next start needs no replay. The cluster has already detached the
         // replicated services.
         for service in app.pipelines.kinds().services.all() {
             service.backend.stop();
         }
-        stages.extend(app.pipelines.close(left()));
+        busy.extend(app.pipelines.close(left()));
         drop(traces);
         runtime.shutdown_background();
-        match (ended, &stages[..]) {
+        match (have_requests_ended, &busy[..]) {
             (true, []) => Ok(()),
             (false, []) => Err(Error::Busy("some requests haven't ended".to_owned())),
             (_, stages) => Err(Error::Busy(format!("these stages are still busy: {}", stages.join(", ")))),

@@ -73,7 +73,8 @@ fn unreadable(hosted: &Hosted, error: std::io::Error) -> Error {
     Error::Io { action: "back up", path: hosted.pipeline.directory().to_owned(), error }
 }
 
-/// Returns the bounds before the state is read, the definition, and the stream's state.
+/// Returns the records of the stream's bounds, the definition and the stream's state, and then the same
+/// bounds again.
 pub(crate) fn state(hosted: &Hosted, history: Bounds) -> Result<Records, Error> {
     let definition = hosted.pipeline.spec();
     let stream = hosted.pipeline.stream();
@@ -100,7 +101,8 @@ pub(crate) enum Hold {
     End(Sequence),
 }
 
-/// Returns the positions of the inputs, and then the bounds at which the copy ends.
+/// Returns the positions of the inputs, and then the bounds at which the copy ends. `hold` can begin a pause
+/// of a service's channels before these are read, or end it afterwards.
 pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Records, Error> {
     let pipeline = &hosted.pipeline;
     let stream = hosted.pipeline.stream();
@@ -131,8 +133,8 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
     let mut bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..history });
     if let (Some(service), Hold::End(from)) = (pipeline.service(), hold) {
         let has_lasted = service.backend.release_channels(stream, from..next);
-        bounds.channels_moved =
-            !has_lasted.map_err(|failure| unreadable(hosted, std::io::Error::other(failure)))?;
+        let has_lasted = has_lasted.map_err(|failure| unreadable(hosted, std::io::Error::other(failure)))?;
+        bounds.channels_moved = !has_lasted;
     }
     Ok(Box::new(inputs.chain([encode_bounds(&bounds)]).map(Ok)))
 }
@@ -164,7 +166,9 @@ pub(crate) fn events(stream: &Stream, history: Bounds, wanted: Wanted) -> Result
     let mut continued = None;
     if let Some((last, checksum)) = wanted.last.filter(|(last, _)| (first..next).contains(last)) {
         let mut events = open(last)?;
-        let is_same = events.read(&mut batch, 1)? && crc32c::crc32c(batch.bytes()) == checksum;
+        // A read stops once it has this many bytes, so it returns one event.
+        let min_bytes = 1;
+        let is_same = events.read(&mut batch, min_bytes)? && crc32c::crc32c(batch.bytes()) == checksum;
         if is_same {
             continued = Some((last + 1, events));
         }

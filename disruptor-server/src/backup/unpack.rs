@@ -73,7 +73,7 @@ impl Unpacker {
         &self.directory
     }
 
-    /// Adds the next record.
+    /// Adds the next record. The first record must be the bounds, and the second the definition.
     pub(crate) fn add(&mut self, bytes: &[u8]) -> Result<(), Refusal> {
         let record = Record::decode(bytes).map_err(invalid)?;
         let Some(Bounds { first, next, .. }) = self.bounds else {
@@ -83,7 +83,7 @@ impl Unpacker {
         let Some(definition) = &self.definition else { return self.set_definition(record) };
         let stream = match &mut self.stream {
             Some(stream) => stream,
-            none => none.insert(Restore::new(&self.directory.join(STREAM), first).map_err(failed)?),
+            unopened => unopened.insert(Restore::new(&self.directory.join(STREAM), first).map_err(failed)?),
         };
         let Record { kind, name, sequence, data, .. } = record;
         let consumer = name.to_owned();

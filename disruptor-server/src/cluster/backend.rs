@@ -33,12 +33,13 @@ const OWN_NAME_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) type Peers = BTreeMap<String, String>;
 
 /// Returns the peers of a server on Raft: the configured ones, or else those that it has migrated with.
+/// Returns `None` if the server is on NATS.
 pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Option<Peers>> {
     if options.peers.is_some() {
         return Ok(options.peers.clone());
     }
     let directory = data.join(DIRECTORY);
-    let unknown = |cause: &dyn std::fmt::Display| {
+    let peers_unknown = |cause: &dyn std::fmt::Display| {
         io::Error::other(format!(
             "this server runs on Raft, but {cause}; start it with `--node` and `--peers`"
         ))
@@ -46,12 +47,13 @@ pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Op
     match files::read_sealed(&directory.join(PEERS_FILE)) {
         Ok(text) => serde_json::from_slice(&text)
             .map(Some)
-            .map_err(|error| unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged: {error}"))),
+            .map_err(|error| peers_unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged: {error}"))),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            Err(unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged")))
+            Err(peers_unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged")))
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Err(_) if directory.join("list").exists() => Err(unknown(&"it has no peers")),
+        // Only a server that has run on Raft has a replica of the list.
+        Err(_) if directory.join("list").exists() => Err(peers_unknown(&"it has no peers")),
         Err(_) => Ok(None),
     }
 }
@@ -158,11 +160,13 @@ impl Cluster {
         results.into_iter().collect()
     }
 
-    /// Returns false if the cluster knows no such server. One that was replaced has no vote, but is still
-    /// down.
+    /// Removes a lost server from the voters and from gossip. Returns false if the cluster knows no such
+    /// server.
     pub(crate) fn remove_server(&self, node: &str) -> Result<bool, Refusal> {
         let is_down = self.membership.members().named(node).is_some_and(|member| !member.is_active());
-        let is_known = self.backend().remove_voter(node)? || is_down;
+        let had_vote = self.backend().remove_voter(node)?;
+        // A server that was replaced has no vote, but gossip still shows it as down.
+        let is_known = had_vote || is_down;
         if is_known {
             self.membership.dismiss(node);
         }
@@ -215,9 +219,10 @@ impl Cluster {
     /// local on purpose.
     pub(crate) async fn read_index(&self, name: &str) -> Result<Sequence, Error> {
         if let Some(id) = self.id_of(name) {
-            return Ok(self.backend().read_index(name, id).await? - 1);
+            let committed = self.backend().read_index(name, id).await?;
+            return Ok(committed - 1);
         }
-        // A restored log is older than the one that the other servers run.
+        // A local log that has yet to be replicated, as after a restore, may be older than the cluster's.
         let is_wanted = lock(&self.state).wanted.iter().any(|wanted| wanted.name == name);
         if is_wanted || !self.has_reconciled() {
             let reason =

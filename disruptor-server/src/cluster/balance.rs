@@ -68,6 +68,8 @@ impl Steadiness {
         self.offered.is_some_and(|time| time.elapsed() < ROUND_INTERVAL)
     }
 
+    /// Records the latest status, and returns whether this server is willing to hand over, if it leads, or
+    /// else to take over.
     fn is_movable(&mut self, status: &Status, now: Instant) -> bool {
         let is_current = status.next >= self.goal;
         self.goal = status.next.saturating_add_unsigned(status.lag);
@@ -77,10 +79,13 @@ impl Steadiness {
             self.calm = Some(Calm { epoch: status.epoch, since: now });
         }
         let may_ask = self.asked.as_ref().is_none_or(|asked| now >= asked.time + asked.delay);
-        self.calm.is_some_and(|calm| now >= calm.since + MIN_STABLE_TIME)
-            && (status.role == Role::Leader || is_current && may_ask)
+        let is_stable = self.calm.is_some_and(|calm| now >= calm.since + MIN_STABLE_TIME);
+        let may_take_over = is_current && may_ask;
+        is_stable && (status.role == Role::Leader || may_take_over)
     }
 
+    /// Records a request for the leadership, and lengthens the delay before the next one. The backoff starts
+    /// over after a long time without a request.
     fn note_request(&mut self, now: Instant) {
         let mut backoff = match self.asked.take() {
             Some(recent) if now < recent.time + 2 * MAX_BACKOFF => recent.backoff,
@@ -103,6 +108,8 @@ impl Balancer {
         Self { servers: Vec::new(), next_round: Instant::now() + MIN_STABLE_TIME }
     }
 
+    /// Gossips this server's roles. If a round is due, also asks for the leaderships that the plan assigns to
+    /// this server.
     pub(super) fn turn(&mut self, cluster: &Cluster) {
         cluster.register();
         let members = cluster.membership.members();
@@ -153,8 +160,9 @@ impl Cluster {
             let status = replication.status();
             // Once another server leads the pipeline, forget that an operator promoted this server, unless
             // that promotion is still in progress.
-            if status.leader.as_deref().is_some_and(|leader| leader != self.node()) {
-                record.is_promoted &= steadiness.promotions > 0;
+            let has_other_leader = status.leader.as_deref().is_some_and(|leader| leader != self.node());
+            if has_other_leader && steadiness.promotions == 0 {
+                record.is_promoted = false;
             }
             let is_movable = steadiness.is_movable(&status, now)
                 && !record.is_promoted
@@ -184,20 +192,23 @@ struct Seat<'a> {
     takers: Vec<&'a str>,
 }
 
+/// Returns each pipeline that has a leader according to gossip, with the standbys that could take it over.
 fn seats(members: &Members) -> Vec<Seat<'_>> {
     let mut seats = Vec::new();
     for leader in members.iter() {
         for led in leader.pipelines().filter(|it| it.role == membership::Role::Leader) {
+            // A former leader may still claim the role.
             if members.leader(&led.name).is_none_or(|it| it.name != leader.name) {
                 continue;
             }
-            let takes = |it: &membership::Pipeline| {
-                led.is_movable && it.is_movable && it.epoch == led.epoch && it.role != led.role
+            let can_take_over = |replica: &membership::Pipeline| {
+                let is_standby = replica.epoch == led.epoch && replica.role != led.role;
+                led.is_movable && replica.is_movable && is_standby
             };
             let takers = members
                 .iter()
                 .filter(|member| {
-                    member.state == State::Alive && member.pipeline(&led.name).is_some_and(takes)
+                    member.state == State::Alive && member.pipeline(&led.name).is_some_and(can_take_over)
                 })
                 .map(|member| member.name.as_str());
             seats.push(Seat {

@@ -49,7 +49,9 @@ impl<'a> Comparison<'a> {
         self.cluster.settled_epoch(self.pipeline)
     }
 
-    /// `epoch` is the [epoch](Self::epoch) from before the events were read.
+    /// Compares the checksum of some of this replica's events with those of the other voters. If the first
+    /// voter that responds agrees, no other is asked. Otherwise all are, so that the verdict names both
+    /// sides. `epoch` is the [epoch](Self::epoch) from before the events were read.
     pub(crate) fn compare(&mut self, own: &Scrubbed, epoch: Option<u64>) -> Verdict {
         let Self { cluster, pipeline, .. } = *self;
         let Some(id) = cluster.id_of(pipeline) else { return Verdict::Same };
@@ -62,6 +64,7 @@ impl<'a> Comparison<'a> {
         }
         let mut others = cluster.details(pipeline).map(|it| it.voters).unwrap_or_default();
         others.retain(|voter| voter != cluster.node());
+        // Begin with the next voter by name, and wrap around.
         others.sort_by_key(|voter| (voter.as_str() < cluster.node(), voter.clone()));
         let request = Request { pipeline, id, epoch, events: own.events.clone() };
         let mut equal = vec![cluster.node().to_owned()];
@@ -86,6 +89,7 @@ impl<'a> Comparison<'a> {
         ))
     }
 
+    /// Returns a server's checksum, if it gives one. A server that doesn't respond isn't asked again.
     fn ask(&mut self, node: &str, request: &Request<'_>) -> Option<u32> {
         if self.silent.contains(node) || self.cluster.backend().has_lost(node) {
             return None;
@@ -100,6 +104,7 @@ impl<'a> Comparison<'a> {
 }
 
 impl Cluster {
+    /// Returns the epoch of the pipeline's leader, if that leader accepts events.
     fn settled_epoch(&self, pipeline: &str) -> Option<u64> {
         let status = self.status(pipeline)?;
         if self.is_available(pipeline) { Some(status.epoch) } else { None }
@@ -111,6 +116,7 @@ impl Cluster {
         wire::message(wire::CHECKSUM, &checksum)
     }
 
+    /// Returns the checksum of the requested events, if this replica has them and follows the same leader.
     fn checksum(&self, Request { pipeline, id, epoch, events }: &Request<'_>) -> Option<u32> {
         let is_comparable =
             || self.id_of(pipeline) == Some(*id) && self.settled_epoch(pipeline) == Some(*epoch);

@@ -69,6 +69,8 @@ impl Record {
         serde_json::from_slice(&files::read_sealed(&directory.join(RECORD)).ok()?).ok()
     }
 
+    /// Returns the record of the replica in this directory, or `None` if the directory has no replica with a
+    /// known id.
     fn read(directory: &Path) -> Option<Self> {
         let stored = Self::stored(directory);
         // Earlier releases don't write the record, so it may be missing or stale. In that case, rebuild it
@@ -97,10 +99,10 @@ impl Record {
 /// Whether a replica has never seen a leader, and so certainly has no events. The stored position can't prove
 /// this, because it is written only periodically.
 fn was_never_led(directory: &Path) -> bool {
-    let place = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
+    let position = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
     // Only replicas on NATS record their leader.
     !directory.join(STREAM).join(RAFT_DIRECTORY).exists()
-        && serde_json::from_slice::<serde_json::Value>(&place).is_ok_and(|place| place["leader"].is_null())
+        && serde_json::from_slice::<serde_json::Value>(&position).is_ok_and(|json| json["leader"].is_null())
 }
 
 /// Removes the files that mark a directory as a replica. The events are kept.
@@ -149,10 +151,13 @@ impl Tombstones {
     /// deletion, so a failed write is simply retried by a later call.
     pub(super) fn add(&mut self, more: impl IntoIterator<Item = (String, u64)>) {
         self.all.extend(more);
-        let write =
-            || files::replace_with_mode(&self.path, &files::seal(&serde_json::to_vec(&self.all)?), 0o600);
-        if self.saved < self.all.len() && write().is_ok() {
+        let has_unsaved = self.saved < self.all.len();
+        if has_unsaved && self.write().is_ok() {
             self.saved = self.all.len();
         }
+    }
+
+    fn write(&self) -> io::Result<()> {
+        files::replace_with_mode(&self.path, &files::seal(&serde_json::to_vec(&self.all)?), 0o600)
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Err
 fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
     match request {
         [wire::BACKFILL, rest @ ..] => cluster.share_outputs(rest),
-        [wire::HAS_PIPELINE, name @ ..] => cluster.tell_peer(name),
+        [wire::HAS_PIPELINE, name @ ..] => cluster.share_has_pipeline(name),
         [wire::CHECKSUM, rest @ ..] => cluster.share_checksum(rest),
         [wire::OUTPUTS_GAP, rest @ ..] => cluster.share_stored_outputs(rest),
         [wire::ANNOUNCE, name @ ..] => cluster.act_on_change(name),
@@ -29,7 +29,10 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
 
 fn respond_while_stopping(request: &[u8]) -> Vec<u8> {
     match request {
-        [wire::RELAY, ..] => wire::encode(&relay::Response::Err(("it stops".to_owned(), false))),
+        [wire::RELAY, ..] => {
+            let is_lasting = false;
+            wire::encode(&relay::Response::Err(("it stops".to_owned(), is_lasting)))
+        }
         // The other server can't decode this, and so asks again later.
         [wire::BACKFILL, ..] => vec![wire::BACKFILL],
         _ => Vec::new(),

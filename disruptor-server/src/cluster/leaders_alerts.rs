@@ -19,10 +19,13 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) type OwnAlerts = Box<dyn Fn(&AlertOverrides) -> Option<Vec<Alert>> + Send + Sync>;
 
 impl Cluster {
+    /// Sets the source of the alerts that other servers can ask for.
     pub(crate) fn share_alerts_of(&self, own_alerts: OwnAlerts) {
         assert!(self.own_alerts.set(own_alerts).is_ok(), "a server starts once");
     }
 
+    /// Responds to another server's request, which is given without its first byte. The response is empty
+    /// while this server has no observer.
     pub(super) fn share_alerts(&self, request: &[u8]) -> Vec<u8> {
         let overrides = serde_json::from_slice(request).unwrap_or_default();
         let Some(alerts) = self.own_alerts.get().and_then(|own| own(&overrides)) else { return Vec::new() };

@@ -140,7 +140,8 @@ impl Replica {
 }
 
 impl Cluster {
-    /// Returns the time between two looks at all replicas.
+    /// Returns the pause between two rounds while all replicas match the list. A round visits every replica,
+    /// so the pause grows with their number.
     fn settled_rest(&self) -> Duration {
         (SETTLED_REST * lock(&self.replicas).len() as u32).clamp(INTERVAL, CHECK_INTERVAL)
     }
@@ -168,8 +169,9 @@ impl Cluster {
     /// Whether the cluster may have this pipeline, although this server has no replica of it yet.
     pub(crate) fn may_have(&self, name: &str) -> bool {
         let state = lock(&self.state);
-        state.unsettled.as_ref().is_none_or(|names| names.contains(name))
-            || state.wanted.iter().any(|wanted| wanted.name == name)
+        // Until the list has been read, it may have any name.
+        let is_unsettled = state.unsettled.as_ref().is_none_or(|names| names.contains(name));
+        is_unsettled || state.wanted.iter().any(|wanted| wanted.name == name)
     }
 
     pub(crate) fn has_reconciled(&self) -> bool {
@@ -210,8 +212,8 @@ impl Cluster {
         self.status(name).is_some_and(|status| status.role == Role::Leader)
     }
 
-    /// Returns the pipeline's leader, if that is another server. This server is named for a moment while it
-    /// reopens its replica.
+    /// Returns the pipeline's leader, if that is another server. The status may still name this server as
+    /// the leader while it reopens its replica.
     fn other_leader(&self, name: &str) -> Option<String> {
         self.status(name)?.leader.filter(|leader| leader != self.node())
     }

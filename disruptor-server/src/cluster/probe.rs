@@ -37,6 +37,7 @@ impl DiskProbe {
         }
     }
 
+    /// Runs a probe, and records meanwhile when it began.
     fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
         *lock(&self.0) = Some(Instant::now());
         let result = call();
@@ -44,15 +45,17 @@ impl DiskProbe {
         result
     }
 
+    /// Returns a problem if a probe is running, and is overdue.
     pub(super) fn problem(&self, now: Instant) -> Option<String> {
-        let waited = now.saturating_duration_since((*lock(&self.0))?);
-        if waited < MAX_SYNC_TIME {
+        let began = (*lock(&self.0))?;
+        if now.saturating_duration_since(began) < MAX_SYNC_TIME {
             return None;
         }
         Some("the disk of the data directory doesn't respond".to_owned())
     }
 }
 
+/// Writes and syncs one byte. `file` keeps the probe's file open between the calls.
 fn sync(path: &Path, file: &mut Option<File>) -> io::Result<()> {
     let file = match file {
         Some(file) => file,

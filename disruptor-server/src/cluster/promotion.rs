@@ -62,6 +62,7 @@ impl Cluster {
             let status = self.with_replication(name, |replication| {
                 let is_resolving = replication.is_resolving();
                 let mut status = replication.status();
+                // This server may lead already, but that counts only once its history is authoritative.
                 if is_resolving {
                     status.role = Role::Standby;
                 }

@@ -22,10 +22,12 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) type Response = Result<Sequence, (String, bool)>;
 
 impl Cluster {
+    /// Publishes the events in another server's request, which includes its first byte.
     pub(super) fn publish_relayed(&self, request: &[u8]) -> Response {
+        let temporary = |reason: String| (reason, false);
         let unknown = "the leader can't read the request; run the same version on both servers";
-        let (name, events) = decode(request).ok_or_else(|| (unknown.to_owned(), false))?;
-        let mut inlet = self.pipelines.kinds().inlet(name).map_err(|reason| (reason, false))?;
+        let (name, events) = decode(request).ok_or_else(|| temporary(unknown.to_owned()))?;
+        let mut inlet = self.pipelines.kinds().inlet(name).map_err(temporary)?;
         let published = inlet.publish(events.iter().map(Delivery::message));
         published.map_err(|error| (error.to_string(), error.is_lasting()))
     }

@@ -32,7 +32,7 @@ impl Cluster {
         !self.has(name) && is_local(&self.pipelines.directory().join(name))
     }
 
-    /// Returns what this server knows about a replica now.
+    /// Returns the record of this server's replica, after noting in it whether the stream has events.
     pub(super) fn record(&self, name: &str) -> Option<Record> {
         let hosted = self.pipelines.get(name);
         let mut replicas = lock(&self.replicas);
@@ -84,7 +84,9 @@ impl Cluster {
         if is_running {
             return Ok(());
         }
+        // An earlier replication thread may still use the directory.
         self.halt(name, Duration::ZERO)?;
+        // The new thread owns `alive`, so the weak reference tells when that thread has exited.
         let alive = Arc::new(());
         let thread = Arc::downgrade(&alive);
         match self.start_replication(name, &listing, alive) {
@@ -152,6 +154,7 @@ impl Cluster {
         self.end_replication(name, limit, Replication::stop)
     }
 
+    /// Like [`halt`](Self::halt), but `end` chooses how the replication stops.
     fn end_replication(
         &self,
         name: &str,
@@ -165,7 +168,8 @@ impl Cluster {
             // The replication only has to stop. It doesn't matter here whether the handover succeeded.
             end(replication, limit);
         }
-        while thread.strong_count() > 0 {
+        let is_thread_running = || thread.strong_count() > 0;
+        while is_thread_running() {
             if Instant::now() >= deadline {
                 return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
             }

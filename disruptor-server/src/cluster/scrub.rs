@@ -14,6 +14,7 @@ impl Cluster {
         if Record::stored(&self.pipelines.directory().join(pipeline)).is_none()
             && let Some(replica) = lock(&self.replicas).get_mut(pipeline)
         {
+            // The next round writes every record that isn't known to be saved.
             replica.saved = None;
         }
     }

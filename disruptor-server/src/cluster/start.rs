@@ -83,6 +83,7 @@ impl Cluster {
     /// Starts the replicas on this server's disk, without waiting for the list. The caller holds the change
     /// lock.
     fn open_replicas(&self, records: BTreeMap<String, Record>) -> Result<(), Error> {
+        // `find_replicas` has recorded each replica as lacking a cluster, which is no longer the reason.
         for name in self.pipelines.failures().into_keys() {
             if is_replica(&self.pipelines.directory().join(&name)) {
                 self.pipelines.fail(&name, vec![unopened(records.contains_key(&name))]);
@@ -100,6 +101,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Starts the threads that gossip, probe the disk, look after each service, and reconcile with the list.
     /// With `is_alone`, this server declares its pipelines without waiting for its seeds.
     fn start_threads(self: &Arc<Self>, is_alone: bool) -> Result<(), Error> {
         let mut balancer = Balancer::new();

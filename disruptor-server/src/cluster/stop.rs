@@ -46,6 +46,7 @@ impl Cluster {
         Ok(busy)
     }
 
+    /// Makes the status, and the requests for replicas that are closed, say that this server has left.
     fn show_as_left(&self) {
         for name in self.replica_names() {
             if self.pipelines.get(&name).is_none() {

@@ -98,6 +98,7 @@ impl Cluster {
         self.find_strangers();
     }
 
+    /// Stores what the backend finds wrong. NATS is asked only now and then, after a successful round.
     fn check_backend(&self, is_reconciled: bool) {
         if self.is_raft() {
             // A peer that is refused may be why the list can't be read.
@@ -116,8 +117,8 @@ impl Cluster {
         }
     }
 
-    /// Notes the voters that aren't members. Without secrets, only this reveals that two clusters share a
-    /// name. A server without seeds may not use gossip at all.
+    /// On NATS, notes the voters that gossip doesn't know. Without secrets, only this reveals that two
+    /// clusters share a name.
     fn find_strangers(&self) {
         if self.is_raft() {
             lock(&self.state).findings.strangers.clear();
@@ -126,12 +127,14 @@ impl Cluster {
         let details = |it: &Replica| Some(it.replication.as_ref()?.details().voters);
         let mut voters: BTreeSet<_> = lock(&self.replicas).values().filter_map(details).flatten().collect();
         let members = self.membership.members();
-        voters.retain(|voter| {
-            !self.settings.seeds.is_empty() && members.iter().all(|member| member.name != *voter)
-        });
+        // A server without seeds may not use gossip at all.
+        let has_seeds = !self.settings.seeds.is_empty();
+        voters.retain(|voter| has_seeds && members.iter().all(|member| member.name != *voter));
         let strangers = &mut lock(&self.state).findings.strangers;
-        strangers.retain(|name, _| voters.remove(name));
-        strangers.extend(voters.into_iter().map(|name| (name, Instant::now())));
+        strangers.retain(|name, _| voters.contains(name));
+        for voter in voters {
+            strangers.entry(voter).or_insert_with(Instant::now);
+        }
     }
 
     /// Returns why no pipeline on this server can store events, if the disk is the cause.

@@ -13,14 +13,15 @@ pub(super) fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &
     // Take the old stage names from the flow as well, because custom stages appear only there.
     let graph = old.flow.as_deref().and_then(|flow| disruptor_topology::parse(flow).ok()).unwrap_or_default();
     let in_flow = graph.stages().map(|stage| graph.name(stage));
-    let had: BTreeSet<&str> = in_flow.chain(old.stages.keys().map(String::as_str)).collect();
+    let old_stages: BTreeSet<&str> = in_flow.chain(old.stages.keys().map(String::as_str)).collect();
+    // The built-in stages keep their consumers, but a local pipeline may define its own stage `replicate`.
     let is_stage = |name: &str| name != JOURNAL && (name != REPLICATE || old.stages.contains_key(name));
     let pipeline = &new.name;
     for consumer in stream.consumers() {
         let name = consumer.name.as_str();
         let lag = consumer.lag;
         let position = consumer.position;
-        if !had.contains(name) || !is_stage(name) {
+        if !old_stages.contains(name) || !is_stage(name) {
             continue;
         }
         let backlog = format!("its backlog of {lag} events from sequence {position} on");

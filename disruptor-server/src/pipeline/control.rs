@@ -45,7 +45,7 @@ impl Pipeline {
 
     /// Starts the stages whose start has failed, as on a full disk. A stage that runs retries by itself.
     pub(crate) fn retry_failed_starts(&self) {
-        if !self.stages.await_retry() {
+        if !self.stages.any_awaits_retry() {
             return;
         }
         // An operator's command may hold the lock for long, and the next round comes soon.
@@ -84,8 +84,8 @@ impl Pipeline {
         saved.map(|()| busy)
     }
 
-    /// If the stages don't run on this server, as on a standby, the stored note says whether an operator has
-    /// stopped them.
+    /// Whether the stages are stopped. If they don't run on this server, as on a standby, the stored note
+    /// decides.
     pub(super) fn is_stopped(&self) -> bool {
         match self.stages.is_stopped() {
             Some(is_stopped) if self.runs_stages() => is_stopped,
@@ -93,12 +93,13 @@ impl Pipeline {
         }
     }
 
+    /// Whether the note says that an operator has stopped the stages. An unreadable note counts as a stop.
     fn is_stop_saved(&self) -> bool {
         self.read_stop_note().unwrap_or(true)
     }
 
-    /// Returns whether an operator has stopped the stages. A damaged note counts as a stop. This raises an alert,
-    /// and starting the stages overwrites the note.
+    /// Returns whether an operator has stopped the stages. A damaged note counts as a stop. The stop raises
+    /// an alert, and starting the stages overwrites the note.
     fn read_stop_note(&self) -> Result<bool, Error> {
         match self.stream.note(STAGES_NOTE) {
             Ok(note) => Ok(note.as_deref() == Some(STOPPED)),

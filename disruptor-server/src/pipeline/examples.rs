@@ -101,6 +101,7 @@ fn wait_for_stages(pipeline: &Pipeline) -> Result<(), Problem> {
     Ok(())
 }
 
+/// Finds the stages that pass on other events than the example expects.
 fn compare_passes(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Problem> {
     let mut differences = Vec::new();
     for (stage, expected) in &example.passes {
@@ -121,6 +122,7 @@ fn compare_passes(pipeline: &Pipeline, example: &Example) -> Result<Vec<Differen
     Ok(differences)
 }
 
+/// Finds the stages whose reasons for rejecting events don't contain the texts that the example expects.
 fn compare_refusals(
     pipeline: &Pipeline,
     example: &Example,

@@ -119,7 +119,7 @@ fn flow_text(definition: &Definition) -> Result<String, Problem> {
 }
 
 /// Returns the offset of the first mention of a stage in the flow.
-fn place_of(text: &str, name: &str) -> usize {
+fn offset_of(text: &str, name: &str) -> usize {
     let chains = parse_chains(text).unwrap_or_default();
     let names = chains.iter().flat_map(|chain| chain.names());
     names.filter(|known| known.value == name).map(|known| known.range.start).next().unwrap_or(0)
@@ -128,8 +128,9 @@ fn place_of(text: &str, name: &str) -> usize {
 /// Finds names in the flow that match no stage, and stages that are missing from the flow.
 fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Registry) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut meant = Vec::new();
-    let in_flow = |name, message| Problem::new(message).at("/flow").offset(place_of(text, name));
+    // A stage that is suggested for a misspelt name isn't also reported as missing from the flow.
+    let mut suggested = Vec::new();
+    let in_flow = |name, message| Problem::new(message).at("/flow").offset(offset_of(text, name));
     for stage in graph.stages() {
         let name = graph.name(stage);
         if !name.is_ascii() || name.contains('#') {
@@ -148,7 +149,7 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
             let known = definition.stages.keys().map(String::as_str).chain(custom.names()).chain([JOURNAL]);
             let help = match closest(name, known) {
                 Some(closest) => {
-                    meant.push(closest);
+                    suggested.push(closest);
                     format!("write `{closest}`")
                 }
                 None => {
@@ -163,7 +164,7 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
         if name == JOURNAL || name == REPLICATE && definition.is_replicated() {
             let text = format!("`{name}` is built in, and can't be defined");
             problems.push(Problem::new(text).at(place).help("remove it, or give the stage another name"));
-        } else if graph.stage_named(name).is_none() && !meant.contains(&name.as_str()) {
+        } else if graph.stage_named(name).is_none() && !suggested.contains(&name.as_str()) {
             let help = format!("add it to the flow, as in `… -> {name} >`");
             problems.push(Problem::new(format!("the stage `{name}` isn't in the flow")).at(place).help(help));
         }
@@ -205,32 +206,34 @@ fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph 
     if let Some(journal) = graph.stage_named(JOURNAL) {
         let before = graph.edges().find(|(_, _, to)| *to == journal);
         if let Some((_, before, _)) = before {
-            let text_of = format!("`{JOURNAL}` comes after `{}`", graph.name(before));
+            let message = format!("`{JOURNAL}` comes after `{}`", graph.name(before));
             let help = format!("put `{JOURNAL}` first: every event is on the disk before a stage gets it");
-            problems.push(Problem::new(text_of).at("/flow").offset(place_of(text, JOURNAL)).help(help));
+            problems.push(Problem::new(message).at("/flow").offset(offset_of(text, JOURNAL)).help(help));
             return graph;
         }
     }
-    let mut with = Graph::new();
-    let journal = with.add_stage(JOURNAL);
-    with.place(journal);
+    let mut rebuilt = Graph::new();
+    let journal = rebuilt.add_stage(JOURNAL);
+    rebuilt.place(journal);
+    // Maps the index of each stage in `graph` to its id in `rebuilt`.
     let mut ids = Vec::new();
     for stage in graph.stages() {
         let name = graph.name(stage);
-        ids.push(if name == JOURNAL { journal } else { with.add_stage(name) });
+        ids.push(if name == JOURNAL { journal } else { rebuilt.add_stage(name) });
     }
     for (_, from, to) in graph.edges() {
-        with.add_edge(ids[from.index()], ids[to.index()]);
+        rebuilt.add_edge(ids[from.index()], ids[to.index()]);
     }
     for stage in graph.stages() {
         let is_first = !graph.edges().any(|(_, _, to)| to == stage);
         if is_first && ids[stage.index()] != journal {
-            with.add_edge(journal, ids[stage.index()]);
+            rebuilt.add_edge(journal, ids[stage.index()]);
         }
     }
-    with
+    rebuilt
 }
 
+/// Turns a finding about the graph into a problem that points into the flow's text.
 fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
     let owner = |id| graph.stages().find(|stage| graph.accesses(*stage).any(|(access, _)| access == id));
     let stage_of = |concern: &Concern| match concern {
@@ -239,9 +242,9 @@ fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
         Concern::Access(id) => owner(*id),
         Concern::Text(_) => None,
     };
-    let place = finding.concerns.first().map_or(0, |concern| match concern {
+    let offset = finding.concerns.first().map_or(0, |concern| match concern {
         Concern::Text(range) => range.start,
-        other => stage_of(other).map_or(0, |stage| place_of(text, graph.name(stage))),
+        other => stage_of(other).map_or(0, |stage| offset_of(text, graph.name(stage))),
     });
     let names: Vec<_> = finding.concerns.iter().filter_map(stage_of).map(|stage| graph.name(stage)).collect();
     let help = match (finding.code, &names[..]) {
@@ -252,5 +255,5 @@ fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
         }
         _ => finding.help.clone(),
     };
-    Problem::new(finding.text.clone()).at("/flow").offset(place).help(help)
+    Problem::new(finding.text.clone()).at("/flow").offset(offset).help(help)
 }

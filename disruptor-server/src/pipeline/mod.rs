@@ -159,7 +159,8 @@ impl Pipeline {
         Self::assemble(directory, definition, plan, read_definition(directory).ok(), kinds, stream)
     }
 
-    /// `before` is the definition that is currently stored in the directory.
+    /// Stores the definition, and builds the pipeline around an open stream without starting it. `before` is
+    /// the definition that is currently stored in the directory.
     fn assemble(
         directory: &Path,
         definition: api::Definition,
@@ -222,7 +223,9 @@ impl Pipeline {
         definition: &api::Definition,
         kinds: &StageKinds,
     ) -> Result<Options, Vec<api::Problem>> {
-        Plan::new(definition, kinds)?.stream_options(definition, kinds, true)
+        // The cluster has accepted the size, so a server with less memory shrinks its queue.
+        let has_this_size = true;
+        Plan::new(definition, kinds)?.stream_options(definition, kinds, has_this_size)
     }
 
     /// Whether this directory contains a pipeline that [`new`](Self::new) created.
@@ -267,7 +270,8 @@ impl Pipeline {
         self.link.as_ref()?.service()
     }
 
-    /// Returns how readers get the events as their contract says, if these are the outputs of a service.
+    /// Returns the function that writes an event as the JSON of the service's contract, if the events are
+    /// the outputs of a service that has one.
     pub(crate) fn output_as_json(&self) -> Option<disruptor_service::__private::WriteJson> {
         self.link.as_ref()?.output_as_json()
     }
@@ -287,7 +291,7 @@ impl Pipeline {
         let reader = match after {
             None | Some(JOURNAL) => Reader::new(self.stream.consumer(start), View::default()),
             Some(stage) => {
-                Reader::new(self.stream.consumer_after(stage, start)?, self.plan.view(stage, true))
+                Reader::new(self.stream.consumer_after(stage, start)?, self.plan.view_after(stage))
             }
         };
         Ok(reader.without_service_entries(services::is_log(&self.definition)))
@@ -296,7 +300,7 @@ impl Pipeline {
     /// Returns the filters and maps up to and including a stage.
     pub(crate) fn view_after(&self, stage: Option<&str>) -> View {
         let stage = stage.filter(|stage| self.plan.flow.names().any(|name| name == *stage));
-        stage.map_or_else(View::default, |stage| self.plan.view(stage, true))
+        stage.map_or_else(View::default, |stage| self.plan.view_after(stage))
     }
 
     /// Waits until a stage has handled an event, and returns the outcome. Apply your own timeout: a stage may
@@ -309,7 +313,7 @@ impl Pipeline {
             return receipt.clone().await.map(|_| Outcome::Handled);
         }
         let outcome = receipt.outcome_async(stage).await?;
-        let mut view = self.plan.view(stage, true);
+        let mut view = self.plan.view_after(stage);
         if outcome != Outcome::Handled || view.is_empty() {
             return Ok(outcome);
         }

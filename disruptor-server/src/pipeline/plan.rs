@@ -46,7 +46,8 @@ impl Plan {
         }
     }
 
-    /// `has_this_size` is true if the pipeline already exists with the queue size in this definition.
+    /// Returns the options of the pipeline's stream. `has_this_size` says that the pipeline already exists
+    /// with this queue size. If the queue exceeds the memory budget, it is then shrunk instead of refused.
     pub(super) fn stream_options(
         &self,
         definition: &Definition,
@@ -71,11 +72,17 @@ impl Plan {
             .map_err(|problem| vec![problem])
     }
 
-    /// Returns the filters and maps upstream of a stage. With `with_itself`, the stage is included if it is a
-    /// filter or a map.
-    pub(super) fn view(&self, stage: &str, with_itself: bool) -> View {
-        let itself = if with_itself { Some(stage) } else { None };
-        let names = self.flow.before(stage).chain(itself);
+    /// Returns the filters and maps upstream of a stage.
+    pub(super) fn view_before(&self, stage: &str) -> View {
+        self.view_of(self.flow.before(stage))
+    }
+
+    /// Like [`view_before`](Self::view_before), but includes the stage itself if it is a filter or a map.
+    pub(super) fn view_after(&self, stage: &str) -> View {
+        self.view_of(self.flow.before(stage).chain(Some(stage)))
+    }
+
+    fn view_of<'a>(&self, names: impl Iterator<Item = &'a str>) -> View {
         View::new(names.filter_map(|name| self.pure.get(name).cloned()).collect())
     }
 }

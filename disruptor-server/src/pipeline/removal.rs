@@ -55,6 +55,7 @@ pub(crate) fn remove_leftovers(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes a renamed directory. If that fails, a thread keeps trying for a while.
 fn remove_files(directory: PathBuf) {
     if if_there(fs::remove_dir_all(&directory)).is_ok() {
         return;

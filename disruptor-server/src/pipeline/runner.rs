@@ -49,6 +49,7 @@ impl Runner {
         Arc::new(Self { name: name.to_owned(), progress, policy, state }).ensure_thread()
     }
 
+    /// Makes the job run once more, on its current thread or on a new one.
     fn ensure_thread(self: Arc<Self>) -> io::Result<()> {
         let mut state = lock(&self.state);
         state.is_woken = true;
@@ -70,6 +71,7 @@ impl Runner {
         Ok(())
     }
 
+    /// Runs the job for as long as wake-ups keep arriving, and then lets the thread end.
     fn run(self: Arc<Self>) {
         let waker = Waker::from(Arc::clone(&self));
         let mut state = lock(&self.state);

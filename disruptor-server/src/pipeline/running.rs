@@ -65,7 +65,9 @@ impl Running {
         Self { stopper, progress, is_alive: false, has_failed_to_start: false }
     }
 
+    /// Returns a run whose start has failed.
     fn failed(name: &str, stream: &Stream, reason: String) -> Self {
+        // The stopper stops nothing, but records a request to stop, which ends the retries.
         let stopped = Self::stopped(name, Some(stream.consumer(Start::Live).stopper()));
         stopped.progress.set_error(reason);
         Self { has_failed_to_start: true, ..stopped }
@@ -156,7 +158,7 @@ impl Stages {
                 name,
                 pure: plan.pure.get(name),
             }),
-            view: plan.view(name, false),
+            view: plan.view_before(name),
             lease: Lease::new(&kinds.stages.neighbours, definition),
             crashes: kinds.stages.crashes.of(&definition.name),
             running: Arc::new(Mutex::new(Running::stopped(name, None))),
@@ -182,7 +184,7 @@ impl Stages {
         }
     }
 
-    pub(super) fn await_retry(&self) -> bool {
+    pub(super) fn any_awaits_retry(&self) -> bool {
         self.stages.iter().any(|stage| lock(&stage.running).awaits_retry())
     }
 
@@ -214,7 +216,9 @@ impl Stages {
     pub(super) fn is_stopped(&self) -> Option<bool> {
         let mut is_stopped = !self.stages.is_empty();
         for stage in &self.stages {
-            is_stopped &= lock(&stage.running).stopper.as_ref()?.is_stopped();
+            let running = lock(&stage.running);
+            let stopper = running.stopper.as_ref()?;
+            is_stopped &= stopper.is_stopped();
         }
         Some(is_stopped)
     }
@@ -233,7 +237,7 @@ impl Stages {
             consumer.map_or(0, |consumer| consumer.position.unsigned_abs())
         };
         let describe = |(stage, status): (&Stage, Status)| {
-            let ready = stage.after.iter().filter(|name| *name != JOURNAL).map(position).min();
+            let slowest_upstream = stage.after.iter().filter(|name| *name != JOURNAL).map(position).min();
             let Counts { passed, filtered, rejected, dead, expired, uncounted, .. } = status.counts;
             build!(StageStatus {
                 name: status.name,
@@ -241,7 +245,7 @@ impl Stages {
                 position: status.position,
                 counts: build!(StageCounts { passed, filtered, rejected, dead, expired, uncounted }),
                 lag: committed.saturating_sub(status.position),
-                waiting: ready.unwrap_or(committed).saturating_sub(status.position),
+                waiting: slowest_upstream.unwrap_or(committed).saturating_sub(status.position),
                 handled: status.handled,
                 withheld: status.withheld,
                 failed: status.dead,

@@ -54,7 +54,8 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
     // Skip the write if nothing has changed. Its two syncs add up when a server opens thousands of pipelines.
     if !has_mode || stored != sealed {
         files::replace_with_mode(&path, &sealed, mode)?;
-        // Backups take the file's time for that of the definition, which a new seal doesn't change.
+        // Backups date a definition by its file, so the file keeps its time if only the seal or the mode is
+        // new.
         if let Some(old) = metadata
             && stored.trim_ascii_end() == sealed.trim_ascii_end()
         {
@@ -75,12 +76,13 @@ pub(crate) fn check_definition_exists(directory: &Path) -> Result<(), api::Probl
 }
 
 impl Pipeline {
-    /// Checks the files beside the stream. Rewrites a damaged definition, and then says so.
+    /// Checks the files beside the stream, and rewrites a damaged definition. Returns what was repaired.
     pub(crate) fn scrub(&self) -> io::Result<Option<String>> {
         let is_damaged = read_definition(&self.directory).is_err();
         if is_damaged {
             write_definition(&self.directory, &self.definition)?;
         }
+        // Reading the inputs' positions checks their files.
         export_positions(&self.directory, &self.definition, &self.stream)?;
         if !is_damaged {
             return Ok(None);

@@ -98,6 +98,7 @@ impl Worker {
 }
 
 impl Stage {
+    /// Applies the upstream filters and maps to an event, and gives the result to the handler.
     #[inline]
     fn take(&mut self, event: Event<'_>, is_replay: bool, stopper: &Stopper) -> Result<Taken, Failure> {
         match self.view.pass(&event) {
@@ -175,6 +176,7 @@ impl Stage {
         }
     }
 
+    /// Ends the batch, and returns the events that the handler has refused.
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
         let handler = self.handler.as_mut().expect(STARTED);
         let finished = handler.finish().map(|()| handler.refused());
@@ -273,7 +275,8 @@ impl Task for Worker {
             Ok(Taken::Deferred) => {}
             Ok(_) if is_replay => {}
             Ok(_) => {
-                stage.batch.get_or_insert_with(|| Batch { published: event.time(), events: 0 }).events += 1
+                let batch = stage.batch.get_or_insert_with(|| Batch { published: event.time(), events: 0 });
+                batch.events += 1;
             }
         }
         taken
@@ -284,7 +287,7 @@ impl Task for Worker {
     }
 
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
-        // Most stages act only now, and their filters may have taken long.
+        // Check the lease again, because most stages act only now, and their filters may have taken long.
         if self.stage.batch.is_some() && !self.has_state {
             self.lease.check()?;
         }

@@ -31,7 +31,8 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Of the limit's `value`, `used` is taken already, and each active pipeline needs `each`.
+    /// Gives active pipelines three quarters of what `used` leaves of the limit's `value`. An active pipeline
+    /// needs `each`, and one is always allowed.
     fn new(limit: Limit, value: usize, used: usize, each: usize) -> Self {
         let for_active = value.saturating_sub(used) / 4 * 3;
         Self { limit, value, active: (for_active / each).max(1) }
@@ -86,7 +87,8 @@ impl Capacity {
         let Some(files) = max_files() else { return Ok(()) };
         let needed = idle_files(new).saturating_sub(old.map_or(0, idle_files));
         let reserved = self.reserved();
-        if needed == 0 || reserved + needed + (files / 16).clamp(32, 512) <= files {
+        let headroom = (files / 16).clamp(32, 512);
+        if needed == 0 || reserved + needed + headroom <= files {
             return Ok(());
         }
         Err(Problem::new(format!(
@@ -137,7 +139,8 @@ fn idle_files(definition: &Definition) -> usize {
         "exec" => 3,
         _ => 0,
     });
-    1 + stages.sum::<usize>()
+    let stream_files = 1;
+    stream_files + stages.sum::<usize>()
 }
 
 fn max_files() -> Option<usize> {

@@ -45,11 +45,12 @@ impl Pipelines {
             let problem = Problem::new(format!("there is a replicated pipeline `{name}`"));
             return Err(Refusal::Conflict(problem.help("choose another name")));
         }
-        if self.failure(&name).is_none() || !Pipeline::exists(&directory) {
+        let has_failed_to_open = self.failure(&name).is_some() && Pipeline::exists(&directory);
+        if !has_failed_to_open {
             self.prepare_cycle_check(&definition);
             return self.create_new(definition).map(Created::New);
         }
-        // The pipeline exists on disk, but failed to open earlier. Try again with its stored definition.
+        // Try again with the stored definition.
         Ok(Created::existing(self.open_stored(&name)?, &definition))
     }
 
@@ -83,16 +84,16 @@ impl Pipelines {
         Ok(self.insert(name, pipeline, Instance::of_local(&directory)))
     }
 
-    /// A definition that publishes to other pipelines may create a cycle. The cycle check only sees open
-    /// pipelines, so all pipelines must be opened first.
+    /// Opens all pipelines if the definition publishes to any. Such a definition may create a cycle, and the
+    /// cycle check sees only open pipelines.
     pub(super) fn prepare_cycle_check(&self, definition: &Definition) {
         if !targets(definition).is_empty() {
             self.open_all();
         }
     }
 
-    /// Changes a pipeline's definition, if it is still the `original` or that is `None`. The stages have up to
-    /// `limit` to finish their current event.
+    /// Changes a pipeline's definition. With `original`, it fails if the pipeline has another definition by
+    /// now. The stages have up to `limit` to finish their current event.
     pub(crate) fn change(
         &self,
         definition: Definition,
@@ -192,9 +193,11 @@ impl Pipelines {
             Some(hosted) => {
                 hosted.deletion.begin();
                 hosted.drop_publishers();
-                // The failure keeps the pipeline known, so that the request can be repeated.
-                let removed = hosted.pipeline.remove().inspect_err(|it| self.fail(name, vec![it.clone()]));
-                removed.map_err(Refusal::Failed)?;
+                if let Err(problem) = hosted.pipeline.remove() {
+                    // The failure keeps the pipeline known, so that the request can be repeated.
+                    self.fail(name, vec![problem.clone()]);
+                    return Err(Refusal::Failed(problem));
+                }
                 self.limit_active(&hosted);
             }
             // Failures are recorded only for names found in the data directory, so this path can't escape the

@@ -75,6 +75,7 @@ impl Hosted {
         lock(&self.publishers).clear();
     }
 
+    /// Calls `publish` with an idle or a new publisher, and keeps that publisher for later requests.
     fn with_publisher(
         &self,
         publish: &mut impl FnMut(&mut Publisher) -> Result<Receipt, PublishError>,
@@ -127,6 +128,7 @@ impl Hosted {
         }
     }
 
+    /// Calls `publish` whenever the queue may have room, until it isn't full or the time is up.
     async fn wait_for_room(
         &self,
         mut publish: impl FnMut(&mut Publisher) -> Result<Receipt, PublishError>,
@@ -134,6 +136,7 @@ impl Hosted {
         let stream = self.pipeline.stream();
         let deadline = Instant::now() + FULL_TIMEOUT;
         while Instant::now() < deadline {
+            // Listen before the attempt, so that room which appears in between isn't missed.
             let room = stream.room();
             match self.with_publisher(&mut publish) {
                 // After the timeout, the loop ends.

@@ -180,6 +180,7 @@ impl Pipelines {
         assert!(self.try_lock_changes().is_none(), "the caller holds the change lock");
     }
 
+    /// Makes a pipeline available to clients, in place of any failure or open pipeline with its name.
     fn insert(&self, name: &str, pipeline: Pipeline, instance: Option<Instance>) -> Arc<Hosted> {
         let hosted = Arc::new(Hosted::new(pipeline, instance));
         lock(&self.failed).remove(name);

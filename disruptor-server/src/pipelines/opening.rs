@@ -64,6 +64,7 @@ impl Unopened {
         }
     }
 
+    /// Changes the state under its lock, and wakes whoever waits for a claim or for the end of the opening.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = lock(&self.state);
         let result = change(&mut state);
@@ -92,6 +93,7 @@ impl Unopened {
         Some(Claim { unopened: self, name, configured })
     }
 
+    /// Blocks while `is_busy` holds for the names that are claimed.
     fn wait_while(&self, is_busy: impl Fn(&BTreeSet<String>) -> bool) {
         let waited = self.changed.wait_while(lock(&self.state), |state| is_busy(&state.claimed));
         drop(waited.unwrap_or_else(PoisonError::into_inner));
@@ -123,8 +125,8 @@ impl Pipelines {
         let _ = self.unopened.is_empty.subscribe().wait_for(|is_empty| *is_empty).await;
     }
 
-    /// Records the replicas in the data directory as failures. The cluster opens them itself, and must know
-    /// them when it starts.
+    /// Takes the replicas out of the waiting pipelines, and records them as failures. The cluster opens them
+    /// itself, and must know them when it starts.
     pub(crate) fn find_replicas(&self) {
         self.unopened.change(|state| {
             state.waiting.retain(|name, _| {
@@ -132,7 +134,9 @@ impl Pipelines {
                 // Record no failure for a directory without a definition, because the cluster may still
                 // create a replica in it.
                 if !Pipeline::exists(&directory) {
-                    return check_definition_exists(&directory).is_err() && !is_replica(&directory);
+                    // A local pipeline keeps waiting, so that the attempt to open it reports the loss.
+                    let has_lost_definition = check_definition_exists(&directory).is_err();
+                    return has_lost_definition && !is_replica(&directory);
                 }
                 let is_replica = is_replica(&directory);
                 if is_replica {
@@ -196,7 +200,7 @@ impl Pipelines {
         }
     }
 
-    /// Returns the pipeline if this call has opened it.
+    /// Opens a stored pipeline, or creates a configured one. Returns the pipeline if this call has opened it.
     fn open_or_create(&self, claim: &mut Claim<'_>) -> Option<Arc<Hosted>> {
         let name = &claim.name;
         if self.get_open(name).is_some() {
@@ -204,7 +208,8 @@ impl Pipelines {
         }
         if !Pipeline::exists(&self.directory.join(name)) {
             self.notice_lost_definition(name);
-            return self.create_configured(*claim.configured.take()?);
+            let configured = claim.configured.take()?;
+            return self.create_configured(*configured);
         }
         match self.open_stored(name) {
             Ok(hosted) => Some(hosted),
@@ -237,6 +242,7 @@ impl Pipelines {
         }
     }
 
+    /// Logs and records a failure if the pipeline's directory once had a definition, and has lost it.
     fn notice_lost_definition(&self, name: &str) {
         // A name with a dot belongs to a copy, or to a pipeline that is being removed.
         if let Err(problem) = check_definition_exists(&self.directory.join(name))
@@ -299,6 +305,8 @@ impl Opener {
         Ok(Self { stop: Some(stop), thread: Some(thread) })
     }
 
+    /// Opens the waiting pipelines on several threads, until none is left or the sender of `stopped` is
+    /// dropped.
     fn open_rest(pipelines: &Pipelines, stopped: &Mutex<Receiver<()>>) {
         let is_running = || lock(stopped).try_recv() == Err(TryRecvError::Empty);
         let work = || while is_running() && pipelines.open_next() {};

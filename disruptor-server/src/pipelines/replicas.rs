@@ -67,8 +67,10 @@ impl Pipelines {
     pub(crate) fn host(&self, definition: &Definition, id: u64, stream: Stream) -> Result<(), Vec<Problem>> {
         let directory = self.directory.join(&definition.name);
         let opened = Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream);
-        let pipeline = opened.inspect_err(|problems| self.fail(&definition.name, problems.clone()))?;
-        self.insert(&definition.name, pipeline, Some(Instance::Replicated(id)));
+        if let Err(problems) = &opened {
+            self.fail(&definition.name, problems.clone());
+        }
+        self.insert(&definition.name, opened?, Some(Instance::Replicated(id)));
         Ok(())
     }
 

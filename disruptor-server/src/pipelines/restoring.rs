@@ -64,7 +64,8 @@ pub(crate) fn restored_note(instance: &str, next: Sequence, earlier: &[u8]) -> S
 }
 
 impl Hosted {
-    /// Whether the event that a reader received from this instance is certainly not in this pipeline.
+    /// Whether this pipeline certainly lacks the event that a reader received from `instance` at `sequence`.
+    /// A restored pipeline has the events of its origins only up to the end of each backup.
     pub(crate) fn lacks(&self, instance: Instance, sequence: Sequence) -> bool {
         if self.instance == Some(instance) {
             return false;
@@ -98,7 +99,8 @@ pub(crate) struct UnfinishedRestores {
     pub(crate) is_complete: bool,
 }
 
-/// Returns an error only if another attempt may succeed.
+/// Reads [`WANTED_DEFINITION`] in an entry of the data directory. Returns `None` if the entry has no usable
+/// one, and an error only if another attempt may succeed.
 fn read_wanted_definition(entry: &fs::DirEntry) -> io::Result<Option<Definition>> {
     use io::ErrorKind::{InvalidData, NotADirectory, NotFound, PermissionDenied};
     let text = match files::read_sealed(&entry.path().join(WANTED_DEFINITION)) {
@@ -202,6 +204,7 @@ impl Pipelines {
         replicated
     }
 
+    /// Opens a pipeline that was just moved into place. If that fails, its directory is removed.
     fn open_restored(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
         let problems = match self.open_stored(name) {
             Ok(hosted) => return Ok(hosted),
@@ -223,7 +226,7 @@ impl Pipelines {
         })
     }
 
-    /// Whether this pipeline was restored, and still waits to be replicated. An unreadable directory may.
+    /// Whether this pipeline was restored, and still waits to be replicated. After a read error, assumes so.
     pub(crate) fn is_restoring(&self, name: &str) -> bool {
         self.directory.join(name).join(WANTED_DEFINITION).try_exists().unwrap_or(true)
     }

@@ -33,8 +33,10 @@ impl Builder {
             let found = cluster.check(&config.cluster_options);
             problems.extend(found.into_iter().map(|problem| problem.within("/server/cluster")));
         }
+        if problems.is_empty() {
+            return Ok(());
+        }
         match &self.config {
-            _ if problems.is_empty() => Ok(()),
             Some(path) => Err(Document::open(path)?.place_all(problems).into()),
             None => Err(problems.into()),
         }
@@ -84,7 +86,9 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
 
 /// Returns why a server would refuse to listen on this address.
 fn check_address(address: &str, config: &Config) -> Option<Problem> {
-    if !address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
+    let has_host_and_port =
+        address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+    if !has_host_and_port {
         let text = format!("`{}` isn't an address with a port", address.escape_debug());
         return Some(Problem::new(text).help(format!("write it like {ADDRESS}")));
     }
@@ -95,7 +99,8 @@ fn check_address(address: &str, config: &Config) -> Option<Problem> {
     None
 }
 
-/// Only a start checks `server.services`, because other programs and machines may validate the same file.
+/// Applies the table `server.services`. Only a start checks that table, because other programs and machines
+/// may validate the same file.
 pub(super) fn place_services(builder: &Builder, config: &Config) -> Result<(), Error> {
     let problems = builder.kinds.services.place(&config.options.services);
     match &builder.config {

@@ -79,13 +79,15 @@ impl Server {
         let connections = runtime.spawn(async move {
             // Serve requests once the start has finished or the delay has passed. If the start fails, the
             // channel is closed without a message, and nothing is served.
-            if !matches!(tokio::time::timeout(delay, has_started).await, Ok(Err(_))) {
+            let has_failed = matches!(tokio::time::timeout(delay, has_started).await, Ok(Err(_)));
+            if !has_failed {
                 serve.await;
             }
         });
         let own = Arc::clone(&app);
         let opener = Opener::start(&app.pipelines, move || log_failures(&own));
         create_pipelines(&app, config)?;
+        // Without an opener, all pipelines have been tried. An opener logs the failures when it is done.
         if opener.is_none() {
             log_failures(&app);
         }
@@ -134,7 +136,7 @@ fn start_runtime(config: &Config) -> Result<Runtime, Error> {
         .map_err(Error::Start)
 }
 
-/// Returns `None` if the server belongs to no cluster. `local` is where the server listens for clients.
+/// Joins the configured cluster, if there is one. `local` is where the server listens for clients.
 fn join_cluster(
     config: &Config,
     pipelines: &Arc<Pipelines>,

@@ -89,17 +89,23 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     ) -> Result<Responding, RequestError>;
     /// Opens a client's connection, once the calls of its earlier connection are processed or lost.
     fn connect(&self, hello: Hello) -> Connecting<'_>;
+    /// Stops the grace periods of the sessions, because their clients can't connect any more.
     fn hold_sessions(&self);
+    /// Returns the schemas of the types that clients see.
     fn published(&self) -> Published;
     fn output_as_json(&self) -> Option<WriteJson>;
+    /// Makes blocking requests wait for the service's first start, instead of failing.
     fn expect_start(&self);
     fn add_to(&self, channels: Channels, name: &str) -> Channels;
     /// Answers the request of a courier on another server. It blocks for a few seconds at most.
     fn receive(&self, request: &[u8]) -> Vec<u8>;
     fn receivers(&self) -> Vec<String>;
+    /// Pauses the channels for a backup.
     fn hold_channels(&self, log: &Stream);
+    /// Ends that pause, and returns whether it has lasted for these entries.
     fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure>;
-    /// Call this before the attempt that may have to be repeated.
+    /// Returns a future for the service's next progress. Call this before the attempt that may have to be
+    /// repeated.
     fn changed(&self) -> Changed;
     fn query_names(&self) -> Vec<String>;
     fn query(

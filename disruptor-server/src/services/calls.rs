@@ -40,9 +40,11 @@ pub(crate) enum Encoding {
 
 /// A [`Connection`] with its types erased. A call is first staged, then admitted, and then has an outcome.
 pub(crate) trait Calls: Send {
+    /// Returns a sequence below those of all new calls on this connection.
     fn sequence(&self) -> Sequence;
-    /// Returns a sequence below those of all calls that the client will send from now on.
+    /// Returns the sequence of the last processed entry, which precedes all calls that are sent from now on.
     fn processed(&self) -> Sequence;
+    /// Returns how far a call's number may be ahead of the acknowledged one.
     fn credit(&self) -> usize;
     fn session(&self) -> SessionState;
     /// Returns what has become of the session that the connection had.
@@ -154,6 +156,7 @@ impl<D: Declaration> TypedCalls<D> {
         frame.encode_with(message, show).map_err(|error| RequestError::Reply(sequence, error))
     }
 
+    /// Gives the connection a retry's input, so that it can compare the retry with the logged call.
     #[cold]
     fn expect_input(&mut self, number: u64, body: &[u8]) {
         let input = match Self::encode(&mut self.connection, &self.formats, self.encoding, body) {
@@ -179,8 +182,11 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn session(&self) -> SessionState {
-        let open = self.connection.session().map(|(session, grace)| SessionState::Open(session, grace));
-        open.or(self.connection.ending().map(SessionState::Closed)).unwrap_or(SessionState::None)
+        match (self.connection.session(), self.connection.ending()) {
+            (Some((session, grace)), _) => SessionState::Open(session, grace),
+            (None, Some(ending)) => SessionState::Closed(ending),
+            (None, None) => SessionState::None,
+        }
     }
 
     fn fate(&self) -> Option<Fate> {
@@ -206,7 +212,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     fn stage(&mut self, number: u64, encoding: Encoding, body: &[u8]) -> Result<(), RequestError> {
         self.encoding = encoding;
         if encoding == Encoding::Binary {
-            // Not even a retry can have its reply.
+            // Without a binary format, even a retry is refused, because its reply can't be encoded.
             self.formats.binary()?;
         }
         let most = self.connection.max_input_bytes();
@@ -247,6 +253,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         }
         self.staged.drain(..admitted);
         if self.staged.is_empty() {
+            // No call is left to drop, so this only resets the buffers.
             self.discard();
         }
         result
@@ -277,6 +284,8 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         let mut replies = 0;
         let mut replies_bytes = 0;
         while message.len() < max_bytes {
+            // Private messages go out before the replies to later calls. An error has no sequence, so it
+            // waits for no message.
             let before =
                 self.outcomes.front().map(|(_, it)| it.as_ref().map_or(-1, |answer| answer.sequence));
             if self.connection.has_messages(before) {

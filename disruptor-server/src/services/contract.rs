@@ -46,8 +46,10 @@ impl Published {
             "security": [{}, {"token": []}],
             "components": {"schemas": others, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         });
-        let mut document =
-            with_definitions(document, &read.take_definitions(true), &written.take_definitions(true));
+        let apply_transforms = true;
+        let read = read.take_definitions(apply_transforms);
+        let written = written.take_definitions(apply_transforms);
+        let mut document = with_definitions(document, &read, &written);
         name_variants(document["components"]["schemas"].as_object_mut().expect("it is an object"));
         document
     }
@@ -83,7 +85,8 @@ impl Published {
         paths
     }
 
-    /// No route has the outputs or the messages as its body, so they get names of their own.
+    /// Returns the schemas of outputs and private messages. No route has them as its body, so they get names
+    /// of their own.
     fn other_schemas(&self, service: &str, written: &mut SchemaGenerator) -> Map<String, Value> {
         let mut schemas = Map::new();
         let mut add = |name: &str, of: SchemaFn, description: &str| {
@@ -154,23 +157,24 @@ fn name_variants(schemas: &mut Map<String, Value>) {
     for (name, mut schema) in schemas.clone() {
         for variant in schema.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten() {
             let Some(fields) = variant["properties"].as_object() else { continue };
+            // serde names a variant by the constant in its tag field, or else by its only key.
             let tag = fields.values().find_map(|field| field["const"].as_str());
             let tag = tag.or(fields.keys().next().map(String::as_str)).unwrap_or_default();
             let words = tag.split(|sign: char| !sign.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-            let own = words.fold(name.clone(), |own, word| own + &word[..1].to_uppercase() + &word[1..]);
-            if own.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-                && !schemas.contains_key(&own)
-            {
-                let reference = json!({"$ref": format!("{SCHEMAS}{own}")});
-                schemas.insert(own, std::mem::replace(variant, reference));
+            let append_capitalized = |name: String, word: &str| name + &word[..1].to_uppercase() + &word[1..];
+            let variant_name = words.fold(name.clone(), append_capitalized);
+            let is_identifier = variant_name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+            if is_identifier && !schemas.contains_key(&variant_name) {
+                let reference = json!({"$ref": format!("{SCHEMAS}{variant_name}")});
+                schemas.insert(variant_name, std::mem::replace(variant, reference));
             }
         }
         schemas.insert(name, schema);
     }
 }
 
-fn parameter(name: &str, place: &str, kind: &str, description: &str) -> Value {
-    json!({"name": name, "in": place, "description": description, "schema": {"type": kind}})
+fn parameter(name: &str, location: &str, kind: &str, description: &str) -> Value {
+    json!({"name": name, "in": location, "description": description, "schema": {"type": kind}})
 }
 
 fn operation(id: &str, parameters: Value, body: Value, reply: Value) -> Value {

@@ -41,6 +41,7 @@ impl<D: Declaration> Formats<D> {
         D::Reply: Serialize,
     {
         let parse = |body: &[u8]| -> Result<D::Input, BoxError> {
+            // A downcast succeeds, and fills `input`, only if the input's type is `Vec<u8>` or `String`.
             let mut input = None::<D::Input>;
             if let Some(bytes) = (&mut input as &mut dyn Any).downcast_mut() {
                 *bytes = Some(body.to_vec());

@@ -115,7 +115,8 @@ impl ServiceHost {
         }
         let Some(log) = lock(&self.streams).log.clone() else { return options };
         // `first_output` reads a whole snapshot, so avoid it for an existing stream.
-        let outputs = log.directory().ancestors().nth(2).map(|data| data.join(outputs_name(&self.name)));
+        let data_directory = log.directory().ancestors().nth(2);
+        let outputs = data_directory.map(|data| data.join(outputs_name(&self.name)));
         if outputs.is_some_and(|outputs| outputs.join("stream").exists()) {
             return options;
         }
@@ -151,6 +152,7 @@ impl ServiceHost {
         Link { host: Arc::clone(self), is_log, is_released: AtomicBool::new(false) }
     }
 
+    /// Starts the service if it has both streams, and its log is usable.
     fn attach(&self, streams: &Streams) {
         let Some((journal, outputs)) = streams.both() else { return };
         if streams.leads {
@@ -166,7 +168,8 @@ impl ServiceHost {
         LogAccess { state: streams.log_state, leads: streams.leads }
     }
 
-    /// Moves the log from one state to another, unless the log has been reopened meanwhile.
+    /// Moves the log from one state to another, and attaches or detaches the service accordingly. Does
+    /// nothing if the log isn't in the state `from`, as after it has been reopened.
     pub(crate) fn advance_log(&self, from: LogState, to: LogState) {
         let mut streams = lock(&self.streams);
         if streams.log_state == from {

@@ -15,7 +15,9 @@ const NAMES: [&str; 2] = ["journal", "replicate"];
 
 /// Returns the latencies of all entries, if this stage of a service is `journal` or `replicate`.
 pub(crate) fn log_latencies(stage: &StageStatus, log: &Stream) -> Option<LatencyHistogram> {
-    log.latencies().into_iter().nth(NAMES.iter().position(|name| *name == stage.kind)?)
+    let latencies = log.latencies();
+    let index = NAMES.iter().position(|name| *name == stage.kind)?;
+    latencies.into_iter().nth(index)
 }
 
 /// What the two stages remember from one report to the next.
@@ -38,7 +40,8 @@ impl LogStages {
     }
 }
 
-/// Each stage lags only by the entries that wait for it, so a slow disk never shows as slow replication.
+/// Returns the positions and lags of `journal` and `replicate`. Each stage lags only by the entries that wait
+/// for it, so a slow disk never shows as slow replication.
 fn progress(published: Sequence, synced: Sequence, committed: Sequence) -> [StageStatus; 2] {
     let stage = |name: &str, ready: Sequence, done: Sequence| {
         let position = done.unsigned_abs();

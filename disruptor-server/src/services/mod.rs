@@ -141,7 +141,8 @@ impl Services {
     pub(crate) fn has_channels(&self, pipeline: &str) -> bool {
         self.all().any(|host| {
             let receivers = host.backend.receivers();
-            host.name == pipeline && !receivers.is_empty() || receivers.iter().any(|name| name == pipeline)
+            let is_sender = host.name == pipeline && !receivers.is_empty();
+            is_sender || receivers.iter().any(|name| name == pipeline)
         })
     }
 

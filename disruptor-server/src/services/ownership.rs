@@ -69,7 +69,8 @@ impl Services {
         Ok(())
     }
 
-    /// Each server has a local service of its own, so a replicated one would have several peers under one name.
+    /// Refuses a channel between a local and a replicated service. Each server has its own copy of the local
+    /// one, so the replicated one would have several peers under one name.
     fn check_channels(&self, definitions: &[Definition]) -> Result<(), Problem> {
         let is_replicated = |name: &str| definitions.iter().any(|it| it.name == name && it.is_replicated());
         for host in self.all() {

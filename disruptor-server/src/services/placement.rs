@@ -9,10 +9,12 @@ use super::Services;
 use crate::settings::ServiceOptions;
 
 impl Services {
-    /// Call this before any pipeline opens. Returns what doesn't fit this program or this machine.
+    /// Gives each configured service its cores and its wait strategy, and returns the settings that don't fit
+    /// this program or this machine. Call this before any pipeline opens.
     pub(crate) fn place(&self, configured: &BTreeMap<String, ServiceOptions>) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (name, options) in configured {
+            // A JSON pointer escapes `~` and `/`.
             let table = format!("/server/services/{}", name.replace('~', "~0").replace('/', "~1"));
             let Some(host) = self.get(name) else {
                 problems.push(self.unknown(name).at(table));

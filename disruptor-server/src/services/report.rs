@@ -76,10 +76,11 @@ impl ServiceHost {
     /// stages.
     fn ordered_stages(&self) -> Vec<(&'static str, Vec<String>)> {
         let rows = self.backend.topology().stages;
-        let mut order = Vec::new();
-        while let Some(next) = (0..rows.len())
-            .find(|it| !order.contains(it) && rows[*it].after.iter().all(|up| order.contains(up)))
-        {
+        let mut order = Vec::<usize>::new();
+        let can_follow = |order: &[usize], index: usize| {
+            !order.contains(&index) && rows[index].after.iter().all(|up| order.contains(up))
+        };
+        while let Some(next) = (0..rows.len()).find(|index| can_follow(&order, *index)) {
             order.push(next);
         }
         let after = |index: usize| rows[index].after.iter().map(|up| rows[*up].name.to_owned()).collect();
@@ -102,6 +103,7 @@ impl ServiceHost {
         let handled = |position: u64| position.saturating_sub(status.recovery_from.unsigned_abs());
         for (name, after) in self.ordered_stages() {
             let Some(info) = infos.iter().find(|info| info.name == name) else {
+                // `journal` and `replicate` have no handler, so their figures come from the log.
                 if let Some(stage) = log_stages.iter().find(|it| it.name == name).cloned() {
                     stages.push(build!(StageStatus { handled: handled(stage.position), after, ..stage }));
                 }
@@ -266,6 +268,7 @@ fn describe_warning(Warning { stage, reason, count, .. }: &Warning) -> ServiceWa
     build!(ServiceWarning { stage: stage.clone(), reason: reason.clone(), count: *count })
 }
 
+/// Returns why a service with this status answers no requests, if it doesn't.
 fn outage(status: &ServiceStatus) -> Option<String> {
     match (&status.failure, status.recovery) {
         (Some(failure), _) => Some(failure.reason.clone()),

@@ -161,6 +161,7 @@ impl<D: Declaration> Served<D> {
         self.named_query::<S, Q, R, STAGE>(name, read).describe_last::<Q::Body, R>()
     }
 
+    /// Gives the query that was just added the schemas of its body and its result.
     fn describe_last<Q: JsonSchema, R: JsonSchema>(mut self) -> Self {
         let last = self.queries.last_mut().expect("a query was just added");
         last.schemas = Some(QuerySchemas {
@@ -381,7 +382,8 @@ impl<D: Declaration> Backend for Served<D> {
         }
         // The caller applies the timeout with tokio's timer, which avoids waking another thread for each
         // call.
-        let body = Body::new(body, self.formats.syntax == Syntax::Json);
+        let is_json = self.formats.syntax == Syntax::Json;
+        let body = Body::new(body, is_json);
         let answer = request.send_parsed(body, input.as_ref().map_err(String::as_str))?;
         let formats = Arc::clone(&self.formats);
         Ok(Box::pin(async move {

@@ -11,7 +11,8 @@ use crate::cluster::{Cluster, wire};
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
-    /// The caller must not hold the change lock, because two servers may announce changes to each other.
+    /// Tells all connected servers that a pipeline's entry has changed, and waits for their responses. The
+    /// caller must not hold the change lock, because two servers may announce changes to each other.
     pub(super) fn announce(&self, name: &str) {
         // On NATS, nothing tells a server that is paused from one that is busy.
         if !self.is_raft() {
@@ -30,6 +31,7 @@ impl Cluster {
         });
     }
 
+    /// Reconciles the pipeline that another server has announced, and returns the empty response.
     pub(in crate::cluster) fn act_on_change(&self, name: &[u8]) -> Vec<u8> {
         if let Ok(name) = str::from_utf8(name) {
             let _one_at_a_time = self.pipelines.lock_changes();

@@ -63,6 +63,7 @@ impl Cluster {
         bootstrap.heard
     }
 
+    /// Returns how many servers are a majority of this one and its seeds. The seeds may include this server.
     fn majority_of_seeds(&self) -> usize {
         let own = self.membership.address();
         let is_other = |seed: &&String| !seed.to_socket_addrs().is_ok_and(|mut all| all.any(|it| it == own));
@@ -101,6 +102,7 @@ impl Cluster {
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
+    /// Fails if a peer has the pipeline's data, or if a peer that may have it doesn't respond.
     fn ask_raft_peers(&self, definition: &Definition, creator: Creator) -> Result<(), Refusal> {
         let voters = self.backend().list_details().map(|it| it.voters).unwrap_or_default();
         let mut peers = BTreeSet::from_iter(self.backend().connected_nodes());
@@ -113,7 +115,8 @@ impl Cluster {
         for peer in peers.iter().filter(|peer| *peer != self.node()) {
             let has_answered = self.ask_peer(peer, definition)?;
             tracing::debug!(pipeline = definition.name, peer, has_answered, "asked a peer before a creation");
-            if !has_answered && (creator == Creator::Configuration || !self.has_lost(peer)) {
+            let may_pass_over = || creator == Creator::Operator && self.has_lost(peer);
+            if !has_answered && !may_pass_over() {
                 let text = format!("`{peer}` doesn't respond, and may have this pipeline's data");
                 let help = "start that server; if it is down and has none, create the pipeline with `disruptor \
                             pipeline apply`";
@@ -154,13 +157,15 @@ impl Cluster {
         }
     }
 
-    /// Responds to another server's request, which is given without its first byte.
-    pub(in crate::cluster) fn tell_peer(&self, name: &[u8]) -> Vec<u8> {
+    /// Tells another server whether this one has a pipeline with this name that is local, or is still being
+    /// converted.
+    pub(in crate::cluster) fn share_has_pipeline(&self, name: &[u8]) -> Vec<u8> {
+        // The name becomes a path, which must not leave the data directory.
         let Some(name) = str::from_utf8(name).ok().filter(|name| !name.contains(['/', '.'])) else {
             return vec![0];
         };
         // A conversion registers the replica, and then marks the directory. One that fails undoes both, and
-        // may do that between two of these looks, so the first is repeated.
+        // may do that between two of these checks, so `has_local` is checked again at the end.
         let is_converting = |record: Option<Record>| record.is_some_and(|it| it.is_converting);
         let has_data = self.has_local(name)
             || is_converting(self.record(name))

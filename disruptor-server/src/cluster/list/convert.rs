@@ -31,12 +31,12 @@ impl Cluster {
         let old = local.pipeline.spec().clone();
         let mut listing = self.new_listing(text);
         listing.has_events = local.pipeline.stream().committed() > 0;
-        let give_up = |refusal| {
+        let discard_log = |refusal| {
             lock(&self.state).unused_logs.insert((name.to_owned(), listing.id));
             refusal
         };
-        self.backend().create_log(name, listing.id).map_err(Refusal::from).map_err(give_up)?;
-        self.pipelines.stop_local(&local, limit).map_err(give_up)?;
+        self.backend().create_log(name, listing.id).map_err(Refusal::from).map_err(discard_log)?;
+        self.pipelines.stop_local(&local, limit).map_err(discard_log)?;
         let directory = self.pipelines.directory().join(name);
         // The next leader may be another server, and only notes are replicated.
         let shared = share_positions(&directory, &old, local.pipeline.stream());
@@ -47,14 +47,19 @@ impl Cluster {
             .map_err(|error| Refusal::cannot_write_to(&directory, &error))
             .and_then(|()| self.lead_alone(name, &listing));
         let refusal = match led {
-            // If the list didn't respond, the pipeline may have been declared anyway, so the conversion can't
-            // be rolled back. The next round completes the conversion.
-            Ok(()) if self.backend().put_listing(name, &listing, &slot)? => return Ok(()),
-            Ok(()) => self.name_taken(name),
+            Ok(()) => {
+                // If the list doesn't respond, the pipeline may have been declared anyway, so the conversion
+                // can't be rolled back. The next round completes the conversion.
+                let is_declared = self.backend().put_listing(name, &listing, &slot)?;
+                if is_declared {
+                    return Ok(());
+                }
+                self.name_taken(name)
+            }
             Err(refusal) => refusal,
         };
         self.undo_conversion(name, &old, local_end)?;
-        Err(give_up(refusal))
+        Err(discard_log(refusal))
     }
 
     /// Makes the pipeline local again. `old` is its local definition, and `local_end` is where its events
@@ -65,8 +70,8 @@ impl Cluster {
         let replica = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
         self.halt(name, Duration::ZERO)?;
         let end = replica.map_or(0, |stream| stream.committed()).max(reported_end);
-        // While it led alone, it may have acknowledged events that only Raft's log has, because the disk is
-        // full.
+        // While this server led alone, it may have acknowledged events that only Raft's log has, because the
+        // disk is full. The journal can't be opened at `end` then.
         if end > local_end && Reader::open(self.pipelines.stream_directory(name), end).is_err() {
             let problem =
                 Problem::new("the conversion has failed, and can't be undone while the journal lacks events");

@@ -80,7 +80,8 @@ impl Cluster {
         for name in names {
             let slot = list.slots.get(&name).cloned().unwrap_or_default();
             let step = self.step(&name, &slot, &list);
-            self.fence_local(&name, matches!(step, Step::Follow(_)));
+            let is_listed = matches!(step, Step::Follow(_));
+            self.fence_local(&name, is_listed);
             match step {
                 Step::Nothing => {}
                 Step::Follow(listing) if self.follows(&name, &listing, &slot) => {}
@@ -103,8 +104,8 @@ impl Cluster {
         result.and(self.remove_unused_logs())
     }
 
-    /// Reads the list. Tombstones are synchronized with the list first, because they override everything
-    /// else.
+    /// Reads the list, or `only` the entry with one name. Tombstones are synchronized with the list first,
+    /// because they override everything else.
     fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
         // Copy the tombstones before reading the list. Otherwise a tombstone that arrives in between would
         // seem to be missing from the list.
@@ -134,7 +135,8 @@ impl Cluster {
             match step {
                 Step::Nothing => return Ok(slot),
                 Step::Follow(_) if self.has_local(name) => {
-                    self.fence_local(name, true);
+                    let is_listed = true;
+                    self.fence_local(name, is_listed);
                     return Ok(slot);
                 }
                 Step::Resume(record) => {
@@ -160,6 +162,7 @@ impl Cluster {
         ))
     }
 
+    /// Chooses the next step for a name, without taking it.
     fn step(&self, name: &str, slot: &Slot, list: &List) -> Step {
         let own = self.record(name);
         let facts = Facts {
@@ -204,7 +207,8 @@ impl Cluster {
 
     /// Writes this server's entry to the list, unless the slot has changed since it was read.
     fn restore(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<(), Refusal> {
-        if !self.backend().put_listing(name, listing, slot)? {
+        let is_stored = self.backend().put_listing(name, listing, slot)?;
+        if !is_stored {
             return Ok(());
         }
         let listed = slot.listing();
@@ -213,8 +217,9 @@ impl Cluster {
                 "pipeline `{name}`: restored its entry in the pipeline list from this server's disk"
             ));
         }
-        if let Some(empty) = listed.filter(|listed| listed.id != listing.id) {
-            lock(&self.state).unused_logs.insert((name.to_owned(), empty.id));
+        // An entry with another id is replaced only if its pipeline is deleted or has no events.
+        if let Some(replaced) = listed.filter(|listed| listed.id != listing.id) {
+            lock(&self.state).unused_logs.insert((name.to_owned(), replaced.id));
         }
         Ok(())
     }

@@ -67,7 +67,8 @@ impl Cluster {
         })
     }
 
-    /// Declares a pipeline unless the name is taken. The caller holds the change lock.
+    /// Declares a pipeline unless the name is taken, and returns the entry that the name has afterwards. The
+    /// caller holds the change lock.
     pub(super) fn declare(&self, definition: &Definition, creator: Creator) -> Result<Declared, Refusal> {
         let name = &definition.name;
         let new = self.new_listing(&stored(definition)?);
@@ -86,6 +87,7 @@ impl Cluster {
             if !matches!(declared, Ok(true)) {
                 lock(&self.state).unused_logs.insert((name.clone(), new.id));
             }
+            // Whichever server has written the entry, the next iteration reads it back.
             declared?;
         }
     }
@@ -96,15 +98,19 @@ impl Cluster {
         listing
     }
 
-    /// Rejects the name if another server still has a replica with that name. That server is about to restore
+    /// Rejects the name if a server still has a replica with that name. That server is about to restore
     /// the missing list entry.
     pub(super) fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let members = self.membership.members();
         let other = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some());
-        let holder = match other {
-            _ if self.has(name) => self.node(),
-            Some(member) if slot.content == Content::Vacant => &member.name,
-            _ => return Ok(()),
+        let holder = if self.has(name) {
+            self.node()
+        } else if let Some(member) = other
+            && slot.content == Content::Vacant
+        {
+            member.name.as_str()
+        } else {
+            return Ok(());
         };
         let text =
             format!("`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list");
@@ -113,8 +119,9 @@ impl Cluster {
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
-    /// Changes a pipeline's definition on all servers, if the list still has the `original` or that is
-    /// `None`. If the pipeline is local, its stages have up to `limit` to finish their current event.
+    /// Changes a pipeline's definition on all servers. With `original`, it fails if the list has another
+    /// definition by now. A local pipeline becomes replicated, and its stages have up to `limit` to finish
+    /// their current event.
     pub(crate) fn change(
         &self,
         definition: &Definition,

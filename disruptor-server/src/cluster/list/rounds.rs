@@ -14,7 +14,9 @@ impl Cluster {
         self.look_for_warnings(result.is_ok());
         let has_joined = self.count_servers() > 1;
         let may_declare = has_joined || Instant::now() >= alone_until;
-        if may_declare && (result.is_ok() || self.backend().list(None).is_ok()) {
+        // An error may concern only one pipeline, which must not hold up the declarations.
+        let is_list_readable = || result.is_ok() || self.backend().list(None).is_ok();
+        if may_declare && is_list_readable() {
             let declared = self.declare_wanted();
             let restored = self.finish_restores();
             result = result.and(declared).and(restored);
@@ -27,6 +29,7 @@ impl Cluster {
     fn report_round(&self, result: Result<(), Refusal>) {
         let mut problem = result.err().map(|refusal| describe(&refusal.problems()));
         let has_default_nats = !self.is_raft() && self.settings.nats.is_empty();
+        // If the list has never been read from the default address, the operator may not have meant NATS.
         if let Some(problem) = &mut problem
             && has_default_nats
             && lock(&self.state).unsettled.is_none()

@@ -59,8 +59,8 @@ impl Step {
 }
 
 impl Facts<'_> {
-    /// Whether the servers of a pipeline share no secret with this one. A server that has a replica of the
-    /// pipeline is never asked this, so the secrets of a cluster can be changed.
+    /// Whether the servers of a listed pipeline share no secret with this server. This isn't checked for a
+    /// pipeline of which this server has a replica, so the secrets of a cluster can be changed.
     fn is_foreign(&self, listed: &Listing) -> bool {
         let mut known =
             self.fingerprints.iter().chain(self.own.iter().flat_map(|it| &it.listing.fingerprints));
@@ -123,8 +123,10 @@ impl Facts<'_> {
             // An earlier release deleted a pipeline with this name, but didn't record its id. Use the
             // timestamps to decide whether the deleted pipeline was this server's.
             Content::Deleted(None) => match own.seen_micros {
+                // The marker is older than the pipeline, or than an entry in which this server saw it.
                 0 if self.written_micros < own.listing.changed_micros => restore(),
                 seen if self.written_micros < seen => restore(),
+                // The marker follows the pipeline's entry in the same list.
                 seen if seen > 0 && seen >= self.created_micros => Step::Delete(own.listing.id),
                 _ => Step::MoveAside,
             },

@@ -72,9 +72,11 @@ impl Cluster {
         result
     }
 
+    /// Converts a restored pipeline, unless that is done already, and then marks its restore as finished.
     fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
-        if self.pipelines.is_restoring(name) && self.record(name).is_none_or(|own| own.is_converting) {
+        let is_converted = || self.record(name).is_some_and(|own| !own.is_converting);
+        if self.pipelines.is_restoring(name) && !is_converted() {
             tracing::debug!(pipeline = name, "continuing an unfinished restore");
             match self.change(definition, None, HANDOVER_TIMEOUT) {
                 // If another pipeline has taken the name, an alert says so.

@@ -46,9 +46,9 @@ impl Cluster {
             })
         };
         let failure = host.backend.status().failure;
-        let applies =
+        let has_diverged_there =
             failure.is_some_and(|it| it.kind == FailureKind::Diverged && it.sequence == Some(sequence));
-        if !applies || self.is_available(&host.name) {
+        if !has_diverged_there || self.is_available(&host.name) {
             return accept();
         }
         host.replica.overrule(|| match self.promote(&host.name, ELECTION_TIMEOUT) {
@@ -57,6 +57,8 @@ impl Cluster {
         })
     }
 
+    /// Notes in the log that this leader's outputs are the accepted ones, and waits until the note is
+    /// replicated. Does nothing for a local service.
     fn announce_acceptance(&self, host: &ServiceHost) -> Result<(), BoxError> {
         let service = &host.name;
         if !self.has(service) {
@@ -73,7 +75,7 @@ impl Cluster {
         if log.wait_for_notes(NOTE_TIMEOUT) { Ok(()) } else { Err("they don't respond".into()) }
     }
 
-    /// Makes this leader's outputs the right ones, if the log has an acceptance for which no server's are.
+    /// If the log has an acceptance without a note, notes that this leader's outputs are the accepted ones.
     /// The caller holds the change lock, so no other thread notes the acceptance or moves the outputs.
     pub(super) fn note_acceptance(&self, service: &str, log: &Stream) -> Result<(), BoxError> {
         let Some(end) = unnoted_acceptance(log)? else { return Ok(()) };
@@ -101,10 +103,12 @@ impl Acceptance {
         Self { end: end.parse().unwrap_or(0), node: node.to_owned() }
     }
 
-    /// A leader may fail between its file and its note. The next leader then notes the same acceptance, for
-    /// other outputs.
+    /// Whether outputs that record this acceptance are outdated by the one in the log's note.
     fn is_superseded_by(&self, noted: &Self) -> bool {
-        self.end < noted.end || self.end == noted.end && self.node != noted.node
+        // A leader may fail between writing its file and its note. The next leader then notes the same
+        // acceptance, for its own outputs.
+        let is_noted_by_other_node = self.end == noted.end && self.node != noted.node;
+        self.end < noted.end || is_noted_by_other_node
     }
 }
 
@@ -116,8 +120,8 @@ pub(super) fn unnoted_acceptance(log: &Stream) -> Result<Option<Sequence>, BoxEr
 }
 
 /// Records that new outputs reflect every acceptance so far.
-pub(super) fn mark_current(journal: &Stream, outputs: &Path) -> Result<(), BoxError> {
-    if let Some(noted) = journal.note(NOTE)? {
+pub(super) fn mark_current(log: &Stream, outputs: &Path) -> Result<(), BoxError> {
+    if let Some(noted) = log.note(NOTE)? {
         files::replace(&outputs.join(FILE), &noted)?;
     }
     Ok(())

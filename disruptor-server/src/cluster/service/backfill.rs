@@ -99,11 +99,13 @@ pub(super) struct Backfill {
 impl Backfill {
     /// Returns `None` if the service has to replay all its outputs anyway.
     pub(super) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
+        // The newest snapshot says how many outputs precede it.
         let has_snapshot = first_output_for(log, Sequence::MAX)? > 0;
         let computable = first_output(log)?;
         Ok(if has_snapshot { Some(Self { computable, source: None }) } else { None })
     }
 
+    /// Copies one batch from the source, or chooses a source if there is none.
     pub(super) fn step(
         &mut self,
         cluster: &Cluster,
@@ -139,6 +141,7 @@ impl Backfill {
         Ok(if batch.end() >= source_end { Filled::Done } else { Filled::More })
     }
 
+    /// Asks the other voters, and picks the one whose outputs begin earliest without leaving a hole.
     fn choose_source(
         &mut self,
         cluster: &Cluster,
@@ -148,8 +151,12 @@ impl Backfill {
     ) -> Result<Filled, BoxError> {
         let next = outputs.next_sequence();
         let is_empty = outputs.first_sequence()? == next;
-        let Survey { mut offers, is_anyone_silent } = cluster.survey(service, self.computable > next);
-        offers.retain(|(_, offer)| offer.next >= self.computable && (is_empty || offer.first <= next));
+        let has_hole = self.computable > next;
+        let Survey { mut offers, is_anyone_silent } = cluster.survey(service, has_hole);
+        offers.retain(|(_, offer)| {
+            let continues_own = is_empty || offer.first <= next;
+            continues_own && offer.next >= self.computable
+        });
         // Prefer the leader, because a standby may have diverged without knowing it yet.
         let leader = cluster.status(service).and_then(|status| status.leader);
         let best =
@@ -162,7 +169,7 @@ impl Backfill {
                 Filled::More
             }
             None if is_anyone_silent && !can_compute_all => Filled::Waiting,
-            None if is_empty && self.computable > next => Filled::BeginAt(self.computable),
+            None if is_empty && has_hole => Filled::BeginAt(self.computable),
             None => Filled::Done,
         };
         assert!(is_empty || !matches!(filled, Filled::BeginAt(_)), "only empty outputs begin elsewhere");
@@ -177,11 +184,18 @@ impl Cluster {
         let first = outputs.first_sequence()?;
         let next = outputs.committed();
         let is_longer = |(_, offer): &(String, Offer)| offer.first < first && offer.next >= next;
-        Ok(first > 0 && self.survey(service, false).offers.iter().any(is_longer))
+        Ok(first > 0 && self.offers(service).iter().any(is_longer))
     }
 
+    /// Whether another server has outputs that this one could copy.
     pub(super) fn has_other_outputs(&self, service: &str) -> bool {
-        !self.survey(service, false).offers.is_empty()
+        !self.offers(service).is_empty()
+    }
+
+    /// Returns the offers of the other voters that respond, each with the name of its server.
+    fn offers(&self, service: &str) -> Vec<(String, Offer)> {
+        let needs_all = false;
+        self.survey(service, needs_all).offers
     }
 
     /// Asks the other voters which outputs they have. With `needs_all`, a server of an earlier release counts
@@ -226,7 +240,8 @@ impl Cluster {
         }
     }
 
-    /// Returns `None` if the server runs an earlier release.
+    /// Sends a request to a server. Silence counts as [`Response::Later`]. Returns `None` if the server runs
+    /// an earlier release.
     fn ask(&self, node: &str, request: &Request<'_>, timeout: Duration) -> Option<Response> {
         match self
             .backend()
@@ -245,11 +260,15 @@ impl Cluster {
 
     /// Responds to another server's request, which is given without its first byte.
     pub(in crate::cluster) fn share_outputs(&self, request: &[u8]) -> Vec<u8> {
-        let response = postcard::from_bytes(request).map_or(Some(Response::Nothing), |it| self.offer(&it));
-        wire::message(wire::BACKFILL, &response.unwrap_or(Response::Later))
+        let response = match postcard::from_bytes::<Request<'_>>(request) {
+            Ok(request) => self.offer(&request).unwrap_or(Response::Later),
+            Err(_) => Response::Nothing,
+        };
+        wire::message(wire::BACKFILL, &response)
     }
 
-    /// Returns `None` if the other server should ask again later.
+    /// Says which outputs this server has, and adds the wanted part of them. Returns `None` if the other
+    /// server should ask again later.
     fn offer(&self, request: &Request<'_>) -> Option<Response> {
         let state = self.pipelines.kinds().services.get(request.service).map(|it| it.replica.outputs());
         match state {

@@ -18,6 +18,7 @@ use crate::cluster::{Cluster, wire};
 /// Longer than a receiver waits for its log, so that its reason arrives.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Returns the function with which couriers reach a receiver on another server.
 pub(in crate::cluster) fn relay(cluster: &Arc<Cluster>) -> Relay {
     let cluster = Arc::downgrade(cluster);
     Arc::new(move |service, request| {

@@ -133,6 +133,7 @@ impl Keeper {
         Self { repairer: Repairer::new(Arc::clone(&host)), host, open: Open::default(), logged: None }
     }
 
+    /// Checks the outputs once, reports their problem, and pauses unless more outputs are ready to be copied.
     pub(in crate::cluster) fn turn(&mut self, cluster: &Cluster) {
         let error = self.check(cluster).err().map(|error| error.to_string());
         if error != self.logged
@@ -147,6 +148,7 @@ impl Keeper {
         }
     }
 
+    /// Examines the outputs, and then serves, repairs or replaces them.
     fn check(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
         self.repairer.reopen(cluster)?;
         let name = outputs_name(&self.host.name);
@@ -199,6 +201,7 @@ impl Keeper {
         Err(format!("`{name}` isn't open: {}", describe(&problems)).into())
     }
 
+    /// Starts over with unchecked outputs if either pipeline has been opened since the last turn.
     fn forget_if_reopened(&mut self, log: &Arc<Hosted>, outputs: &Arc<Hosted>) {
         let stream = outputs.pipeline.stream();
         let log = Arc::downgrade(log);
@@ -261,17 +264,15 @@ impl Keeper {
         if turn.is_replicated {
             let (_, failure) = self.host.backend.phase();
             let is_wrong = failure == Some(FailureKind::Diverged) || self.open.damage.is_some();
-            self.host.replica.set_outputs(if is_wrong {
-                OutputsState::Wrong
-            } else {
-                OutputsState::Complete
-            });
+            let state = if is_wrong { OutputsState::Wrong } else { OutputsState::Complete };
+            self.host.replica.set_outputs(state);
         }
         self.host.advance_log(LogState::Restored, LogState::Usable);
         let takes_over = turn.leads && !self.host.replica.runs_stages();
         if turn.is_replicated {
             self.copy_progress(turn, takes_over)?;
         } else {
+            // A local service has no replica that must get the notes first.
             turn.mirror.confirm_notes(turn.mirror.saved_notes());
         }
         if takes_over {
@@ -329,11 +330,13 @@ impl Keeper {
         Ok(())
     }
 
-    /// Earlier releases started a new replica's outputs at a snapshot. Under a limited retention, a later
-    /// start is normal, unless a stage needs the outputs before it.
+    /// Checks now and then whether another server has earlier outputs that this one should have, because
+    /// earlier releases started a new replica's outputs at a snapshot.
     fn look_for_older_outputs(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let keeps_all = turn.outputs.spec().retention.unwrap_or_default() == Retention::All;
-        if is_due(self.open.compared, COMPARE_INTERVAL) && (keeps_all || self.open.missing.is_some()) {
+        // Under a limited retention, a later start is normal, unless a stage needs the outputs before it.
+        let wants_older = keeps_all || self.open.missing.is_some();
+        if wants_older && is_due(self.open.compared, COMPARE_INTERVAL) {
             self.open.lacks_outputs =
                 turn.cluster.has_older_outputs(&self.host.name, turn.outputs.stream())?;
             self.open.compared = Some(Instant::now());
@@ -352,7 +355,8 @@ impl Keeper {
         backfill.step(turn.cluster, &self.host.name, outputs, turn.leads)
     }
 
-    /// Returns why the outputs stream must be replaced.
+    /// Returns why the outputs stream must be replaced, if it must. Also keeps the marker [`DIVERGED`] up to
+    /// date.
     fn misfit(&mut self, turn: &Turn<'_>) -> Result<Option<&'static str>, BoxError> {
         let Turn { cluster, log, state, leads, .. } = *turn;
         let outputs = turn.outputs.stream();

@@ -26,23 +26,25 @@ fn origin_of(log: &Path) -> Result<String, BoxError> {
 }
 
 /// Returns whether the outputs were computed from this replica of the log. Outputs without a recorded origin
-/// are new, or come from the local log that was converted.
-pub(super) fn has_origin(journal: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
-    let expected = origin_of(journal.directory())?;
+/// are new, or come from the local log that was converted, so this replica is recorded as their origin.
+pub(super) fn has_origin(log: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
+    let expected = origin_of(log.directory())?;
     let path = outputs.directory().join(ORIGIN);
     if !path.exists() {
-        acceptance::mark_current(journal, outputs.directory())?;
+        acceptance::mark_current(log, outputs.directory())?;
         files::replace(&path, expected.as_bytes())?;
     }
     Ok(is_same_origin(&fs::read(path)?, &expected))
 }
 
-/// The log was replaced if its id has changed, or if a replica was moved aside after the origin was recorded.
-/// An older or missing moved-aside directory only means that an operator has cleaned up.
+/// Whether a recorded origin still names the log. It doesn't if the log's id has changed, or if a replica was
+/// moved aside since. An older or missing moved-aside directory only means that an operator has cleaned up.
 fn is_same_origin(recorded: &[u8], expected: &str) -> bool {
     let recorded = String::from_utf8_lossy(recorded);
-    let parts = recorded.split_once(' ').zip(expected.split_once(' '));
-    parts.is_some_and(|((known_id, known_aside), (id, aside))| known_id == id && aside <= known_aside)
+    let Some((recorded_id, recorded_aside)) = recorded.split_once(' ') else { return false };
+    let Some((id, aside)) = expected.split_once(' ') else { return false };
+    // The names of moved-aside directories sort by their time.
+    id == recorded_id && aside <= recorded_aside
 }
 
 /// Whether the files of these outputs belong to the log with this id, and aren't known to be wrong.

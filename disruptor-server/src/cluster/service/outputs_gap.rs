@@ -104,6 +104,8 @@ impl Cluster {
         wire::message(wire::OUTPUTS_GAP, &outputs.unwrap_or_default())
     }
 
+    /// Reads a page of intact outputs from the files. Returns `None` if they can't be read, or must not be
+    /// copied.
     fn read_stored_outputs(&self, Request { service, log, from }: &Request<'_>) -> Option<Vec<Vec<u8>>> {
         // The name comes from another server, so it must be known before it becomes a path.
         if !self.has_service(service) {
@@ -115,12 +117,12 @@ impl Cluster {
         }
         let mut outputs = Vec::new();
         let mut bytes = 0;
-        let add = |output: &[u8]| {
+        let add_until_full = |output: &[u8]| {
             outputs.push(output.to_vec());
             bytes += output.len();
             bytes < PAGE_BYTES
         };
-        Salvage::open(&self.outputs_journal(service)).ok()?.read(*from, add).ok()?;
+        Salvage::open(&self.outputs_journal(service)).ok()?.read(*from, add_until_full).ok()?;
         Some(outputs)
     }
 }

@@ -74,6 +74,7 @@ impl Repairer {
                 return Ok(());
             }
         } else if cluster.pipelines.get(&name).is_some() {
+            // Another thread has opened the outputs meanwhile, so the next turn examines them.
             return Ok(());
         } else {
             let definition = read_definition(&cluster.pipelines.directory().join(&name));
@@ -113,7 +114,8 @@ impl Repairer {
         // The service can write outputs until the stream is closed, so read the stream's end only now.
         let is_empty = Some(stream.next_sequence()) == first;
         drop(stream);
-        // A journal that a crash has left half removed would count as damaged.
+        // Even an empty stream is renamed first. A journal that a crash has left half removed would count as
+        // damaged.
         let aside = move_aside(&directory)?;
         if is_empty {
             fs::remove_dir_all(aside)?;
@@ -144,7 +146,8 @@ impl Repairer {
         cluster.pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| describe(&it.problems()))?;
         self.closed = Some(definition);
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while users.strong_count() > 0 && Instant::now() < deadline {
+        let is_in_use = || users.strong_count() > 0;
+        while is_in_use() && Instant::now() < deadline {
             thread::sleep(POLL_INTERVAL);
         }
         Ok(true)

@@ -43,7 +43,8 @@ pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result<(), BoxE
     }
     let groups = Mirror::new(outputs.stream()).groups()?.into_iter();
     let groups: Vec<StoredState> = groups.map(|it| (it.consumer, it.next, it.bytes)).collect();
-    save(log, GROUPS_NOTE, &mut load(log, GROUPS_NOTE)?, groups)
+    let mut stored: Vec<StoredState> = load(log, GROUPS_NOTE)?;
+    save(log, GROUPS_NOTE, &mut stored, groups)
 }
 
 fn load_groups(log: &Stream) -> Result<Vec<SavedState>, BoxError> {
@@ -118,6 +119,7 @@ impl StageProgress {
     }
 }
 
+/// Stores a list in a note of the log, unless it equals the `last` one that was stored. Updates `last`.
 fn save<T: Serialize + PartialEq>(
     log: &Stream,
     note: &str,
