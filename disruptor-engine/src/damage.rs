@@ -47,11 +47,12 @@ struct Found {
     repairs: Vec<String>,
 }
 
-/// Nobody may ever take the repairs.
+/// Limits the list of repairs, because a program might never take them.
 const MAX_REPAIRS: usize = 100;
 
 impl Findings {
-    /// Keeps the first damage that is certain.
+    /// Records damage. The first certain damage is kept, whereas a file that may only be torn gives way to a
+    /// later report.
     pub(crate) fn report(&self, damage: Damage) {
         let mut found = lock(&self.0);
         found.reports += 1;
@@ -74,10 +75,11 @@ impl Findings {
         lock(&self.0).reports
     }
 
-    /// Records the result of a check that began after so many reports.
-    pub(crate) fn conclude(&self, reports: u64, damage: Option<Damage>) {
+    /// Records the result of a scrub. A scrub that has found nothing clears the known damage, unless there
+    /// was a new report while it ran.
+    pub(crate) fn conclude(&self, reports_at_start: u64, damage: Option<Damage>) {
         let mut found = lock(&self.0);
-        if damage.is_some() || found.reports == reports {
+        if damage.is_some() || found.reports == reports_at_start {
             found.damage = damage;
         }
     }

@@ -114,6 +114,7 @@ impl DeadLetters {
             return Ok(Self { stream });
         }
         let max_bytes = core.options.max_event.saturating_add(MAX_HEAD_BYTES).max(4 << 20);
+        // A segment must hold the largest dead letter, with 1 MiB to spare.
         let segment_bytes = (max_bytes as u64).min(1 << 30).next_multiple_of(1 << 20) + (1 << 20);
         // Use a small queue and window, because dead letters are few and rarely read.
         let options = Options::new().ring(64).window(1 << 20).max_event(max_bytes);
@@ -140,7 +141,8 @@ impl DeadLetters {
         consumer: &str,
         letters: impl IntoIterator<Item = Failed<'a>>,
     ) -> Result<(), Error> {
-        // A server keeps an index of the dead letters in memory, and charges it to the same purpose.
+        // This only checks that the budget has room. A server keeps an index of the dead letters in memory,
+        // and charges it to the same purpose.
         drop(self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?);
         let mut publisher = self.stream.publisher();
         let mut receipts = Vec::new();
@@ -201,8 +203,8 @@ impl DeadLetters {
         self.wait(&receipt)
     }
 
-    /// A damaged journal is repaired only after the stream has closed, which a waiting consumer would
-    /// prevent.
+    /// Waits until a dead letter is committed, but fails if its journal is broken. A damaged journal is
+    /// repaired only after the stream has closed, which a waiting consumer would prevent.
     fn wait(&self, receipt: &Receipt) -> Result<Sequence, Error> {
         receipt.wait_unless_broken().map_err(|error| match self.stream.unavailable() {
             Some(reason) => self.failed(&std::io::Error::other(reason)),

@@ -129,8 +129,10 @@ impl<'a> Message<'a> {
     pub(crate) fn digest(&self) -> u64 {
         // A content type alone doesn't count. Earlier releases didn't store it, and a request that is retried
         // after an upgrade must still match its events.
-        let is_more = |it: &&str| attributes::pairs(it).any(|(name, _)| name != Attributes::CONTENT_TYPE);
-        let texts = [self.key, self.kind, self.correlation, self.causation, self.attributes.filter(is_more)];
+        let has_other_attribute =
+            |encoded: &&str| attributes::pairs(encoded).any(|(name, _)| name != Attributes::CONTENT_TYPE);
+        let counted_attributes = self.attributes.filter(has_other_attribute);
+        let texts = [self.key, self.kind, self.correlation, self.causation, counted_attributes];
         let mut digest = XxHash64::oneshot(0, self.payload);
         for (field, text) in (1..).zip(texts) {
             if let Some(text) = text {
@@ -140,6 +142,7 @@ impl<'a> Message<'a> {
         digest
     }
 
+    /// Returns the mark that the version encodes. Only a message with an id can have one.
     fn mark(&self) -> Option<Mark> {
         self.id.and(self.version).and_then(Mark::from_version)
     }
@@ -152,10 +155,13 @@ impl<'a> Message<'a> {
     #[inline(always)]
     pub(crate) fn encode(&self, now: u64, into: &mut Vec<u8>) -> Result<(), PublishError> {
         let time = self.time.unwrap_or(now);
+        // The fast path is for a message whose only optional field, if any, is the version.
         if let Self { key: None, id: None, kind: None, version, correlation: None, .. } = self
             && let Self { causation: None, attributes: None, due: None, .. } = self
         {
-            let flags = if self.is_json { JSON } else { 0 } | version.map_or(0, |_| EVENT_VERSION);
+            let json_flag = if self.is_json { JSON } else { 0 };
+            let version_flag = if version.is_some() { EVENT_VERSION } else { 0 };
+            let flags = json_flag | version_flag;
             let mut head = [VERSION, flags, 0, 0, 0, 0, 0, 0, 0, 0];
             head[2..].copy_from_slice(&time.to_le_bytes());
             into.extend_from_slice(&head);
@@ -293,8 +299,8 @@ impl<'a> Event<'a> {
         if self.stored[1] & flag == 0 { None } else { Some(self.message()) }
     }
 
-    /// Returns one text field. It only steps over the earlier ones, because checking UTF-8 is most of the
-    /// cost.
+    /// Returns the text field with this flag. The fields are stored in the order of their flags. The earlier
+    /// ones are skipped without decoding them, because checking UTF-8 is most of the cost.
     #[inline]
     fn text(&self, flag: u8) -> Option<&'a str> {
         let flags = self.stored[1];
@@ -396,7 +402,8 @@ impl<'a> Event<'a> {
     /// without a key, because consumers never receive it.
     #[inline]
     pub(crate) fn key_of(stored: &[u8]) -> Option<&[u8]> {
-        if stored.get(1)? & (KEY | DUE) != KEY {
+        let flags = *stored.get(1)?;
+        if flags & (KEY | DUE) != KEY {
             return None;
         }
         let (length, rest) = stored.get(PLAIN_BYTES..)?.split_first_chunk()?;
@@ -507,6 +514,7 @@ impl<'a> Fields<'a> {
             return None;
         }
         let nanos = self.u64()?;
+        // The outer `None` means a damaged field, and the inner one an absent field.
         let mut text = |flag| if flags & flag == 0 { Some(None) } else { self.text().map(Some) };
         let key = text(KEY)?;
         let id = text(ID)?;

@@ -235,7 +235,7 @@ pub fn add_witness(path: &Path) {
     }
 }
 
-/// Must be called before a file with a witness is removed or renamed.
+/// Removes a file's witness. Call this before the file is removed or renamed, or the file counts as lost.
 ///
 /// # Errors
 /// Returns the OS error.
@@ -296,13 +296,15 @@ pub fn read_sealed(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the sequence at the start of a checksummed file's contents, or `None` if there is no such file.
+/// The checksum isn't verified.
 pub(crate) fn read_sequence(path: &Path) -> Result<Option<Sequence>, Error> {
     let file = match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         opened => opened.map_err(Error::io("open", path))?,
     };
+    let checksum_bytes = 4;
     let mut bytes = [0; 8];
-    match file.read_exact_at(&mut bytes, 4) {
+    match file.read_exact_at(&mut bytes, checksum_bytes) {
         // The file is truncated. Don't fail here: the error is reported later, when the whole file is read.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Some(0)),
         read => read.map(|()| Some(Sequence::from_le_bytes(bytes))).map_err(Error::io("read", path)),

@@ -254,13 +254,13 @@ impl Tracker {
         }
         let is_long = |duration: &Duration| *duration >= limits.busy_for;
         let stalled = self.stalled_since.map(|since| time - since);
-        let standing = match reading.busy_for.filter(is_long) {
+        let standstill = match reading.busy_for.filter(is_long) {
             // If every retry hangs until a timeout, each call is short but the consumer stays stuck. Use the
             // duration of the whole stall, so that the alert can become critical.
             Some(busy) => Some((AlertReason::Stuck, busy.max(stalled.unwrap_or_default()))),
             None => stalled.filter(is_long).map(|stalled| (AlertReason::Stalled, stalled)),
         };
-        let standing = standing.map(|(reason, duration)| Violation {
+        let standstill = standstill.map(|(reason, duration)| Violation {
             reason,
             is_critical: duration >= limits.critical_after,
             duration: Some(duration),
@@ -271,7 +271,7 @@ impl Tracker {
             (AlertReason::Errors, reading.errors - first.errors >= limits.errors as u64),
             (AlertReason::Slow, reading.latency.is_some_and(|latency| latency > limits.latency)),
         ];
-        let mut violations = Vec::from_iter(standing);
+        let mut violations = Vec::from_iter(standstill);
         for (reason, is_exceeded) in warnings {
             if is_exceeded {
                 violations.push(Violation { reason, is_critical: false, duration: None });
@@ -289,10 +289,11 @@ impl Tracker {
         let seconds = (time - first.time).as_secs_f64();
         let reached = |it: &Reading| it.current.unwrap_or(0).max(it.position);
         let speed = reached(&reading).saturating_sub(reached(&first.reading)) as f64 / seconds;
-        let least = self.samples.range(start..).fold(reading.waiting, |min, it| min.min(it.reading.waiting));
+        let backlogs = self.samples.range(start..).map(|sample| sample.reading.waiting);
+        let least_backlog = backlogs.fold(reading.waiting, u64::min);
         let growth = (reading.waiting as f64 - first.reading.waiting as f64) / seconds;
         // A consumer that makes no progress at all is reported as `Stalled` instead of `Behind`.
-        let is_behind = speed > 0.0 && least as f64 >= speed * MAX_BACKLOG_TIME.as_secs_f64();
+        let is_behind = speed > 0.0 && least_backlog as f64 >= speed * MAX_BACKLOG_TIME.as_secs_f64();
         is_behind.then_some(Trend { speed, growth })
     }
 }

@@ -36,7 +36,7 @@ pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> b
     named.position().max(named.snapshot()).max(changes) > Some(end)
 }
 
-/// Makes a consumer forget the events that follow these. A note keeps its value.
+/// Rolls a consumer back to a history that has only these `events`. A note keeps its value.
 pub(crate) fn roll_back(consumers: &Consumers, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
     if named.is_group() {
         saved::seal(consumers, named, events.end)?;

@@ -70,7 +70,8 @@ impl<'a> IdempotencyKey<'a> {
         Self { next, ..self }
     }
 
-    /// Returns the key of the event with this index, in a call with `events` events.
+    /// Returns the key of the event with this index, in a call with `events` events. Only the last event
+    /// keeps the call's `next`, because another event follows each of the others.
     pub(crate) fn of_event(self, index: usize, events: usize) -> Self {
         let next = if index + 1 < events { Next::Event } else { self.next };
         Self { first: self.first.saturating_add(index as u32), next, ..self }
@@ -114,6 +115,7 @@ impl<'a> IdempotencyKey<'a> {
         } else {
             split_number(id, '-').map(|(key, part)| (key, Some(part)))?
         };
+        // The two lowest bits hold the discriminant of `Next`.
         let next = [Next::Unknown, Next::Event, Next::Part, Next::End][bits as usize & 3];
         Some(Self { key, part, first, next })
     }

@@ -69,6 +69,7 @@ pub struct Scrubbed {
 }
 
 impl Scrubbed {
+    /// Counts the next event, and adds its length and its bytes to the checksum.
     fn add(&mut self, event: &[u8]) {
         let checksum = crc32c::crc32c_append(self.checksum, &(event.len() as u32).to_le_bytes());
         self.checksum = crc32c::crc32c_append(checksum, event);
@@ -119,6 +120,7 @@ impl Scrub {
         stepped
     }
 
+    /// Reads the next part, or its next events. Returns `None` if no part is left.
     fn read(&mut self, core: &StreamCore) -> Result<Option<Scrubbed>, Error> {
         let Some(part) = self.parts.last() else { return Ok(None) };
         let mut scrubbed = Scrubbed::default();
@@ -134,6 +136,7 @@ impl Scrub {
                 }
             }
         }
+        // A part with events takes several steps, and is finished once none are left.
         self.events.take_if(|events| events.left.is_empty());
         if self.events.is_none() {
             self.parts.pop();
@@ -141,6 +144,7 @@ impl Scrub {
         Ok(Some(scrubbed))
     }
 
+    /// Reads the next events of this stream. The first call decides which events the pass covers.
     fn read_events(&mut self, core: &StreamCore) -> Result<Scrubbed, Error> {
         let tail = core.tail();
         let events = match &mut self.events {
@@ -149,9 +153,9 @@ impl Scrub {
                 events.left.end = events.left.end.min(tail.durable());
                 events
             }
-            none => {
+            vacant => {
                 let end = tail.durable().min(core.signal.committed());
-                none.insert(Events { left: core.first_sequence()?..end, follow: None })
+                vacant.insert(Events { left: core.first_sequence()?..end, follow: None })
             }
         };
         let follow = events.follow.take().map_or_else(|| tail.scrub(events.left.start), Ok);
@@ -172,7 +176,8 @@ impl Scrub {
 }
 
 impl Events {
-    /// Changes nothing after an error.
+    /// Reads about [`STEP_BYTES`] of the remaining events, and keeps `follow` for the next step. After an
+    /// error, the same events remain.
     fn read(&mut self, mut follow: Follow) -> Result<Scrubbed, disruptor_journal::Error> {
         let mut scrubbed = Scrubbed { events: self.left.start..self.left.start, ..Scrubbed::default() };
         while scrubbed.events.end < self.left.end && scrubbed.bytes < STEP_BYTES {

@@ -62,6 +62,7 @@ impl State {
         self.first
     }
 
+    /// Returns the next part: first the timers, then the snapshots and notes, and then the positions.
     fn read(&mut self) -> Result<Option<Part>, Error> {
         if let Some((sequence, stored)) = self.timers.pop() {
             return Ok(Some(Part::Timer(sequence, stored)));
@@ -116,6 +117,7 @@ fn upstream_first(mut left: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
     // A position without a reader may follow any running consumer, so it counts as furthest downstream.
     left.sort_by_cached_key(|named| named.is_read());
     let mut sorted = Vec::new();
+    // Each round takes the consumers that have no downstream consumer left.
     while !left.is_empty() {
         let upstream: HashSet<_> = left.iter().flat_map(|named| &named.before).map(Arc::as_ptr).collect();
         sorted.extend(left.extract_if(.., |named| !upstream.contains(&Arc::as_ptr(named))));

@@ -42,9 +42,12 @@ fn create_journal(stream: &Path, first: Sequence) -> Result<Journal, Error> {
     Ok(options.open(stream.join("journal"))?)
 }
 
+/// Appends stored events, and syncs them after the last one.
 fn append(journal: &mut Journal, events: &[&[u8]]) -> Result<(), Error> {
+    let is_joined = false;
     for (index, event) in events.iter().enumerate() {
-        append_event(journal, event, false, index + 1 == events.len())?;
+        let is_last = index + 1 == events.len();
+        append_event(journal, event, is_joined, is_last)?;
     }
     Ok(())
 }
@@ -131,7 +134,7 @@ impl Restore {
     pub fn append_dead_letters(&mut self, letters: &[&[u8]]) -> Result<(), Error> {
         let journal = match &mut self.dead {
             Some(journal) => journal,
-            none => none.insert(create_journal(&self.unfinished.0.join(dead::DIRECTORY), 0)?),
+            vacant => vacant.insert(create_journal(&self.unfinished.0.join(dead::DIRECTORY), 0)?),
         };
         append(journal, letters)
     }

@@ -55,15 +55,16 @@ impl Consumer {
         self.key.is_some()
     }
 
-    /// Moves to the next event that may have the key. Returns false if no such event was found, after moving
-    /// past the events that were searched.
+    /// Moves to the next event that may have the key, and returns true. That is simply the next event if the
+    /// index isn't used. Returns false if no such event was found, after moving past the events that were
+    /// searched.
     pub(super) fn skip_to_key(&mut self) -> Result<bool, ConsumeError> {
         let limit = self.limit();
         let Some(filter) = &mut self.key else { return Ok(true) };
         if self.next >= filter.end {
             // A live consumer has the new events in memory, and filtering them is faster than a lookup.
             let is_in_memory = self.batch.get(self.next).is_some()
-                || self.is_live && self.core.window.find(self.next).is_some();
+                || (self.is_live && self.core.window.find(self.next).is_some());
             if is_in_memory || self.next < filter.scans_until {
                 return Ok(true);
             }

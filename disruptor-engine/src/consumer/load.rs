@@ -14,8 +14,9 @@ const READ_BYTES: usize = 64 << 10;
 impl Consumer {
     /// Asks the journal's thread to keep new batches in memory, and to sync them at once.
     pub(crate) fn go_live(&mut self) {
-        // Relaxed: consumers read a batch from the files if it wasn't copied into memory.
-        if !std::mem::replace(&mut self.is_live, true) {
+        if !self.is_live {
+            self.is_live = true;
+            // Relaxed: consumers read a batch from the files if it wasn't copied into memory.
             self.core.live_consumers.fetch_add(1, Ordering::Relaxed);
             self.core.hurry();
         }
@@ -27,7 +28,7 @@ impl Consumer {
         self.follow.is_some()
     }
 
-    /// Loads the next event into `batch`. It must be readable.
+    /// Loads a batch with the next event into `batch`. That event must be below the consumer's limit.
     pub(crate) fn load(&mut self) -> Result<(), ConsumeError> {
         let sequence = self.next;
         if self.batch.get(sequence).is_some() {

@@ -153,10 +153,9 @@ impl Consumer {
         consumer.begin()?;
         let named = consumer.named.as_ref().expect("it has a name");
         if named.position().is_none() {
-            named.advance(
-                consumer.next,
-                Counts { expired: consumer.next.max(0).unsigned_abs(), ..Counts::default() },
-            );
+            // The counts must add up to the position, so the events before the start count as expired.
+            let expired = consumer.next.max(0).unsigned_abs();
+            named.advance(consumer.next, Counts { expired, ..Counts::default() });
         }
         // From now on, retention keeps the events that this consumer still has to read.
         named.store()?;
@@ -315,7 +314,8 @@ impl Consumer {
         self.begin_at(start)
     }
 
-    /// A failure changes nothing, so that the next read still knows where to start.
+    /// Moves to the event that `start` names. A failure changes nothing, so that the next read still knows
+    /// where to start.
     fn begin_at(&mut self, start: Start) -> Result<(), Error> {
         self.next = match start {
             Start::First => self.core.first_sequence()?,
@@ -329,9 +329,9 @@ impl Consumer {
     /// Returns the sequence below which this consumer may read. Events below it are committed, and upstream
     /// consumers have handled them.
     pub(crate) fn limit(&self) -> Sequence {
-        let committed = self.readable();
-        let before = self.named.iter().flat_map(|named| &named.before).chain(&self.after);
-        before.map(|before| before.position().unwrap_or(0)).fold(committed, Sequence::min)
+        let readable = self.readable();
+        let upstream = self.named.iter().flat_map(|named| &named.before).chain(&self.after);
+        upstream.map(|named| named.position().unwrap_or(0)).fold(readable, Sequence::min)
     }
 
     /// Whether events are committed only after this consumer has handled them.
@@ -359,6 +359,8 @@ impl Consumer {
         if ended || self.stops.load(Ordering::Relaxed) { Some(false) } else { None }
     }
 
+    /// Waits until the next event can be read. Returns false at the deadline, or if the consumer is stopped
+    /// or no more events will arrive.
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> bool {
         self.go_live();
         self.core.signal.wait(deadline, || self.is_available(self.next)).unwrap_or(false)
@@ -369,29 +371,30 @@ impl Consumer {
     fn fetch(&mut self) -> Result<bool, ConsumeError> {
         let start = self.next;
         if self.key.is_some() && !self.skip_to_key()? {
-            self.pass_from(start)?;
+            self.confirm_skipped(start)?;
             return Ok(false);
         }
         self.load()?;
         let sequence = self.next;
         let stored = self.batch.get(sequence).ok_or(ConsumeError::Closed { sequence })?;
-        let is_passed = Event::is_timer(stored)
+        let is_skipped = Event::is_timer(stored)
             || self.key.as_ref().is_some_and(|key| !key.matches(stored))
             || self.named.as_ref().is_some_and(|named| {
-                named.withheld_by(self.next).is_some() || self.is_by_hand && named.has_exception(self.next)
+                named.withheld_by(self.next).is_some() || (self.is_by_hand && named.has_exception(self.next))
             })
             || self.after.as_ref().is_some_and(|after| {
                 after.has_exception(self.next) || after.withheld_by(self.next).is_some()
             });
         self.next += 1;
-        if is_passed {
-            self.pass_from(start)?;
+        if is_skipped {
+            self.confirm_skipped(start)?;
         }
-        Ok(!is_passed)
+        Ok(!is_skipped)
     }
 
-    /// Marks the events that were skipped since `start` as handled, if nothing else would do that.
-    fn pass_from(&mut self, start: Sequence) -> Result<(), ConsumeError> {
+    /// Marks the events that were skipped since `start` as handled. A user who confirms by hand never sees
+    /// them, and so wouldn't confirm them. This does nothing while earlier events are unconfirmed.
+    fn confirm_skipped(&mut self, start: Sequence) -> Result<(), ConsumeError> {
         if self.is_by_hand && self.has_handled(start) {
             self.done()?;
         }

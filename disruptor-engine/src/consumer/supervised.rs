@@ -31,11 +31,13 @@ impl Consumer {
         }
         self.load()?;
         self.next += 1;
-        let own = lock(&named.exceptions).get(sequence).map(|outcome| matches!(outcome, Outcome::Dead(_)));
+        let own_exception = lock(&named.exceptions).get(sequence).map(|outcome| match outcome {
+            Outcome::Dead(_) => Found::Dead,
+            _ => Found::Rejected,
+        });
         let is_timer = self.batch.get(sequence).is_some_and(Event::is_timer);
-        Ok(Some(match own {
-            Some(true) => Found::Dead,
-            Some(false) => Found::Rejected,
+        Ok(Some(match own_exception {
+            Some(found) => found,
             None if is_timer || named.withheld_by(sequence).is_some() => Found::Withheld,
             None => Found::Event,
         }))

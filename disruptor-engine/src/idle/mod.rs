@@ -119,7 +119,8 @@ impl IdlePolicy {
         let max_waking = if is_exhausted(memory) { MAX_WAKING_WITHOUT_MEMORY } else { MAX_WAKING };
         let mut admission = lock(&self.0.admission);
         if admission.active >= admission.max_active {
-            if admission.full_since.get_or_insert_with(Instant::now).elapsed() < ADMISSION_TIMEOUT {
+            let full_since = *admission.full_since.get_or_insert_with(Instant::now);
+            if full_since.elapsed() < ADMISSION_TIMEOUT {
                 return Err(PublishError::Full);
             }
             return Err(PublishError::Unavailable { reason: admission.reason.clone() });
@@ -145,6 +146,8 @@ impl Permit {
     /// Returns how long the stream stays active without an event, given the current number of active streams.
     pub(crate) fn timeout(&self) -> Duration {
         let Shared { timeout, admission, .. } = &*self.policy.0;
+        // A stream with regular events would soon wake again, so it yields only to a shortage of memory, or
+        // once half of the allowed streams are active.
         let crowd = if self.is_regular { usize::MAX } else { CROWD };
         let is_crowded = is_exhausted(&self.memory) || {
             let admission = lock(admission);

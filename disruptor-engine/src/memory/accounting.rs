@@ -181,9 +181,9 @@ impl Accounting {
             _ => self.total - used,
         };
         let room = self.limit.saturating_sub(taken).min(share).max(self.limit / GUARANTEE_DIVISOR);
-        let held = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
+        let held_by = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
         let others = used - from;
-        let held = owners.iter().flatten().map(held).sum::<usize>();
+        let held = owners.iter().flatten().map(held_by).sum::<usize>();
         // Some work can't be split, so one large reservation may exceed the share. Such a reservation is
         // granted only if half of the share is free, so two of them can't exist at the same time.
         let needed = match purpose {
@@ -199,6 +199,7 @@ impl Accounting {
         needed.saturating_add(others + held / 2) <= room
     }
 
+    /// Counts a resize, whether or not it fits. If it frees memory, this grants the waiters that then fit.
     pub(super) fn apply(&mut self, resize: Resize) {
         self.count(resize);
         if resize.to < resize.from && self.waiters.iter().any(|waiters| !waiters.is_empty()) {
@@ -223,12 +224,12 @@ impl Accounting {
     /// because it may be blocked only by the memory that its own pipeline holds.
     fn grant_waiters(&mut self) {
         for index in 0..USES.len() {
-            let mut from = 0;
+            let mut next_ticket = 0;
             let mut skipped = 0;
             while skipped < MAX_SKIPPED_WAITERS
-                && let Some((&ticket, &(resize, _))) = self.waiters[index].range(from..).next()
+                && let Some((&ticket, &(resize, _))) = self.waiters[index].range(next_ticket..).next()
             {
-                from = ticket + 1;
+                next_ticket = ticket + 1;
                 if self.has_room(resize) {
                     self.count(resize);
                     self.granted.extend(self.waiters[index].remove(&ticket).map(|(_, waker)| waker));

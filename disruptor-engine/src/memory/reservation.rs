@@ -35,14 +35,15 @@ impl Reservation {
         &self.account
     }
 
-    fn to(&self, bytes: usize) -> Resize {
+    /// Describes the change from the current size to `bytes`, without applying it.
+    fn change_to(&self, bytes: usize) -> Resize {
         Resize { owners: self.account.owners, purpose: self.purpose, from: self.bytes, to: bytes }
     }
 
     /// Changes the size, even if the budget has no room. Use this for memory that is already allocated.
     pub fn resize(&mut self, bytes: usize) {
         if bytes != self.bytes {
-            self.account.budget.change(|accounting| accounting.apply(self.to(bytes)));
+            self.account.budget.change(|accounting| accounting.apply(self.change_to(bytes)));
             self.bytes = bytes;
         }
     }
@@ -55,7 +56,7 @@ impl Reservation {
             self.resize(bytes);
             return true;
         }
-        let resize = self.to(bytes);
+        let resize = self.change_to(bytes);
         let granted = self.account.budget.change(|accounting| {
             let has_room = accounting.has_room(resize);
             if has_room {
@@ -119,7 +120,7 @@ impl Future for Growth<'_> {
             reservation.resize(*bytes);
             return Poll::Ready(());
         }
-        let resize = reservation.to(*bytes);
+        let resize = reservation.change_to(*bytes);
         let waker = context.waker();
         let queued = reservation.account.budget.change(|accounting| match *ticket {
             None => accounting.grant_or_queue(resize, waker),
@@ -140,6 +141,7 @@ impl Drop for Growth<'_> {
         let Reservation { account, purpose, .. } = &*self.reservation;
         let is_cancelled = account.budget.change(|accounting| accounting.cancel(*purpose, ticket));
         if is_cancelled == Some(false) {
+            // The ticket was granted after the last poll, so the budget already counts the new size.
             self.reservation.bytes = self.bytes;
         }
     }

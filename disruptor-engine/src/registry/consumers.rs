@@ -180,8 +180,9 @@ impl Consumers {
         let by_name = self.read();
         by_name.values().any(|consumer| {
             // Relaxed: a new limit takes effect at one of the next batches.
-            let most = consumer.max_lag.load(Ordering::Relaxed);
-            most < Sequence::MAX && next - consumer.position().unwrap_or(0) > most
+            let max_lag = consumer.max_lag.load(Ordering::Relaxed);
+            let has_limit = max_lag < Sequence::MAX;
+            has_limit && next - consumer.position().unwrap_or(0) > max_lag
         })
     }
 

@@ -51,11 +51,14 @@ impl Fence {
         let token = fastrand::u64(..).to_le_bytes();
         // A full disk must not prevent the stream from opening. If the token can't be written, consumers
         // write nothing after the stream is closed.
-        let written = Locked::open(&path, true).and_then(|file| file.0.write_all_at(&token, 0));
-        Self { path, access: RwLock::new(Access { is_open: true, token: written.ok().map(|()| token) }) }
+        let create = true;
+        let written = Locked::open(&path, create).and_then(|file| file.0.write_all_at(&token, 0));
+        let token = if written.is_ok() { Some(token) } else { None };
+        Self { path, access: RwLock::new(Access { is_open: true, token }) }
     }
 
-    /// Must be called before the journal's lock is released.
+    /// Waits for the writes in progress, and makes later writes check the token. Call this before the
+    /// journal's lock is released.
     pub(crate) fn close(&self) {
         self.access.write().unwrap_or_else(PoisonError::into_inner).is_open = false;
     }
@@ -75,7 +78,9 @@ impl Fence {
             let mut token = [0; 8];
             file.0.read_exact_at(&mut token, 0).is_ok() && access.token == Some(token)
         };
-        let _locked = Locked::open(&self.path, false).ok().filter(has_token).ok_or(Error::Fenced)?;
+        // The file stays locked during the write, so that a new owner waits for it.
+        let create = false;
+        let _locked = Locked::open(&self.path, create).ok().filter(has_token).ok_or(Error::Fenced)?;
         write()
     }
 }

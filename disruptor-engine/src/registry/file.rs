@@ -25,7 +25,7 @@ impl LazyFile {
     pub(super) fn write_at(&mut self, bytes: &[u8], offset: u64) -> Result<(), Error> {
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(files::open_or_create(&self.path)?),
+            vacant => vacant.insert(files::open_or_create(&self.path)?),
         };
         self.is_dirty = true;
         files::write_at(file, &self.path, bytes, offset)

@@ -82,6 +82,7 @@ impl ConsumerFiles {
     /// Returns an [`Error`] if they can't be written.
     pub fn write(&self, directory: &Path, consumer: &str) -> Result<(), Error> {
         let directory = consumer_directory(directory, consumer)?;
+        // Without a position file, the other replica has no such consumer.
         let Some(position) = self.get(POSITION) else { return remove_directory(&directory) };
         let replace = |name: &str, contents: Option<&[u8]>| {
             let path = directory.join(name);
@@ -92,6 +93,7 @@ impl ConsumerFiles {
             };
             replaced.map_err(Error::io("replace", &path))
         };
+        // Outcomes without a position count as damage, so the position is removed early and written last.
         replace(OUTCOMES, Some(self.get(OUTCOMES).unwrap_or_default()))?;
         replace(POSITION, None)?;
         files::remove_witness(&directory.join(SNAPSHOT)).map_err(Error::io("change", &directory))?;
@@ -101,6 +103,7 @@ impl ConsumerFiles {
         replace(POSITION, Some(position))
     }
 
+    /// Reads those of the named files that exist.
     fn read_some(directory: &Path, names: &[&str]) -> Result<Self, Error> {
         let mut found = Vec::new();
         for name in names {
@@ -117,6 +120,8 @@ impl ConsumerFiles {
         self.0.iter().find(|(known, _)| known == name).map(|(_, bytes)| &bytes[..])
     }
 
+    /// Returns the first flaw of these files, which were read from `directory`. It doesn't check the contents
+    /// of the snapshot.
     fn find_flaw(&self, directory: &Path) -> Option<Flaw> {
         let lost = |name, reason| {
             Some(Flaw::Lost(Error::Lost {
@@ -142,7 +147,8 @@ impl ConsumerFiles {
         let saves = SLOTS.map(|name| self.get(name).unwrap_or_default());
         if let Some(slot) = slots::find_lost(saves) {
             let path = directory.join(SLOTS[slot]);
-            if slots::is_intact(saves[1 - slot]) {
+            let other_copy = saves[1 - slot];
+            if slots::is_intact(other_copy) {
                 return Some(Flaw::Torn(path));
             }
             return Some(Flaw::State(Error::Damaged { path, reason: "its checksum is wrong" }));

@@ -146,7 +146,8 @@ impl Named {
     ) -> Option<(Vec<u8>, Sequence)> {
         let (position, counts) = self.counts()?;
         let (mut records, end) = lock(&self.exceptions).records(from, position.min(limit), max_bytes);
-        if end == position && counts.uncounted < counts.total() {
+        let has_counted_events = counts.uncounted < counts.total();
+        if end == position && has_counted_events {
             records.extend(outcome::encode_counts(position, &counts));
         }
         Some((records, end))
@@ -289,9 +290,13 @@ impl Named {
         // A replica stores a new or rewound position only with its next checkpoint, and may lead before that.
         let position = stored.into_iter().chain(self.position()).min()?;
         let snapshot = self.snapshot.load(Ordering::Relaxed);
-        // Any other state, like the state behind a hold, can be brought up to date only from the events.
-        let can_skip = self.is_group() || snapshot == Sequence::MAX && !self.name.starts_with(HOLD_PREFIX);
-        Some(position.min(snapshot).max(if can_skip { released } else { 0 }))
+        let first_needed = position.min(snapshot);
+        // A hold stands for a state that is stored elsewhere.
+        let is_stateless = snapshot == Sequence::MAX && !self.name.starts_with(HOLD_PREFIX);
+        // Any state but a group's can be brought up to date only from the events.
+        let can_skip = self.is_group() || is_stateless;
+        let skipped_to = if can_skip { released } else { 0 };
+        Some(first_needed.max(skipped_to))
     }
 
     /// Returns the upstream consumer, direct or indirect, that withholds this event.
@@ -304,8 +309,9 @@ impl Named {
         lock(&self.exceptions).get(sequence).is_some()
     }
 
-    /// Forgets the events that follow these, because they were truncated. If the saved state includes a
-    /// truncated event, the state is moved aside and the consumer starts over. A group must be sealed first.
+    /// Rolls the consumer back after a truncation that has left only these `events`. If the saved state
+    /// includes a truncated event, the state is moved aside and the consumer starts over. A group must be
+    /// sealed first.
     pub(crate) fn cut(&self, events: Range<Sequence>) -> Result<(), Error> {
         let has_lost_state = !self.is_group() && self.snapshot() > Some(events.end);
         let mut has_moved = false;
@@ -334,6 +340,7 @@ impl Named {
         Ok(())
     }
 
+    /// Returns what the consumer did with an event, or `None` if it hasn't handled the event yet.
     pub(super) fn outcome(&self, sequence: Sequence) -> Option<Outcome> {
         if self.position()? <= sequence {
             return None;
@@ -378,6 +385,7 @@ pub(super) fn load_snapshot(path: PathBuf) -> Result<Option<(Sequence, Vec<u8>)>
     files::read(&path)?.map_or(Ok(None), |contents| split_snapshot(path, contents))
 }
 
+/// Splits a snapshot into the first event that it doesn't include, and the state. `path` is for the error.
 fn split_snapshot(path: PathBuf, mut contents: Vec<u8>) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
     let Some(next) = contents.first_chunk().copied().map(Sequence::from_le_bytes) else {
         return Err(Error::Damaged { path, reason: "it has less than 8 bytes" });

@@ -122,7 +122,9 @@ impl Exceptions {
         self.file.write_at(&record, self.end)?;
         self.end += record.len() as u64;
         self.held_bytes += held_bytes(&outcome);
-        self.held_bytes -= self.known.insert(sequence, outcome).as_ref().map_or(0, held_bytes);
+        if let Some(replaced) = self.known.insert(sequence, outcome) {
+            self.held_bytes -= held_bytes(&replaced);
+        }
         // A replica stores the leader's exceptions even if its own budget has no room.
         self.reservation.resize(self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES));
         Ok(())
@@ -177,7 +179,9 @@ impl Exceptions {
         while let Some((sequence, outcome)) = decode(&mut records) {
             new.insert(sequence, outcome);
         }
-        if self.known.range(from..).any(|(sequence, outcome)| new.get(sequence) != Some(outcome)) {
+        // Forgetting rewrites the file, so it happens only if an exception has changed or is gone.
+        let has_outdated = self.known.range(from..).any(|(sequence, own)| new.get(sequence) != Some(own));
+        if has_outdated {
             self.forget_from(from)?;
         }
         for (sequence, outcome) in new {
@@ -196,14 +200,16 @@ impl Exceptions {
         self.file.sync()
     }
 
-    /// Returns the last exception below a position that is about to be stored.
+    /// Returns the last exception below a position that is about to be stored, and keeps that exception from
+    /// being pruned.
     pub(super) fn witness(&mut self, position: Sequence) -> Option<Sequence> {
         self.witnessed = self.known.range(..position).next_back().map(|(sequence, _)| *sequence);
         self.witnessed
     }
 }
 
-/// Whether the records become unreadable before this event's. A crash tears only later ones.
+/// Whether an unreadable record comes before the record of the event `synced`. That is damage, because a
+/// crash can tear only the records after the last synced one.
 pub(super) fn has_lost(mut records: &[u8], synced: Sequence) -> bool {
     while let Some((sequence, _)) = decode(&mut records) {
         if sequence == synced {
@@ -229,6 +235,7 @@ pub(super) fn encode_counts(position: Sequence, counts: &Counts) -> Vec<u8> {
     frame(position, COUNTS, &counts.encode())
 }
 
+/// Returns a record: the length and the checksum, and then the sequence, the kind and the body.
 fn frame(sequence: Sequence, kind: u8, body: &[u8]) -> Vec<u8> {
     let mut record = vec![0; 8];
     record.extend(sequence.to_le_bytes());
@@ -241,7 +248,8 @@ fn frame(sequence: Sequence, kind: u8, body: &[u8]) -> Vec<u8> {
     record
 }
 
-/// Returns the offset and the sequence of the first record whose offset is greater than `bytes`.
+/// Returns the offset and the sequence of the first record whose offset is greater than `bytes`, or `None` if
+/// the exceptions end before that.
 pub(crate) fn first_beyond(records: &[u8], bytes: usize) -> Option<(usize, Sequence)> {
     let mut rest = records;
     loop {

@@ -44,15 +44,16 @@ pub(super) struct Stored {
 }
 
 impl Record {
-    /// Opens the file.
+    /// Opens the file, or creates it, and reads its current record.
     pub(super) fn open(path: &Path) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let (writes, sequence) = current(&bytes);
-        let read_counts = |block: u64| {
-            let stored =
-                bytes.get((block % 2 * BLOCK_BYTES + RECORD_BYTES) as usize..)?.get(..Counts::BYTES)?;
+        let read_counts = |writes: u64| {
+            let offset = (block_offset(writes) + RECORD_BYTES) as usize;
+            let stored = bytes.get(offset..)?.get(..Counts::BYTES)?;
             Counts::decode(stored).filter(|counts| counts.total() <= sequence.unwrap_or(0).unsigned_abs())
         };
+        // An older version writes no counts, so the other block may have the last ones.
         let counts = read_counts(writes).or_else(|| read_counts(writes + 1)).unwrap_or_default();
         let stored = sequence.map(|sequence| Stored { sequence, counts, last_outcome: last_outcome(&bytes) });
         Ok(Self { file, writes, stored })
@@ -67,6 +68,7 @@ impl Record {
     pub(super) fn rewrite(&mut self) -> Result<(), Error> {
         let mut bytes = Vec::new();
         if let Some(stored) = self.stored {
+            // These are the counters of a first `store`. The even one belongs in the first block.
             bytes = stored.encode(2);
             bytes.resize(BLOCK_BYTES as usize, 0);
             bytes.extend(stored.encode(1));
@@ -87,7 +89,7 @@ impl Record {
         // and a consumer can advance on a full disk.
         let last = (self.writes + 1).max(2);
         for writes in self.writes + 1..=last {
-            self.file.write_at(&stored.encode(writes), writes % 2 * BLOCK_BYTES)?;
+            self.file.write_at(&stored.encode(writes), block_offset(writes))?;
         }
         self.writes = last;
         self.stored = Some(stored);
@@ -110,9 +112,12 @@ fn encode_outcome(writes: u64, sequence: Sequence) -> Vec<u8> {
 /// Returns [`Stored::last_outcome`] of a file's current record.
 pub(super) fn last_outcome(bytes: &[u8]) -> Option<Sequence> {
     let (writes, _) = current(bytes);
-    let stored = bytes.get((writes % 2 * BLOCK_BYTES + RECORD_BYTES) as usize + Counts::BYTES..)?;
+    let offset = (block_offset(writes) + RECORD_BYTES) as usize + Counts::BYTES;
+    let stored = bytes.get(offset..)?;
     let sequence = Sequence::from_le_bytes(*stored.first_chunk()?);
-    (sequence >= 0 && stored.starts_with(&encode_outcome(writes, sequence))).then_some(sequence)
+    let is_intact = stored.starts_with(&encode_outcome(writes, sequence));
+    // A position without an outcome below it is stored with -1.
+    if is_intact && sequence >= 0 { Some(sequence) } else { None }
 }
 
 /// Whether a file lacks a record that was written, which may have been the current one.
@@ -120,6 +125,7 @@ pub(super) fn lacks_record(bytes: &[u8]) -> bool {
     let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
     match (read(0), read(BLOCK_BYTES)) {
         (Some(_), Some(_)) => false,
+        // From the second write on, both blocks have had a record.
         (Some((writes, _)), None) | (None, Some((writes, _))) => writes > 1,
         // The position may only have been written without a sync.
         (None, None) => !bytes.is_empty() && current(bytes).1.is_none(),
@@ -131,12 +137,20 @@ pub(super) fn current(bytes: &[u8]) -> (u64, Option<Sequence>) {
     let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
     let synced = [0, BLOCK_BYTES].into_iter().filter_map(read).max();
     let writes = synced.map_or(0, |(writes, _)| writes);
-    let unsynced = read(unsynced_offset(writes)).filter(|(after, _)| *after == writes);
+    // An unsynced record counts only if it was written after the current synced one.
+    let unsynced = read(unsynced_offset(writes)).filter(|(counter, _)| *counter == writes);
     (writes, unsynced.or(synced).map(|(_, sequence)| sequence))
 }
 
+/// Returns the offset of the block that holds the record with this counter.
+fn block_offset(writes: u64) -> u64 {
+    writes % 2 * BLOCK_BYTES
+}
+
+/// Returns the offset of the unsynced record that follows this write. It is in the other block, so that
+/// writing it can't tear the current record.
 fn unsynced_offset(writes: u64) -> u64 {
-    (writes + 1) % 2 * BLOCK_BYTES + UNSYNCED_OFFSET_BYTES
+    block_offset(writes + 1) + UNSYNCED_OFFSET_BYTES
 }
 
 fn encode(writes: u64, sequence: Sequence) -> [u8; 24] {
@@ -148,6 +162,7 @@ fn encode(writes: u64, sequence: Sequence) -> [u8; 24] {
     bytes
 }
 
+/// Returns the counter and the sequence of a record, unless it is damaged or was never written.
 fn decode(bytes: &[u8; 24]) -> Option<(u64, Sequence)> {
     let number = |at: usize| bytes[at..at + 8].try_into().map(u64::from_le_bytes).expect("eight bytes");
     let is_whole = bytes[16..20] == crc32c::crc32c(&bytes[..16]).to_le_bytes();

@@ -20,7 +20,7 @@ impl Named {
         self.fence.guard(|| slots.read()?.map_or(Ok(()), |contents| slots.write(&contents)))
     }
 
-    /// Like [`inspect`], but no write can be under way.
+    /// Like [`inspect`], but locks out all writes, so that a write in progress doesn't look like damage.
     fn inspect_at_rest(&self) -> Result<Option<Flaw>, Error> {
         let _stored = lock(&self.stored);
         let _saving = lock(&self.saving);
@@ -30,11 +30,12 @@ impl Named {
 }
 
 impl Consumers {
-    /// Makes do with the copies that are readable, because this stream is about to lead.
+    /// Rewrites each torn file from its readable copy. A stream that is about to lead can no longer get the
+    /// lost save from another replica.
     pub(crate) fn accept_torn_files(&self) {
         for named in self.all() {
             let Some(path) = lock(&named.torn).take() else { continue };
-            // After a failure, the next open finds the same.
+            // If this fails, the next open finds the file torn again.
             let _ = named.rewrite().and_then(|()| named.rewrite_slot());
             self.findings.add_repair(format!(
                 "{} was damaged, or a crash had torn it, so `{}` may get some events again",
@@ -54,8 +55,10 @@ impl Consumers {
     }
 
     fn scrub_named(&self, named: &Named) -> Result<u64, Error> {
+        // The first check takes no locks, so it may mistake a write in progress for a flaw.
         let is_suspect = !matches!(inspect(&named.directory), Ok(None));
-        // A standby may still get the lost save from another replica.
+        // A file that was torn at the start is left alone, because a standby may still get the lost save from
+        // another replica.
         let flaw = if is_suspect && lock(&named.torn).is_none() { named.inspect_at_rest()? } else { None };
         if let Some(Flaw::State(error)) = flaw {
             return Err(error);
@@ -72,7 +75,7 @@ impl Consumers {
         files::verify(&named.snapshot_path())
     }
 
-    /// Returns a copy that was unreadable when the stream was opened.
+    /// Returns the damage of a file of which one copy was unreadable when the stream was opened, if any.
     pub(crate) fn torn_file(&self) -> Option<Damage> {
         self.all().iter().find_map(|named| Flaw::Torn(lock(&named.torn).clone()?).damage())
     }

@@ -46,6 +46,7 @@ impl Slots {
         }
     }
 
+    /// Saves the contents durably, in the file that doesn't have the last complete save.
     pub(super) fn write(&mut self, contents: &[u8]) -> Result<(), Error> {
         let writes = self.writes + 1;
         let length = (contents.len() as u32).to_le_bytes();
@@ -65,7 +66,8 @@ impl Slots {
     }
 }
 
-/// Returns the file that lacks a save, which may have been the last one.
+/// Returns the index of a file that has lost a save, which may have been the last one. The first save goes to
+/// file 1 and the second to file 0, so both files must be readable once there was a second save.
 pub(super) fn find_lost(files: [&[u8]; 2]) -> Option<usize> {
     match files.map(|bytes| decode(bytes).map(|(writes, _)| writes)) {
         [Some(writes), None] if writes > 1 => Some(1),

@@ -27,7 +27,8 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     let consumers =
         Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), Default::default())?;
     for named in consumers.all() {
-        // The leader has its own notes. It also seals the groups, and its changes need its exact states.
+        // A note that is ahead is moved aside, because the leader has its own. A group is changed only if it
+        // is ahead: the leader seals it, and the leader's changes apply only to the leader's exact state.
         let is_in_group = named.is_group() || named.is_changes();
         if !is_in_group {
             named.cut(first..to)?;
@@ -55,7 +56,8 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     for (index, event) in kept.iter().enumerate() {
         let is_last = index + 1 == kept.len();
         // The events share a frame again, because they may include a conditional append.
-        append_event(&mut journal, event, !is_last, is_last)?;
+        let is_joined = !is_last;
+        append_event(&mut journal, event, is_joined, is_last)?;
     }
     journal.close()?;
     Ok(())

@@ -52,6 +52,7 @@ impl Mirror {
         all.retain(|named| !named.name.starts_with(HOLD_PREFIX) && !named.is_group());
         let slowest = all.iter().filter_map(|named| named.position()).min().unwrap_or(0);
         let export = |named: &Arc<Named>| {
+            // The first export only measures the outcomes. A consumer that has never started is left out.
             let (first_outcomes, _) = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?;
             let from = if first_outcomes.len() <= MAX_OUTCOME_BYTES { 0 } else { slowest };
             let (outcomes, position) = named.export(from, Sequence::MAX, usize::MAX)?;
@@ -72,11 +73,11 @@ impl Mirror {
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`](crate::Consumer::load_snapshot).
     pub fn states(&self) -> Result<Vec<SavedState>, Error> {
-        self.saved_states(false)
+        self.saved_states(|named| !named.is_group())
     }
 
-    fn saved_states(&self, of_groups: bool) -> Result<Vec<SavedState>, Error> {
-        let wanted = self.0.consumers.all().into_iter().filter(|named| named.is_group() == of_groups);
+    fn saved_states(&self, is_wanted: fn(&Named) -> bool) -> Result<Vec<SavedState>, Error> {
+        let wanted = self.0.consumers.all().into_iter().filter(|named| is_wanted(named));
         wanted.filter_map(|named| self.saved_state(&named).transpose()).collect()
     }
 
@@ -90,7 +91,7 @@ impl Mirror {
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`](crate::Consumer::load_snapshot).
     pub fn groups(&self) -> Result<Vec<SavedState>, Error> {
-        self.saved_states(true)
+        self.saved_states(Named::is_group)
     }
 
     /// Returns the first event that any of these groups still needs.
@@ -155,7 +156,8 @@ impl Mirror {
         }
         named.save_snapshot(state.next, &state.bytes)?;
         if named.name == RETENTION_NOTE {
-            self.0.load_retention(true);
+            let is_decided = true;
+            self.0.load_retention(is_decided);
         }
         Ok(())
     }

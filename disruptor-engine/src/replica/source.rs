@@ -209,7 +209,8 @@ impl Source {
     pub fn confirm(&mut self, next: Sequence) -> Result<(), Error> {
         let named = self.consumer.named.as_ref().expect("a source has a name");
         let is_confirmer = self.consumer.core.is_confirmer(named);
-        // A new source begins at the oldest event, and hasn't committed those that retention has removed.
+        // The position may be at `next` while the commit is still behind. A new source begins at the oldest
+        // retained event, and hasn't committed the events before it.
         let commits = is_confirmer && self.consumer.core.signal.committed() < next;
         if commits || named.position() != Some(next) {
             if is_confirmer {
@@ -253,7 +254,8 @@ impl Source {
             let position = actual.min(limit);
             let told = self.told.get(&named.name).copied();
             let is_rewound = told.is_some_and(|told| actual < told);
-            if !is_rewound && told.is_some_and(|told| position <= told) {
+            let has_advanced = told.is_none_or(|told| position > told);
+            if !is_rewound && !has_advanced {
                 continue;
             }
             let from = told.unwrap_or(0).min(position);
@@ -279,6 +281,7 @@ impl Source {
     /// that isn't in `positions`, progress is reported from its first event.
     pub fn resume_progress(&mut self, positions: impl IntoIterator<Item = (String, Sequence)>) {
         self.told = positions.into_iter().collect();
+        // A consumer that only the replicas have gets an empty `Weak`, so that it is reported as removed.
         let find = |name: &str| self.consumer.core.consumers.get(name).as_ref().map(Arc::downgrade);
         self.known = self.told.keys().map(|name| (name.clone(), find(name).unwrap_or_default())).collect();
     }
@@ -367,6 +370,7 @@ pub(super) fn reader(core: &Arc<StreamCore>, from: Sequence) -> Result<Consumer,
     Ok(consumer)
 }
 
+/// Reads the available events below `end`, up to `most` bytes but at least one event.
 pub(super) fn read(
     consumer: &mut Consumer,
     end: Sequence,
@@ -386,21 +390,22 @@ fn read_units(
     is_joined: impl Fn(&Batch, Sequence) -> bool,
 ) -> Result<(), ConsumeError> {
     let limit = consumer.limit().min(end);
-    let mut unit = consumer.next;
+    let mut unit_start = consumer.next;
     into.begin(consumer.next);
     while consumer.next < limit {
         consumer.load()?;
         while consumer.next < limit
             && let Some(event) = consumer.batch.get(consumer.next)
         {
-            if unit > into.first() && into.size() + event.len() > most {
-                into.truncate(unit);
-                consumer.next = unit;
+            let has_whole_unit = unit_start > into.first();
+            if has_whole_unit && into.size() + event.len() > most {
+                into.truncate(unit_start);
+                consumer.next = unit_start;
                 return Ok(());
             }
             into.push(event);
             if !is_joined(&consumer.batch, consumer.next) {
-                unit = consumer.next + 1;
+                unit_start = consumer.next + 1;
             }
             consumer.next += 1;
         }

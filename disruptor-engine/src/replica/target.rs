@@ -62,7 +62,8 @@ impl Replica {
     /// Returns [`PublishError::Unavailable`] if the journal has failed or the sequence doesn't match. In that
     /// case, create a new replica and continue at its next sequence.
     pub fn append(&mut self, batch: &Batch) -> Result<(), PublishError> {
-        self.write(batch, false)
+        let is_atomic = false;
+        self.write(batch, is_atomic)
     }
 
     /// Like [`append`](Self::append), but a crash or a full disk keeps all of these events or none. A batch
@@ -71,9 +72,12 @@ impl Replica {
     /// # Errors
     /// Fails like [`append`](Self::append).
     pub fn append_whole(&mut self, batch: &Batch) -> Result<(), PublishError> {
-        self.write(batch, batch.ends().len() > 1)
+        let is_atomic = batch.ends().len() > 1;
+        self.write(batch, is_atomic)
     }
 
+    /// Appends the batch, and remembers the ids of its events. If `is_atomic`, the journal stores all of the
+    /// events or none.
     fn write(&mut self, batch: &Batch, is_atomic: bool) -> Result<(), PublishError> {
         let first = batch.first();
         if first != self.next {
@@ -88,7 +92,7 @@ impl Replica {
         };
         let events = Encoded::new(batch.bytes(), batch.ends());
         let is_appended = if is_atomic {
-            self.core.append_copy(queue, events, true).is_ok()
+            self.core.append_copy(queue, events, is_atomic).is_ok()
         } else {
             self.core.append_in_parts(queue, events).is_ok()
         };
@@ -159,7 +163,8 @@ impl Replica {
         if named.name == RETENTION_NOTE {
             // A position holds retention back until it is stored. The next call tries again after a failure.
             let _ = self.core.consumers.store_moved();
-            self.core.load_retention(true);
+            let is_decided = true;
+            self.core.load_retention(is_decided);
         }
         Ok(())
     }
@@ -172,7 +177,8 @@ impl Replica {
         match group::replace(&self.core, name, || self.core.consumers.remove(name)) {
             Err(Error::Taken { .. }) => Ok(()),
             Ok(()) if name == RETENTION_NOTE => {
-                self.core.load_retention(true);
+                let is_decided = true;
+                self.core.load_retention(is_decided);
                 Ok(())
             }
             removed => removed,

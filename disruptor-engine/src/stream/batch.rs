@@ -23,15 +23,15 @@ impl<'a> Encoded<'a> {
         ends.iter().map(move |end| &stored[std::mem::replace(&mut begin, *end)..*end])
     }
 
-    /// Splits the events into parts that fit into the queue.
-    pub(crate) fn parts(self, events: usize) -> impl Iterator<Item = Self> {
+    /// Splits the events into parts of at most `max_events`, so that each fits into the queue.
+    pub(crate) fn parts(self, max_events: usize) -> impl Iterator<Item = Self> {
         let Self { stored, mut begin, ends } = self;
         let part = move |ends: &'a [usize]| Self {
             stored,
             begin: std::mem::replace(&mut begin, ends[ends.len() - 1]),
             ends,
         };
-        ends.chunks(events).map(part)
+        ends.chunks(max_events).map(part)
     }
 }
 
@@ -101,7 +101,8 @@ impl Batch {
         batch
     }
 
-    /// Records that these events belong together. The range must not begin before an earlier one.
+    /// Records that the journal must store all of these events or none. Overlapping ranges are merged, and a
+    /// single event needs no record. The range must not begin before the range of an earlier call.
     #[inline]
     pub(crate) fn join(&mut self, events: Range<Sequence>) {
         match self.joined.last_mut() {
@@ -111,7 +112,7 @@ impl Batch {
         }
     }
 
-    /// Whether this event belongs together with the next one.
+    /// Whether this event and the next one are in the same [joined](Self::join) range.
     #[inline]
     pub(crate) fn is_joined(&self, sequence: Sequence) -> bool {
         let index = self.joined.partition_point(|events| events.end <= sequence + 1);
@@ -125,7 +126,7 @@ impl Batch {
         self.ends.truncate(count + 1);
     }
 
-    /// Returns a copy of the events from this sequence on.
+    /// Returns a copy of the events from this sequence on, all of them [joined](Self::join).
     pub(super) fn rest(&self, first: Sequence) -> Self {
         let mut rest = Self::default();
         rest.begin(first);
@@ -165,7 +166,7 @@ impl Batch {
         Encoded::new(&self.bytes, self.ends()).iter()
     }
 
-    /// Returns an event that the batch has.
+    /// Returns the event with this sequence, which must be in the batch.
     pub(super) fn get_mut(&mut self, sequence: Sequence) -> &mut [u8] {
         let index = (sequence - self.first) as usize;
         &mut self.bytes[self.ends[index]..self.ends[index + 1]]

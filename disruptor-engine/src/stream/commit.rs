@@ -55,8 +55,9 @@ impl StreamCore {
         if let Some(confirmer) = &self.confirmer
             && self.unwritten.is_none()
         {
-            let has_all = || self.signal.committed() >= self.synced() || !confirmer.is_read();
-            self.signal.wait_until(None, has_all);
+            // A confirmer that has stopped reading commits nothing more.
+            let is_commit_final = || self.signal.committed() >= self.synced() || !confirmer.is_read();
+            self.signal.wait_until(None, is_commit_final);
         }
         self.signal.end();
     }

@@ -58,6 +58,7 @@ pub(super) struct Check<'a> {
     condition: Condition<'a>,
     /// The check has looked at the events below this sequence.
     committed: Sequence,
+    /// The last committed event of the condition's key, or else of the stream.
     actual: Option<Sequence>,
     /// The oldest retained sequence, if the condition has a key.
     first: Sequence,
@@ -80,8 +81,9 @@ impl<'a> Check<'a> {
         records.begin_check(committed);
         drop(records);
         // A journal failure may have lost untracked events, and then the next queue begins below them.
-        let has_untracked = committed < tracked_from.min(queue.next_sequence()).max(queue.base);
-        let actual = (committed > 0).then_some(committed - 1);
+        let untracked_end = tracked_from.min(queue.next_sequence()).max(queue.base);
+        let has_untracked = committed < untracked_end;
+        let actual = if committed > 0 { Some(committed - 1) } else { None };
         let mut check = Self { core, queue, condition, committed, actual, first: 0, has_untracked };
         if let Some(key) = condition.key {
             let found = core.find_last(key, committed, 1);
@@ -98,7 +100,8 @@ impl<'a> Check<'a> {
         self
     }
 
-    /// Appends encoded events if the condition holds.
+    /// Appends encoded events if the condition holds. Returns [`PublishError::Full`] if the check must be
+    /// repeated, because the result depends on uncommitted events or the queue has no room.
     pub(super) fn send(self, stored: &mut Vec<u8>, ends: &[usize]) -> Result<Sent, PublishError> {
         // In the frame, each event also has its length.
         let bytes = stored.len() + ends.len() * size_of::<u32>();
@@ -112,15 +115,18 @@ impl<'a> Check<'a> {
             // The expected event isn't committed yet.
             return Err(PublishError::Full);
         }
-        if self.actual.is_none() && self.first > 0 && !(ignores_removed && last.is_none()) {
+        let may_have_expired = self.actual.is_none() && self.first > 0;
+        let asks_only_for_retained = ignores_removed && last.is_none();
+        if may_have_expired && !asks_only_for_retained {
             return Err(PublishError::HistoryRemoved { first: self.first });
         }
         if self.actual != last {
             return Err(PublishError::Conflict { actual: self.actual });
         }
+        let waits = false;
         // If the queue has closed, the next attempt joins the new queue, or reports the journal's failure.
         let mut appender =
-            core.make_room_for(queue, Encoded::new(stored, ends), false).or(Err(PublishError::Full))?;
+            core.make_room_for(queue, Encoded::new(stored, ends), waits).or(Err(PublishError::Full))?;
         let is_undecided = match key {
             Some(key) => {
                 self.has_untracked || core.in_flight.records().has_key(key, queue.epoch, self.committed)
@@ -133,8 +139,10 @@ impl<'a> Check<'a> {
         if ends.is_empty() {
             return Ok(Sent { epoch: queue.epoch, first: None });
         }
-        core.fill(&mut appender, queue.epoch, stored, ends, true);
-        Ok(Sent { epoch: queue.epoch, first: Some(appender.finish(ends.len(), Duration::ZERO)) })
+        let is_atomic = true;
+        core.fill(&mut appender, queue.epoch, stored, ends, is_atomic);
+        let first = appender.finish(ends.len(), Duration::ZERO);
+        Ok(Sent { epoch: queue.epoch, first: Some(first) })
     }
 }
 

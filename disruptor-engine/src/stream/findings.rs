@@ -11,7 +11,8 @@ impl StreamCore {
         &self.consumers.findings
     }
 
-    /// Records the error if it is damage. After the stream has ended, another writer may change its files.
+    /// Records the error if it is damage, and returns the error. Once the stream has ended, an error proves
+    /// no damage, because another writer may be changing the files.
     pub(crate) fn noticed(&self, error: Error) -> Error {
         if !self.signal.has_ended() {
             self.findings().notice(&error);

@@ -80,20 +80,27 @@ pub(super) struct Activity {
 }
 
 impl Activity {
+    /// Stops counting the stream as waking, so that another stream may wake.
     pub(super) fn settle(&mut self) {
         self.settles_at = None;
         self.permit.settle();
     }
 
+    /// Returns how long the stream must be without an event before it goes idle.
     fn timeout(&self) -> Duration {
         let timeout = self.permit.timeout();
-        match (self.next == self.first, self.awaits_event) {
-            (true, true) => timeout.max(FIRST_EVENT_TIMEOUT),
-            (true, false) => timeout.min(CROWDED_TIMEOUT),
-            (false, _) => timeout,
+        let has_had_event = self.next != self.first;
+        if has_had_event {
+            timeout
+        } else if self.awaits_event {
+            timeout.max(FIRST_EVENT_TIMEOUT)
+        } else {
+            // An alarm has woken the stream, so no publisher is about to use it.
+            timeout.min(CROWDED_TIMEOUT)
         }
     }
 
+    /// Returns when to check again whether the stream can go idle, or has settled.
     pub(super) fn next_check(&self) -> Instant {
         let timeout = self.timeout().min(self.permit.timeout());
         let check = Instant::now() + (timeout / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
@@ -123,8 +130,11 @@ impl Wake for WakeWhenDue {
         let mut state = core.state();
         let State::Idle(idle) = &*state else { return };
         let is_due = core.time_to_work(idle) == Some(Duration::ZERO);
-        if !is_due || core.wake(&mut state, false).is_err() {
-            core.set_alarm(&mut state, if is_due { ALARM_RETRY_DELAY } else { Duration::ZERO });
+        let is_for_publisher = false;
+        if !is_due {
+            core.set_alarm(&mut state, Duration::ZERO);
+        } else if core.wake(&mut state, is_for_publisher).is_err() {
+            core.set_alarm(&mut state, ALARM_RETRY_DELAY);
         }
     }
 }
@@ -152,8 +162,8 @@ impl StreamCore {
         Arc::clone(&self.idleness.holds)
     }
 
-    /// Closes the queue if the stream can go idle now. The result keeps the timer thread from publishing, and
-    /// from writing its file.
+    /// Closes the queue if the stream can go idle now, and otherwise returns `None`. The returned guard keeps
+    /// the timer thread from publishing, and from writing its file.
     pub(super) fn begin_suspension(
         &self,
         activity: &mut Activity,
@@ -176,7 +186,8 @@ impl StreamCore {
         }
         let mut state = self.state();
         let State::Open(queue) = &*state else { return None };
-        if Arc::strong_count(&self.idleness.holds) > 1 || !queue.close_at(next) {
+        let is_held_active = Arc::strong_count(&self.idleness.holds) > 1;
+        if is_held_active || !queue.close_at(next) {
             return None;
         }
         *state = State::Suspending(Arc::clone(queue));
@@ -276,7 +287,7 @@ impl StreamCore {
         self.signal.wait_until(Some(Instant::now() + PUBLISHER_RETRY_INTERVAL), is_over);
     }
 
-    /// Returns the time until the next timer or retention is due.
+    /// Returns the time until the next timer or retention is due, or `None` if neither is pending.
     fn time_to_work(&self, idle: &Idle) -> Option<Duration> {
         // Wait at least one retention period after going idle. Otherwise, a segment that is due but can't be
         // removed would wake the stream over and over.
@@ -285,7 +296,8 @@ impl StreamCore {
         if self.options.shares_retention && self.may_propose(idle.journal.tail().expirable()) {
             retention = Some(earliest);
         }
-        self.timers.next_due().map(time_until).into_iter().chain(retention).min()
+        let timer = self.timers.next_due().map(time_until);
+        timer.into_iter().chain(retention).min()
     }
 
     /// Sets an idle stream's alarm to the time when a timer or retention is next due, but no sooner than

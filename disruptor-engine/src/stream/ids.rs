@@ -137,9 +137,8 @@ impl Ids {
     pub(crate) fn make_room(&mut self, next: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
         let before = self.held_bytes();
         // Every stream may store a few ids, no matter how much memory other streams use.
-        if before < self.reservation.bytes().max(RESERVATION_STEP_BYTES)
-            || self.reservation.try_resize(before + RESERVATION_STEP_BYTES)
-        {
+        let allowed = self.reservation.bytes().max(RESERVATION_STEP_BYTES);
+        if before < allowed || self.reservation.try_resize(before + RESERVATION_STEP_BYTES) {
             return Ok(());
         }
         self.evict(next());
@@ -156,8 +155,9 @@ impl Ids {
         self.keys.get(id).map(|entry| entry.first().sequence)
     }
 
-    /// Compares events with the events stored under their key. If all events are stored, this also records
-    /// whether more events follow.
+    /// Compares a request's events, given by their digests, with the events stored under its key. Returns
+    /// how many of them are stored already, or an error if the request differs from the stored one. If all
+    /// are stored, this also records whether more events follow.
     pub(crate) fn compare(
         &mut self,
         key: IdempotencyKey<'_>,
@@ -172,6 +172,7 @@ impl Ids {
             self.keys.get(format!("{}-{part}", key.key).as_str()).filter(|it| it.origin == Origin::Plain)
         };
         let plain_part = if is_marked { None } else { key.part.and_then(find_part) };
+        // An empty request can't be the retry of a request that had events.
         if let Some(entry) = entry
             && digests.is_empty()
             && key.position() == Position::FIRST
@@ -278,6 +279,7 @@ impl Ids {
         self.insert(id, origin, [known]);
     }
 
+    /// Adds a key with its first events. They replace any events that the key had.
     fn insert(&mut self, key: &str, origin: Origin, events: impl IntoIterator<Item = Known>) {
         let events = events.into_iter();
         let mut entry = Entry { events: VecDeque::with_capacity(events.size_hint().0), origin };
@@ -285,10 +287,14 @@ impl Ids {
         let key = Arc::<str>::from(key);
         let last = entry.last().sequence;
         self.events += entry.events.len();
-        self.events -= self.keys.insert(Arc::clone(&key), entry).map_or(0, |old| old.events.len());
+        if let Some(replaced) = self.keys.insert(Arc::clone(&key), entry) {
+            self.events -= replaced.events.len();
+        }
         self.renew(key, last);
     }
 
+    /// Adds events to a known key. If all keys together have too many events, the key forgets its oldest
+    /// ones, but never those within the window.
     fn extend(&mut self, key: &str, events: impl IntoIterator<Item = Known>) {
         let (key, mut entry) = self.keys.remove_entry(key).expect("the caller has found it");
         self.events -= entry.events.len();

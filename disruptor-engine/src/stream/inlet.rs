@@ -41,14 +41,15 @@ impl Inlet {
     pub(super) fn queue(&mut self, core: &StreamCore, waits: bool) -> Result<&Queue, PublishError> {
         match &mut self.queue {
             Some(queue) => Ok(queue),
-            none => Ok(none.insert(core.join(waits)?)),
+            vacant => Ok(vacant.insert(core.join(waits)?)),
         }
     }
 
-    /// Like [`queue`](Self::queue), but never returns a queue that has closed.
+    /// Like [`queue`](Self::queue), but never waits, and first leaves a queue that has closed.
     pub(super) fn open_queue(&mut self, core: &StreamCore) -> Result<&Arc<Queue>, PublishError> {
         self.queue.take_if(|queue| !queue.is_open());
-        self.queue(core, false)?;
+        let waits = false;
+        self.queue(core, waits)?;
         Ok(self.queue.as_ref().expect("it has just joined"))
     }
 
@@ -78,7 +79,8 @@ impl Inlet {
         }
     }
 
-    /// Appends encoded events.
+    /// Appends encoded events, unless the `previous` event was lost. If `waits` is true, this waits for room,
+    /// and splits events that exceed the queue's capacity into parts.
     #[inline]
     pub(super) fn send(
         &mut self,
@@ -98,16 +100,20 @@ impl Inlet {
         }
         self.with_queue(core, waits, previous, |queue| {
             if ends.is_empty() {
+                // There is nothing to append, so this only checks the queue.
                 return queue.try_append(0).map(|_| None);
             }
             let mut appender = core.make_room_for(queue, Encoded::new(stored, ends), waits)?;
-            core.fill(&mut appender, queue.epoch, stored, ends, false);
+            let is_atomic = false;
+            core.fill(&mut appender, queue.epoch, stored, ends, is_atomic);
             Ok(Some(core.finish(appender, ends.len(), linger)))
         })
     }
 }
 
 impl StreamCore {
+    /// Returns the current queue for a publisher. If `waits` is true, this waits until an idle stream has
+    /// woken.
     #[cold]
     fn join(&self, waits: bool) -> Result<Arc<Queue>, PublishError> {
         if self.is_standby() {
@@ -121,10 +127,12 @@ impl StreamCore {
         }
     }
 
-    /// Returns the current queue, also of a standby. It never waits.
+    /// Returns the current queue, even if the stream is a standby. This wakes an idle stream, but returns
+    /// [`PublishError::Full`] instead of waiting for its queue.
     pub(crate) fn join_any(&self) -> Result<Arc<Queue>, PublishError> {
         let mut state = self.state();
-        self.wake(&mut state, true)?;
+        let is_for_publisher = true;
+        self.wake(&mut state, is_for_publisher)?;
         match &*state {
             State::Suspending(_) | State::Idle(_) | State::Waking => Err(PublishError::Full),
             State::Open(queue) if !queue.is_open() => {
@@ -146,8 +154,9 @@ impl StreamCore {
     ) -> Result<Appender<'q>, Refusal> {
         let reservation = self.reserve(queue, events, waits)?;
         // A publisher that waits may exceed the capacity. Otherwise, smaller publishers could starve it.
-        let mut appender = match queue.try_append(if waits { 1 } else { events.ends.len() }) {
-            Err(Refusal::Full) if waits => self.signal.wait_for(|| match queue.try_append(1) {
+        let needed_slots = if waits { 1 } else { events.ends.len() };
+        let mut appender = match queue.try_append(needed_slots) {
+            Err(Refusal::Full) if waits => self.signal.wait_for(|| match queue.try_append(needed_slots) {
                 Err(Refusal::Full) => None,
                 attempt => Some(attempt),
             })?,
@@ -174,6 +183,7 @@ impl StreamCore {
             if !waits {
                 return Err(Refusal::Full);
             }
+            // The waiting events free their memory once they are on the disk.
             queue.hurry();
             if reservation.resize_within(bytes, MEMORY_POLL_INTERVAL) {
                 break;
@@ -228,9 +238,10 @@ impl StreamCore {
         queue: &Queue,
         events: Encoded<'_>,
     ) -> Result<Option<Sequence>, Refusal> {
+        let is_atomic = false;
         let mut first = None;
         for part in events.parts(self.options.ring) {
-            let sequence = self.append_copy(queue, part, false)?;
+            let sequence = self.append_copy(queue, part, is_atomic)?;
             first.get_or_insert(sequence);
         }
         Ok(first)
@@ -243,7 +254,8 @@ impl StreamCore {
         events: Encoded<'_>,
         is_atomic: bool,
     ) -> Result<Sequence, Refusal> {
-        let mut appender = self.make_room_for(queue, events, true)?;
+        let waits = true;
+        let mut appender = self.make_room_for(queue, events, waits)?;
         let first = appender.next_sequence();
         self.in_flight.add(events, queue.epoch, first, &self.signal);
         let batch = appender.batch();

@@ -32,8 +32,8 @@ pub(super) fn journal_options(options: &Options) -> disruptor_journal::Options {
         .check(disruptor_journal::Check::Tail)
 }
 
-/// Appends an event. It shares its frame with the next one if `is_joined`, and is otherwise synced if
-/// `is_last`.
+/// Appends a stored event. If `is_joined`, the event shares its frame with the next one, so that a crash
+/// keeps both or neither. Otherwise, `is_last` ends the batch and syncs the journal.
 #[inline]
 pub(crate) fn append_event(
     journal: &mut Journal,

@@ -14,7 +14,8 @@ use crate::lock::lock;
 /// While replication is stuck, later batches aren't measured.
 const MAX_UNCOMMITTED_BATCHES: usize = 1_024;
 
-/// It is empty until someone asks, because a server can have thousands of streams.
+/// The histograms are created only when someone asks for them, because a server can have thousands of
+/// streams.
 #[derive(Debug, Default)]
 pub(super) struct Latencies(OnceLock<Box<Mutex<Measured>>>);
 
@@ -38,6 +39,7 @@ impl Latencies {
         }
     }
 
+    /// Records the commit of the synced batches that end at or before `next`.
     pub(super) fn commit(&self, next: Sequence) {
         let Some(measured) = self.0.get() else { return };
         let Measured { until_commit, uncommitted, .. } = &mut *lock(measured);

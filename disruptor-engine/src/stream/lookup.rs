@@ -57,6 +57,7 @@ impl UpdateTrigger {
         self.bytes += event.len() as u64;
     }
 
+    /// Starts the background thread if enough bytes have been written, and the stream has keys or an index.
     pub(super) fn end_batch(&mut self, core: &Arc<StreamCore>) {
         if self.bytes >= UPDATE_INTERVAL_BYTES.min(core.options.segment_size) {
             self.bytes = 0;
@@ -103,14 +104,16 @@ impl StreamCore {
         }
     }
 
+    /// Extends the index until it has nearly caught up with the journal, or fails.
     fn index_in_background(&self) {
         let readable = || self.signal.committed().min(self.written());
         let mut target = readable();
         loop {
             let started = Instant::now();
-            let before = self.next_sequence();
+            let next_at_start = self.next_sequence();
             let progress = self.extend_index(&mut lock(&self.indexer.index), &self.tail(), target);
-            if self.next_sequence() != before {
+            let has_new_events = self.next_sequence() != next_at_start;
+            if has_new_events {
                 thread::park_timeout((started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
             }
             match progress {
@@ -145,6 +148,7 @@ impl StreamCore {
         }
     }
 
+    /// Saves the index if it is loaded, and frees its memory.
     fn unload_index(&self, slot: &mut Option<Box<Index>>) {
         if let Some(mut index) = slot.take() {
             let tail = self.tail();
@@ -210,13 +214,14 @@ impl StreamCore {
         }
     }
 
-    /// Indexes the events below `target`, and then calls `find`. With `is_early`, `find` is also called while
-    /// the index is behind, and a result that satisfies `is_early` ends the lookup.
+    /// Indexes the events below `target`, and then calls `find`. With `is_final`, `find` is also called while
+    /// the index is behind, and a result that satisfies `is_final` ends the lookup. If the index keeps
+    /// failing, the result covers no events, so that the caller scans the journal.
     fn look_up<T: Default>(
         &self,
         target: Sequence,
         find: &dyn Fn(&Index) -> io::Result<T>,
-        is_early: Option<fn(&T) -> bool>,
+        is_final: Option<fn(&T) -> bool>,
     ) -> Result<Lookup<T>, Error> {
         let target = self.write_through(target);
         let mut failures = 0;
@@ -230,11 +235,11 @@ impl StreamCore {
                 }
                 continue;
             };
-            if is_behind && is_early.is_none() {
+            if is_behind && is_final.is_none() {
                 continue;
             }
             match find(index) {
-                Ok(found) if !is_behind || is_early.is_some_and(|is_early| is_early(&found)) => {
+                Ok(found) if !is_behind || is_final.is_some_and(|is_final| is_final(&found)) => {
                     let indexed = index.first()..index.end().min(target).max(index.first());
                     if self.is_idle() {
                         self.unload_index(&mut slot);
@@ -257,6 +262,7 @@ impl StreamCore {
     pub(crate) fn find_hits(&self, key: &str, range: Range<Sequence>) -> Result<Lookup<Vec<Hit>>, Error> {
         let find = |index: &Index| index.find_key(key, range.clone(), Direction::OldestFirst, MAX_HITS);
         let mut lookup = self.look_up(range.end, &find, None)?;
+        // A full list may lack later hits.
         if let Some(last) = lookup.found.get(MAX_HITS - 1) {
             lookup.indexed.end = last.sequence + 1;
         }
@@ -274,6 +280,7 @@ impl StreamCore {
         }
     }
 
+    /// Searches backwards from `end`, until it has found `left` events with this key or there are no more.
     fn try_find_last(&self, key: &str, mut end: Sequence, mut left: u64) -> Result<LastOfKey, ConsumeError> {
         end = self.write_through(end);
         let tail = self.tail();
@@ -288,6 +295,7 @@ impl StreamCore {
                 return Ok(LastOfKey { sequence: found.or(oldest), first_retained: indexed.start });
             }
             for hit in &hits {
+                // The index has only hashes, so a hit may have another key.
                 if Event::key_of(reader.read(&tail, hit)?) == Some(key.as_bytes()) {
                     oldest = Some(hit.sequence);
                     left -= 1;
@@ -300,6 +308,7 @@ impl StreamCore {
         }
     }
 
+    /// Returns the first event below `end` whose time is at or after `time`, or else `end`.
     fn find_time(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
         let lookup = self.look_up(end, &|index| index.find_time(time), Some(Option::is_some))?;
         let mut events = match lookup.found {
@@ -324,6 +333,7 @@ fn scan_for_last(
     range: Range<Sequence>,
     count: u64,
 ) -> Result<Option<Sequence>, ConsumeError> {
+    // Counts the key's events up to `max_events`, and also returns the last one that it has counted.
     let scan = |max_events: u64| {
         let mut events = tail.follow(range.start)?;
         let mut found = 0_u64;

@@ -136,8 +136,8 @@ impl StreamCore {
         // Relaxed: none of these values guards other data.
         let saved = notes.saved.load(Ordering::Relaxed);
         let check = || {
-            if !notes.has_source.load(Ordering::Relaxed) || notes.replicated.load(Ordering::Relaxed) >= saved
-            {
+            let has_replicas = notes.has_source.load(Ordering::Relaxed);
+            if !has_replicas || notes.replicated.load(Ordering::Relaxed) >= saved {
                 return Some(true);
             }
             if self.is_closed() { Some(false) } else { None }

@@ -30,6 +30,9 @@ use crate::lock::lock;
 use crate::registry::Consumers;
 use crate::{Error, Options};
 
+/// The epoch of a stream whose journal hasn't failed since the stream was opened.
+const FIRST_EPOCH: usize = 0;
+
 /// Opens a stream. Unless the stream starts idle, this also starts its threads.
 pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore>, Error> {
     options.check_ring()?;
@@ -50,15 +53,17 @@ pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore
             let core = load(options, directory, journal.tail())?;
             let reason = error.to_string();
             core.set_unavailable(&reason);
-            let recover = |core: &Arc<StreamCore>| core.supervise(Err(reason), 0, None, Some(journal));
+            let recover =
+                |core: &Arc<StreamCore>| core.supervise(Err(reason), FIRST_EPOCH, None, Some(journal));
             core.spawn_threads(recover).inspect_err(|_| core.close())?;
             return Ok(core);
         }
         opened => opened?,
     };
     let core = load(options, directory, journal.tail())?;
-    let writer = core.open_queue(journal, 0);
-    core.spawn_threads(|core| core.supervise(Ok(writer), 0, None, None)).inspect_err(|_| core.close())?;
+    let writer = core.open_queue(journal, FIRST_EPOCH);
+    core.spawn_threads(|core| core.supervise(Ok(writer), FIRST_EPOCH, None, None))
+        .inspect_err(|_| core.close())?;
     Ok(core)
 }
 
@@ -76,7 +81,10 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     {
         confirmer.move_to(next);
     }
-    let committed = confirmer.as_ref().map_or(next, |it| it.position().unwrap_or(0).min(next));
+    let committed = match &confirmer {
+        Some(confirmer) => confirmer.position().unwrap_or(0).min(next),
+        None => next,
+    };
     let core = Arc::new_cyclic(|this| StreamCore {
         signal: Signal::new(committed),
         window: Window::new(options.window, &options.memory),
@@ -109,7 +117,8 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         options,
     });
     core.open_history()?;
-    core.load_retention(false);
+    let is_decided = false;
+    core.load_retention(is_decided);
     core.update_retention();
     Ok(core)
 }

@@ -66,8 +66,8 @@ impl Publisher {
         &self.core.options.memory
     }
 
-    /// Frees the buffer if a large publish call has failed. A successful call moves its buffer into the queue
-    /// instead.
+    /// Frees the buffer if a large publish call has failed, and passes that call's `result` on. A successful
+    /// call moves its buffer into the queue instead.
     fn shrink<T>(&mut self, result: T) -> T {
         if self.stored.capacity() > FULL_BATCH_BYTES && self.memory().is_limited() {
             self.stored = Vec::new();
@@ -222,7 +222,9 @@ impl Publisher {
     #[doc(hidden)]
     pub fn last_receipt(&mut self) -> Result<Receipt, PublishError> {
         let queue = self.inlet.open_queue(&self.core)?;
-        Ok(Receipt::new(&self.core, queue.epoch, None, 0, Some(queue.next_sequence() - 1)))
+        let last = queue.next_sequence() - 1;
+        let new_events = 0;
+        Ok(Receipt::new(&self.core, queue.epoch, None, new_events, Some(last)))
     }
 
     /// The cheapest way to publish: it encodes the messages straight into the open batch, and they get the
@@ -246,18 +248,21 @@ impl Publisher {
         let max_bytes = core.admit()?;
         let events = messages.len();
         assert!(events > 0, "an empty batch has no first event");
-        let sent = inlet.with_queue(core, false, previous, |queue: &Queue| {
+        let waits = false;
+        // The closure's outer result is the queue's answer, and its inner result is this call's.
+        let sent = inlet.with_queue(core, waits, previous, |queue: &Queue| {
             let mut appender = queue.try_append(events)?;
             let first = appender.next_sequence();
             let batch = appender.batch();
             let begin = batch.size();
-            let known = batch.ends().len();
+            let earlier_events = batch.ends().len();
             let encoded = messages.clone().try_for_each(|message| {
                 debug_assert!(message.id.is_none() && message.time.is_none());
-                batch.push_with(|stored| append(&message, 0, max_bytes, stored))
+                let placeholder_time = 0;
+                batch.push_with(|stored| append(&message, placeholder_time, max_bytes, stored))
             });
-            let new = Encoded { stored: batch.bytes(), begin, ends: &batch.ends()[known..] };
-            match encoded.and_then(|()| core.reserve(queue, new, false).map_err(|_| PublishError::Full)) {
+            let new = Encoded { stored: batch.bytes(), begin, ends: &batch.ends()[earlier_events..] };
+            match encoded.and_then(|()| core.reserve(queue, new, waits).map_err(|_| PublishError::Full)) {
                 Ok(reservation) => {
                     core.in_flight.add(new, queue.epoch, first, &core.signal);
                     appender.reservation = reservation;
@@ -339,6 +344,8 @@ impl Publisher {
         self.shrink(result)
     }
 
+    /// Publishes the messages that no earlier attempt with this idempotency key has stored. It never waits
+    /// for room.
     fn send_once<'a>(
         &mut self,
         key: IdempotencyKey<'_>,
@@ -372,10 +379,15 @@ impl Publisher {
         }
         let Sent { epoch, first } = match check {
             Some(check) => check.continuing(last_known).send(stored, ends)?,
-            None => inlet.send(core, stored, ends, false, previous)?,
+            None => {
+                let waits = false;
+                inlet.send(core, stored, ends, waits, previous)?
+            }
         };
         if let Some(first) = first {
-            ids.add_to_key(key.of_event(known, 0), first, &digests[known..]);
+            // With a count of 0, the key keeps the request's own `next`, which its last event needs.
+            let key_of_rest = key.of_event(known, 0);
+            ids.add_to_key(key_of_rest, first, &digests[known..]);
         }
         Ok(Receipt::new(core, epoch, first, ends.len(), last_known))
     }
@@ -417,6 +429,7 @@ impl Publisher {
         self.shrink(result)
     }
 
+    /// Publishes the messages, apart from those whose id is known. If `waits` is true, this waits for room.
     fn send_all<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
@@ -432,12 +445,12 @@ impl Publisher {
         // the same id before this event is published.
         let mut ids = None;
         let mut new_ids: Vec<NewId<'_>> = Vec::new();
-        let mut known = None;
+        let mut last_duplicate = None;
         let max_bytes = core.admit()?;
         for mut message in messages {
             if let Some(id) = message.id {
                 let found = ids.get_or_insert_with(|| lock(&core.ids)).find(id);
-                known = found.or(known);
+                last_duplicate = found.or(last_duplicate);
                 if found.is_some() || new_ids.iter().any(|new| new.id == id) {
                     continue;
                 }
@@ -451,7 +464,7 @@ impl Publisher {
         {
             ids.make_room(|| core.end_of_id_window())?;
         }
-        if known.is_some() && ends.is_empty() {
+        if last_duplicate.is_some() && ends.is_empty() {
             // All events are duplicates, so the condition isn't checked.
             check = None;
         }
@@ -466,7 +479,7 @@ impl Publisher {
                 ids.add(id, first + index as Sequence, digest);
             }
         }
-        Ok(Receipt::new(core, epoch, first, ends.len(), known))
+        Ok(Receipt::new(core, epoch, first, ends.len(), last_duplicate))
     }
 }
 

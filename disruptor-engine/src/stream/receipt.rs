@@ -90,7 +90,8 @@ impl Receipt {
         // Read the loss last. It is recorded before other events are committed with the lost sequences.
         let committed = core.signal.committed();
         let end = core.signal.lost_from(self.epoch).map_or(committed, |lost| lost.min(committed));
-        self.events.saturating_sub(usize::try_from(self.sequence + 1 - end).unwrap_or(0))
+        let uncommitted = usize::try_from(self.sequence + 1 - end).unwrap_or(0);
+        self.events.saturating_sub(uncommitted)
     }
 
     /// Whether the event was lost in a journal failure. If so, its sequence may have been reused for another
@@ -196,6 +197,7 @@ impl Receipt {
         core.signal.wait_async(handled).await
     }
 
+    /// Like [`result`](Self::result), but reports a timeout while the event is in doubt.
     fn result_unless_broken(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
         match self.result(core) {
             None if core.signal.is_in_doubt() => Some(Err(CommitError::Timeout)),
@@ -203,6 +205,8 @@ impl Receipt {
         }
     }
 
+    /// Returns the event's fate, or `None` while it may still be committed. In that case, this also ends the
+    /// event's linger.
     fn result(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
         let ended = core.signal.has_ended();
         let is_committed = core.signal.committed() > self.sequence;

@@ -69,9 +69,11 @@ impl StreamCore {
         assert!(journal.is_none() || epoch == 1, "a writer that fails leaves no journal open");
         self.set_unavailable(&reason);
         if journal.is_some() {
+            // No event was published, but each epoch must end with a recorded loss.
             self.signal.record_loss(epoch - 1, self.synced());
         }
-        // The loop reports lasting errors.
+        // Settle before the first pause, so that publishers get their answers. The loop reports an error that
+        // lasts.
         let mut journal = journal.or_else(|| self.settle(epoch).ok());
         let mut backoff = REOPEN_BACKOFF;
         let mut needs_room = false;
@@ -81,7 +83,10 @@ impl StreamCore {
             if self.signal.wait_until(Some(Instant::now() + pause), || self.is_closed()) {
                 return None;
             }
-            let settled = journal.take().map_or_else(|| self.settle(epoch), Ok);
+            let settled = match journal.take() {
+                Some(journal) => Ok(journal),
+                None => self.settle(epoch),
+            };
             let was_settled = settled.is_ok();
             let settled = settled.and_then(|journal| self.make_room(journal));
             needs_room = settled.as_ref().is_ok_and(Suspended::needs_room);
@@ -113,7 +118,8 @@ impl StreamCore {
         self.signal.wake();
     }
 
-    /// Finds out which events of the previous epoch are stored, and tells their publishers.
+    /// Finds out which events of the epoch before `epoch` are stored, and tells their publishers. Returns the
+    /// journal, which is locked but has no writer.
     fn settle(&self, epoch: usize) -> Result<Suspended, Error> {
         // Refuse to continue if the journal was removed or replaced with an older backup. New events would
         // otherwise reuse the sequences of acknowledged events.
@@ -162,6 +168,7 @@ impl StreamCore {
         Ok(journal)
     }
 
+    /// Opens the journal's writer, and the queue of this epoch.
     fn resume(self: &Arc<Self>, journal: Suspended, epoch: usize) -> Result<Writer, Error> {
         let mut journal = journal.reopen()?;
         // Only a writer can remove the current segment, and the next event may need its space.

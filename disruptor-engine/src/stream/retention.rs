@@ -86,13 +86,15 @@ impl Drop for RetentionPause<'_> {
 }
 
 impl StreamCore {
+    /// Keeps retention from deciding to remove further events, until the result is dropped.
     pub(crate) fn pause_retention(&self) -> RetentionPause<'_> {
         lock(&self.retention.state).pauses += 1;
-        let decides = self.retention_period().is_some() && !self.options.shares_retention;
-        RetentionPause { core: self, _oldest: if decides { self.follow_oldest() } else { None } }
+        let decides_alone = self.retention_period().is_some() && !self.options.shares_retention;
+        RetentionPause { core: self, _oldest: if decides_alone { self.follow_oldest() } else { None } }
     }
 
-    /// Returns `None` if the journal can't be read, which the caller's next step reports.
+    /// Opens a reader at the oldest event, and tries again if retention removes that event meanwhile. Returns
+    /// `None` if the journal can't be read, which the caller's next step reports.
     fn follow_oldest(&self) -> Option<Follow> {
         let tail = self.tail();
         loop {
@@ -120,16 +122,19 @@ impl StreamCore {
         }
     }
 
-    /// Returns the first event that is held for its id. Ids outside the window are forgotten anyway.
+    /// Drops the holds that have ended, and returns the first event that is still held for its id, if any.
+    /// Events before the id window aren't held, because their ids are forgotten anyway.
     pub(super) fn first_held(&self) -> Option<Sequence> {
         let mut holds = lock(&self.retention.holds);
         while holds.front().is_some_and(|oldest| oldest.until <= Instant::now()) {
             holds.pop_front();
         }
-        Some(holds.front()?.first.max(self.signal.committed() - self.options.id_window))
+        let oldest = holds.front()?;
+        let window_start = self.signal.committed() - self.options.id_window;
+        Some(oldest.first.max(window_start))
     }
 
-    /// Call this before looking at what consumers need, and pass the result to
+    /// Returns the current round. Call this before looking at what consumers need, and pass the result to
     /// [`propose_retention`](Self::propose_retention).
     pub(super) fn retention_round(&self) -> u64 {
         self.shared_retention().round
@@ -142,9 +147,10 @@ impl StreamCore {
     /// Tells the journal which events consumers, timers and other replicas still need.
     pub(crate) fn update_retention(&self) {
         let State { leads, proposed, decided, .. } = self.shared_retention();
+        // A standby with a full disk can be told directly which events its leader has removed.
         let forced = self.options.released.max(self.unwritten.as_ref().map_or(0, Unwritten::released));
         let released = decided.max(if self.is_standby() { forced } else { 0 });
-        // The leader's consumers are ahead of their copies.
+        // On the leader, `released` overrides no position. Only a standby's copies of positions can lag.
         let needed =
             |released| self.consumers.needed(if leads { 0 } else { released }).unwrap_or(Sequence::MAX);
         let tail = self.tail();
@@ -173,7 +179,8 @@ impl StreamCore {
         self.shared_retention().first.min(self.signal.committed())
     }
 
-    /// Reads the note. Unless it has just come from the leader, it may be a proposal that has failed.
+    /// Loads the proposal from the retention note. `is_decided` is true if the note has just come from the
+    /// leader. A note that was found on the disk may hold a proposal that was never replicated.
     pub(crate) fn load_retention(&self, is_decided: bool) {
         if !self.options.shares_retention {
             return;
@@ -188,7 +195,7 @@ impl StreamCore {
         self.update_retention();
     }
 
-    /// Begins or ends deciding for all replicas.
+    /// Sets whether this replica decides which events all replicas keep.
     pub(crate) fn lead_retention(&self, leads: bool) {
         if !self.options.shares_retention || self.shared_retention().leads == leads {
             return;
@@ -227,7 +234,7 @@ impl StreamCore {
         if state.pauses > 0 || state.round != round {
             return;
         }
-        // No consumer may begin before it from now on.
+        // From now on, no consumer may begin before `first`.
         let before = std::mem::replace(&mut state.first, first);
         drop(state);
         let note = self.consumers.get_or_add(RETENTION_NOTE);
@@ -242,7 +249,7 @@ impl StreamCore {
         }
     }
 
-    /// Takes note that so many notes are replicated.
+    /// Marks the proposal as decided if its note is among the first `notes` saves, which are replicated.
     pub(crate) fn confirm_retention(&self, notes: u64) {
         let mut state = lock(&self.retention.state);
         if state.leads && notes >= state.notes && state.decided < state.proposed {

@@ -165,18 +165,19 @@ impl Signal {
         sequence: Sequence,
         mut check: impl FnMut() -> Option<T>,
     ) -> T {
-        let mut entered: Option<(u64, Waker)> = None;
+        // The round in which the task has registered, and its waker at that time.
+        let mut registration: Option<(u64, Waker)> = None;
         std::future::poll_fn(|context| {
             if let Some(found) = check() {
                 return Poll::Ready(found);
             }
             let mut commits = lock(&self.commits);
-            let is_registered = entered
+            let is_registered = registration
                 .as_ref()
                 .is_some_and(|(round, waker)| *round == commits.round && waker.will_wake(context.waker()));
             if !is_registered {
                 commits.waiting.push((sequence, context.waker().clone()));
-                entered = Some((commits.round, context.waker().clone()));
+                registration = Some((commits.round, context.waker().clone()));
             }
             drop(commits);
             // Check again after registering, so that a commit that happened just before the registration

@@ -86,12 +86,13 @@ impl Pending {
     }
 
     /// Whether enough events were committed to justify rewriting the file.
-    fn has_many(&self) -> bool {
+    fn has_many_unsaved(&self) -> bool {
         self.committed - self.saved >= SAVE_INTERVAL_EVENTS.max(self.set.len() as Sequence)
     }
 }
 
 impl Timers {
+    /// Loads the timer file of the stream in this directory. Without a file, there are no timers.
     pub(crate) fn open(stream: &Path) -> Result<Self, Error> {
         let path = stream.join(FILE);
         let mut pending = Pending::default();
@@ -119,8 +120,8 @@ impl Timers {
         })
     }
 
-    /// Like [`open`](Self::open), for a journal that begins at `first`. One that has all events can do
-    /// without a damaged file.
+    /// Like [`open`](Self::open), for a journal that begins at `first`. If the journal still has all events,
+    /// a damaged file is removed, because replaying the events finds every timer again.
     pub(crate) fn open_or_rebuild(
         stream: &Path,
         first: Sequence,
@@ -174,7 +175,7 @@ impl Timers {
             pending.set.insert(event.sequence, due, stored.into());
         } else if let Some(id) = event.id()
             && event.idempotency_key().is_none()
-            && let Some(fired) = fired(id)
+            && let Some(fired) = fired_timer(id)
         {
             pending.set.remove(fired);
         }
@@ -222,10 +223,10 @@ impl Timers {
     /// Activates the new timers below this sequence, because their events are now committed.
     pub(crate) fn commit(&self, committed: Sequence) {
         let mut pending = lock(&self.pending);
-        let had_many = pending.has_many();
+        let had_many_unsaved = pending.has_many_unsaved();
         pending.committed = pending.committed.max(committed);
         let new: Vec<_> = pending.new.extract_if(.., |timer| timer.sequence < committed).collect();
-        let is_changed = !new.is_empty() || pending.has_many() != had_many;
+        let is_changed = !new.is_empty() || pending.has_many_unsaved() != had_many_unsaved;
         for timer in new {
             pending.set.insert(timer.sequence, timer.due, timer.stored);
         }
@@ -265,7 +266,7 @@ impl Timers {
     pub(crate) fn save_if_useful(&self) {
         let needed = self.needed();
         let pending = lock(&self.pending);
-        let is_useful = needed < pending.committed || pending.has_many();
+        let is_useful = needed < pending.committed || pending.has_many_unsaved();
         drop(pending);
         if is_useful {
             // If saving fails, the next open just has to scan more events.
@@ -300,14 +301,15 @@ impl Timers {
     /// the cost. Skipping the write is safe, because the journal also records which timers have fired.
     fn save_if_outdated(&self) -> Result<(), Error> {
         let pending = lock(&self.pending);
-        let is_outdated = pending.fired * TIMERS_PER_FIRING >= pending.set.len() || pending.has_many();
+        let is_outdated =
+            pending.fired * TIMERS_PER_FIRING >= pending.set.len() || pending.has_many_unsaved();
         drop(pending);
         if is_outdated { self.save() } else { Ok(()) }
     }
 }
 
 /// Returns the sequence of the timer that published the event with this id.
-fn fired(id: &str) -> Option<Sequence> {
+fn fired_timer(id: &str) -> Option<Sequence> {
     id.strip_prefix("timer/")?.parse().ok()
 }
 
@@ -323,7 +325,7 @@ impl Work {
         let pending = lock(&core.timers.pending);
         // A standby ignores due times, because only the leader fires timers.
         let next_due = if core.is_standby() { None } else { pending.next() };
-        Self { next_due, must_save: pending.has_many() }
+        Self { next_due, must_save: pending.has_many_unsaved() }
     }
 
     /// Returns the time until there is something to do, if the file was last saved at `saved_at`.
@@ -358,6 +360,7 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
             return;
         }
         saved_at = Instant::now();
+        // A standby fires nothing, and only gets here to save the file.
         let has_failed = !core.is_standby() && !fire(core, &mut publisher);
         if has_failed || core.timers.save_if_outdated().is_err() {
             let deadline = Some(Instant::now() + RETRY_DELAY);

@@ -56,7 +56,9 @@ impl Future for Room {
             return Poll::Ready(());
         }
         self.core.hurry();
-        if matches!(&*self.core.state(), State::Open(queue) if queue.is_busy()) {
+        // The end of a sync wakes `changed`, so no timer is needed.
+        let is_syncing = matches!(&*self.core.state(), State::Open(queue) if queue.is_busy());
+        if is_syncing {
             return Poll::Pending;
         }
         Pin::new(self.delay.get_or_insert_with(|| Delay::new(IDLE_RETRY_INTERVAL))).poll(context)
@@ -93,6 +95,7 @@ impl Stream {
         };
         async move {
             let Some((core, end)) = waiting else { return };
+            // A failure of the journal can lower the next sequence below `end`.
             let is_over = || core.synced() >= end.min(core.next_sequence()) || core.is_unavailable();
             core.signal.wait_until_async(is_over).await;
         }

@@ -111,8 +111,8 @@ impl Window {
     /// Returns the batch with this event, if it is in memory.
     pub(crate) fn find(&self, sequence: Sequence) -> Option<Arc<Batch>> {
         let batches = self.batches.read().unwrap_or_else(PoisonError::into_inner);
-        let place = batches.list.partition_point(|batch| batch.end() <= sequence);
-        batches.list.get(place).filter(|batch| batch.first() <= sequence).cloned()
+        let index = batches.list.partition_point(|batch| batch.end() <= sequence);
+        batches.list.get(index).filter(|batch| batch.first() <= sequence).cloned()
     }
 
     pub(crate) fn clear(&self) {

@@ -140,8 +140,8 @@ impl Unwritten {
 
     pub(crate) fn find(&self, sequence: Sequence) -> Option<Arc<Batch>> {
         let batches = &self.lock().batches;
-        let place = batches.partition_point(|batch| batch.end() <= sequence);
-        batches.get(place).filter(|batch| batch.first() <= sequence).cloned()
+        let index = batches.partition_point(|batch| batch.end() <= sequence);
+        batches.get(index).filter(|batch| batch.first() <= sequence).cloned()
     }
 
     pub(super) fn end(&self) -> Sequence {
@@ -160,7 +160,8 @@ impl Unwritten {
         self.lock().checked = events;
     }
 
-    /// Waits until committed events are due for the journal, and puts them into `batches`.
+    /// Waits until committed events are due for the journal, and puts them into `batches`. Returns
+    /// [`Taken::End`] once the stream is closed and the log will commit nothing more.
     pub(super) fn take_committed(
         &self,
         core: &StreamCore,
@@ -211,6 +212,7 @@ impl StreamCore {
             inner.wanted = inner.wanted.max(end);
             drop(inner);
             unwritten.changed.notify(usize::MAX);
+            // Joining wakes an idle stream, and shows whether its journal can still be written.
             match self.join_any() {
                 Ok(_) | Err(PublishError::Full) => {}
                 Err(PublishError::Closed) if !self.has_written() => {}
@@ -221,7 +223,8 @@ impl StreamCore {
         end
     }
 
-    /// Adds a leader's committed events to a standby, apart from those that it has.
+    /// Commits a batch. A standby first adds the events that it lacks, whereas the leader has all of them
+    /// since its log took them.
     pub(crate) fn append_committed(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let unwritten = self.unwritten.as_ref().expect("the stream has a write-ahead log");
         let mut inner = unwritten.lock();
@@ -279,11 +282,13 @@ impl StreamCore {
         }
     }
 
+    /// Records that the log has synced the events below `end`, and how long they have waited for that.
     fn set_synced(&self, inner: &mut Inner, end: Sequence) {
         assert!(end <= inner.end, "readers can find every synced event");
         let count = inner.unsynced.partition_point(|unsynced| unsynced.events.end <= end);
         for Unsynced { events, since } in inner.unsynced.drain(..count) {
-            self.latencies.sync(events, since, true);
+            let awaits_commit = true;
+            self.latencies.sync(events, since, awaits_commit);
         }
         // Release: pairs with the Acquire in `synced`.
         self.synced.fetch_max(end, Ordering::Release);
@@ -327,14 +332,20 @@ impl WriteAhead {
         std::future::poll_fn(|context| self.poll_take(context)).await
     }
 
+    /// Moves the queue's waiting batches to the unwritten ones, and returns them.
     fn poll_take(&self, context: &Context<'_>) -> Poll<Option<Vec<Arc<Batch>>>> {
         let core = &self.0;
         let mut inner = self.unwritten().lock();
         inner.taker = Some(context.waker().clone());
         let mut waiting = Waiting::default();
-        match inner.queue.as_ref().map_or(Taken::End, |queue| queue.try_take(&mut waiting, context.waker())) {
+        let taken = match &inner.queue {
+            Some(queue) => queue.try_take(&mut waiting, context.waker()),
+            None => Taken::End,
+        };
+        match taken {
             Taken::Events => {}
             Taken::End if core.is_closed() => return Poll::Ready(None),
+            // A stream that is idle or has failed gets a new queue, which wakes the task.
             Taken::End | Taken::Nothing => return Poll::Pending,
         }
         waiting.stamp();

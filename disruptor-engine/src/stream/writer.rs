@@ -88,32 +88,38 @@ impl Writer {
         stopped.unwrap_or_else(|_| Err("the journal's thread panicked".to_owned()))
     }
 
+    /// Writes events. Between two writes, it applies retention and checks whether the stream can go idle,
+    /// when those are due.
     fn write_until_stopped(mut self, mut activity: Option<&mut Activity>) -> Result<Stopped, String> {
         let core = Arc::clone(&self.core);
         let period = core.retention_period();
         // Retention runs at once, because that may be why the stream was woken, or the disk may be full.
         let mut retention_at = period.map(|_| Instant::now());
         let mut check_at = activity.as_deref().map(Activity::next_check);
-        let shared = if core.options.shares_retention { Some(self.journal.tail()) } else { None };
+        let shared_tail = if core.options.shares_retention { Some(self.journal.tail()) } else { None };
         let mut expirable = 0;
         loop {
             let deadline = retention_at.into_iter().chain(check_at).min();
-            let taken = self.write_next(&core, deadline).inspect_err(|_| self.queue.close())?;
-            if matches!(taken, Taken::End) {
-                return Ok(Stopped::Closed);
+            match self.write_next(&core, deadline) {
+                Ok(Taken::Events | Taken::Nothing) => {}
+                Ok(Taken::End) => return Ok(Stopped::Closed),
+                Err(reason) => {
+                    self.queue.close();
+                    return Err(reason);
+                }
             }
             if deadline.is_none() {
                 continue;
             }
             let now = Instant::now();
-            // A full segment makes the journal look at its size, too.
-            let has_surplus = shared.as_ref().is_some_and(|tail| tail.expirable() > expirable);
+            // The journal also checks its size whenever a segment is full, and may then find more to remove.
+            let has_surplus = shared_tail.as_ref().is_some_and(|tail| tail.expirable() > expirable);
             if has_surplus || retention_at.is_some_and(|at| at <= now) {
                 let round = core.retention_round();
                 core.update_retention();
                 // An error can be ignored here. The next write then fails too, which reopens the journal.
                 let _ = self.journal.apply_retention();
-                expirable = shared.as_ref().map_or(0, Tail::expirable);
+                expirable = shared_tail.as_ref().map_or(0, Tail::expirable);
                 core.propose_retention(expirable, round);
                 core.remove_expired_runs();
                 retention_at = period.map(|period| Instant::now() + period);
@@ -125,7 +131,7 @@ impl Writer {
                     let Self { journal, queue, waiting, _memory, .. } = self;
                     drop(waiting);
                     drop(_memory);
-                    drop(shared);
+                    drop(shared_tail);
                     return core.suspend(paused, *journal, queue.epoch);
                 }
                 check_at = Some(activity.next_check());

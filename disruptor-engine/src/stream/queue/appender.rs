@@ -74,9 +74,11 @@ impl<'a> Appender<'a> {
         debug_assert_eq!(inner.waiting.batches.last().map(Batch::end), Some(inner.next));
         let since = *inner.waiting.since.get_or_insert_with(Instant::now);
         inner.is_lingering = !linger.is_zero();
-        let is_half_full = 2 * (inner.next - inner.released) >= queue.capacity
+        let unsynced_events = inner.next - inner.released;
+        let is_half_full = 2 * unsynced_events >= queue.capacity
             && (linger.is_zero() || 2 * inner.waiting.bytes() >= queue.capacity_bytes());
-        if is_half_full || inner.waiting.batches.len() > 1 {
+        let has_several_batches = inner.waiting.batches.len() > 1;
+        if is_half_full || has_several_batches {
             queue.wake(inner);
         } else if linger.is_zero() {
             if !cork::holds_back(&mut inner.has_cork, || queue.this.upgrade()) {
@@ -84,6 +86,7 @@ impl<'a> Appender<'a> {
             }
         } else if inner.lingers_until.is_none() {
             inner.lingers_until = since.checked_add(linger);
+            // The journal's thread only has to learn the new deadline.
             queue.unpark(inner);
         }
         first

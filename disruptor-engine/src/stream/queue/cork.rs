@@ -27,8 +27,8 @@ impl std::fmt::Debug for Cork {
     }
 }
 
-/// Runs `publish`, whose events may then wait for a cork. It is returned unless an earlier caller has it.
-/// `publish` must not wait for its events.
+/// Runs `publish`, and may hold back the sync of its events until a cork is dropped. Returns that cork,
+/// unless an earlier caller has it or nothing was held back. `publish` must not wait for its events.
 pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     /// Also ends the scope after a panic.
     struct Scope;
@@ -45,8 +45,9 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     (publish(), CORK.take())
 }
 
-/// Returns true if a cork will start the sync of the events that were just appended. `has_cork` says that
-/// someone holds one for them already.
+/// Returns true if a cork will start the sync of the events that were just appended. `has_cork` is the
+/// queue's flag that someone holds a cork for it. If nobody does, this creates the cork that [`corked`]
+/// returns, unless the thread already has one.
 #[inline]
 pub(super) fn holds_back(has_cork: &mut bool, queue: impl FnOnce() -> Option<Arc<Queue>>) -> bool {
     if !IS_CORKED.get() {

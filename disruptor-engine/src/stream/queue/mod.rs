@@ -189,9 +189,8 @@ impl Queue {
         if !inner.is_open {
             return Err(Refusal::Closed);
         }
-        if (self.capacity - (inner.next - inner.released)) < events as Sequence
-            && !self.fits_by_size(&inner, events)
-        {
+        let free_slots = self.capacity - (inner.next - inner.released);
+        if free_slots < events as Sequence && !self.fits_by_size(&inner, events) {
             self.wake(inner);
             return Err(Refusal::Full);
         }
@@ -202,7 +201,8 @@ impl Queue {
         (self.capacity as usize).saturating_mul(SLOT_BYTES)
     }
 
-    /// Whether this many further events fit into the memory that smaller lingering events have left.
+    /// Whether this many further events may exceed the number of slots. Lingering events may, as long as they
+    /// are so small that the memory of the slots isn't used up.
     fn fits_by_size(&self, inner: &Inner, events: usize) -> bool {
         let free_bytes = self.capacity_bytes().saturating_sub(inner.taken_bytes + inner.waiting.bytes());
         inner.is_lingering && events <= free_bytes / SLOT_BYTES
@@ -222,7 +222,7 @@ impl Queue {
         self.wake(inner);
     }
 
-    /// Closes the queue, unless it has an event with this sequence. Returns true if it did.
+    /// Closes the queue if its next sequence is still `next`. Returns whether the queue was closed.
     pub(super) fn close_at(&self, next: Sequence) -> bool {
         let mut inner = lock(&self.inner);
         if inner.next != next {
@@ -252,6 +252,7 @@ impl Queue {
         }
     }
 
+    /// Wakes whoever waits to take the batches, without making the events urgent.
     #[inline]
     fn unpark(&self, mut inner: MutexGuard<'_, Inner>) {
         if std::mem::take(&mut inner.is_parked) {
@@ -271,6 +272,7 @@ impl Queue {
             // Relaxed: as in `wake`.
             let is_urgent = || self.is_urgent.load(Ordering::Relaxed);
             let parks = !is_urgent() && matches!(wait.idle(polls), Idle::Park(_));
+            // The count wraps to a high value, so that the strategy doesn't return to its first phase.
             polls = polls.checked_add(1).unwrap_or(1 << 31);
             if !parks && !is_urgent() && polls % POLLS_PER_CLOCK_READ != 0 {
                 continue;
@@ -280,6 +282,7 @@ impl Queue {
             if inner.waiting.since.is_some()
                 && (is_urgent() || left(inner.lingers_until) == Some(Duration::ZERO))
             {
+                // A closed queue stays urgent, so that the next call finds its end at once.
                 // Relaxed: as in `wake`.
                 self.is_urgent.store(!inner.is_open, Ordering::Relaxed);
                 inner.lingers_until = None;
@@ -298,8 +301,8 @@ impl Queue {
                 inner.is_parked = true;
                 inner = match timeout {
                     None => self.changed.wait(inner).unwrap_or_else(PoisonError::into_inner),
-                    Some(it) => {
-                        self.changed.wait_timeout(inner, it).unwrap_or_else(PoisonError::into_inner).0
+                    Some(timeout) => {
+                        self.changed.wait_timeout(inner, timeout).unwrap_or_else(PoisonError::into_inner).0
                     }
                 };
                 inner.is_parked = false;
@@ -310,6 +313,7 @@ impl Queue {
     /// Like [`take`](Self::take), for a task. If there is nothing to take, the task is woken once there is.
     pub(super) fn try_take(&self, empty: &mut Waiting, taker: &Waker) -> Taken {
         let mut inner = lock(&self.inner);
+        // Taking the events ends the urgency, unless the queue is closed.
         // Relaxed: as in `wake`.
         if inner.waiting.since.is_some() && self.is_urgent.swap(!inner.is_open, Ordering::Relaxed) {
             std::mem::swap(&mut inner.waiting, empty);
