@@ -38,6 +38,8 @@ pub(crate) struct Address<'a> {
     pub(crate) host: &'a str,
 }
 
+/// Splits a URL into its parts.
+///
 /// Unlike a URL parser, this allows `/`, `#` and `@` in passwords. Otherwise part of such a password would be
 /// parsed as the host name and leak into error messages.
 pub(crate) fn split(address: &str) -> Address<'_> {

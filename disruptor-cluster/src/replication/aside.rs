@@ -19,7 +19,7 @@ const INFIX: &str = ".aside-";
 /// # Errors
 /// Returns the OS error if the directory can't be renamed.
 pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
-    let (parent, prefix) = split(directory)?;
+    let (parent, prefix) = parent_and_prefix(directory)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut paths = (now..).map(|seconds| parent.join(format!("{prefix}{seconds}")));
     let aside = paths.find(|path| !path.exists()).expect("the numbers don't end");
@@ -31,7 +31,7 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
 /// Returns the directories that were [moved aside](move_aside) from this path and still exist, oldest first.
 #[must_use]
 pub fn moved_aside(directory: &Path) -> Vec<PathBuf> {
-    let Ok((parent, prefix)) = split(directory) else { return Vec::new() };
+    let Ok((parent, prefix)) = parent_and_prefix(directory) else { return Vec::new() };
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     let is_aside = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&prefix);
     let mut paths: Vec<_> = entries.filter(is_aside).map(|entry| entry.path()).collect();
@@ -55,7 +55,8 @@ pub(crate) fn is_blank(stream: &Stream) -> bool {
     stream.synced() == 0 || has_nothing().unwrap_or(false)
 }
 
-fn split(directory: &Path) -> io::Result<(PathBuf, String)> {
+/// Returns a directory's parent, and how the names of its copies that were moved aside begin.
+fn parent_and_prefix(directory: &Path) -> io::Result<(PathBuf, String)> {
     let directory = std::path::absolute(directory)?;
     let (parent, name) = directory.parent().zip(directory.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
     Ok((parent.to_owned(), format!("{}{INFIX}", name.to_string_lossy())))

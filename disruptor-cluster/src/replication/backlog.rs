@@ -55,7 +55,11 @@ impl Backlog {
 
     /// Queues the next page of dead letters, once the previous page has been sent.
     pub(crate) fn refill(&mut self, source: &Source, size: usize) -> Result<(), Error> {
-        if self.after_letters.is_some() && self.updates.is_empty() && !self.add_letters(source, size)? {
+        if self.after_letters.is_none() || !self.updates.is_empty() {
+            return Ok(());
+        }
+        let has_more_letters = self.add_letters(source, size)?;
+        if !has_more_letters {
             self.updates.extend(self.after_letters.take().into_iter().flatten());
         }
         Ok(())
@@ -77,6 +81,7 @@ impl Backlog {
         Ok(page.has_more)
     }
 
+    /// Queues the positions, and then the states that fit into a log that retains `keep` bytes.
     fn add_consumers(
         &mut self,
         mut progress: Vec<Progress>,
@@ -105,6 +110,7 @@ impl Backlog {
         }
     }
 
+    /// Queues the positions, packed into updates of at most about `size` bytes.
     fn add_progress(&mut self, all: Vec<Progress>, size: usize) {
         let mut room = 0;
         for progress in all {

@@ -70,6 +70,7 @@ impl Replication {
         (this, received, status_publisher)
     }
 
+    /// Makes the handle keep the cluster alive, which owns the runtime.
     pub(crate) fn keeping(self, cluster: Arc<dyn Debug + Send + Sync>) -> Self {
         Self { _cluster: Some(cluster), ..self }
     }
@@ -207,11 +208,13 @@ impl Replication {
         self.end(Command::Leave(limit), limit) && start.elapsed() < limit
     }
 
+    /// Sends a command that stops the node, and returns whether it has stopped within a second after `limit`.
     fn end(self, command: Command, limit: Duration) -> bool {
         let mut status = self.status.clone();
         let ended = async {
             // A thread that has exited needs no command.
             let _ = self.commands.send(command).await;
+            // The node drops the status's sender when it stops.
             while status.changed().await.is_ok() {}
         };
         let limit = limit + Duration::from_secs(1);

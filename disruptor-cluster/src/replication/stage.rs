@@ -55,12 +55,12 @@ impl Replicate {
         // Unlike the handler, this closure needn't detect redelivered events. Every error is fatal, so a
         // batch is never retried.
         move |event: &T, end_of_batch| {
-            self.take(event)?;
+            self.add_event(event)?;
             self.commit_if_due(end_of_batch)
         }
     }
 
-    fn take(&mut self, event: &(impl Encode + ?Sized)) -> Result<(), Fatal> {
+    fn add_event(&mut self, event: &(impl Encode + ?Sized)) -> Result<(), Fatal> {
         self.bytes.extend_from_slice(self.buffer.encode(event).map_err(Fatal::new)?);
         self.ends.push(self.bytes.len());
         Ok(())
@@ -109,7 +109,7 @@ impl<E: Encode> Handler<E> for Replicate {
 
     fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult {
         if sequence >= self.next {
-            self.take(event)?;
+            self.add_event(event)?;
             self.next = sequence + 1;
         }
         Ok(self.commit_if_due(end_of_batch)?)

@@ -134,9 +134,9 @@ impl StatusPublisher {
         } else if status.role != before.role {
             lines.push(format!("this server steps down as leader{}", cause.unwrap_or_default()));
         }
-        let is_new = is_available && status.leader != self.last_leader;
-        let is_failover = is_new && self.last_leader.is_some();
-        if is_new && let Some(leader) = &status.leader {
+        let has_new_leader = is_available && status.leader != self.last_leader;
+        let is_failover = has_new_leader && self.last_leader.is_some();
+        if has_new_leader && let Some(leader) = &status.leader {
             self.last_leader = Some(leader.clone());
             if status.role == Role::Standby {
                 lines.push(format!("this server is a standby of `{leader}`, in epoch {epoch}"));

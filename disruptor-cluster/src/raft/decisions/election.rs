@@ -20,7 +20,10 @@ pub(crate) enum Step<'a> {
     Stuck,
 }
 
-/// `cluster` is the cluster that the group must belong to, unless the group is the one that defines it.
+/// Returns the next step of the replica `own`, given the `others` that have responded to its survey.
+///
+/// `cluster` is the id of this node's cluster, to which a pipeline's leader must belong. Once an election
+/// `is_overdue`, the replica stands even if it isn't the best candidate.
 pub(crate) fn decide<'a>(
     key: &Key,
     own: &Standing,
@@ -32,10 +35,10 @@ pub(crate) fn decide<'a>(
     let belongs =
         |it: &&Standing| it.history.is_some_and(|it| *key == Key::REGISTRY || Some(it.cluster) == cluster);
     let leaders = || others.iter().filter(|it| it.is_leader);
-    let latest = leaders().filter(belongs).max_by_key(|it| (it.history, it.vote));
+    let latest_leader = leaders().filter(belongs).max_by_key(|it| (it.history, it.vote));
     let Some(history) = own.history else {
         let has_log = others.iter().any(|it| it.history.is_some());
-        return latest.map_or(if has_log { Step::Stuck } else { Step::Found }, Step::Follow);
+        return latest_leader.map_or(if has_log { Step::Stuck } else { Step::Found }, Step::Follow);
     };
     if others.iter().filter_map(|it| it.history).any(|theirs| theirs.supersedes(history)) {
         return Step::Forget;
@@ -43,17 +46,19 @@ pub(crate) fn decide<'a>(
     if let Some(leader) = leaders().filter(|it| it.history == own.history).max_by_key(|it| it.vote) {
         return Step::Follow(leader);
     }
-    if !own.has_applied && latest.is_some() {
+    // Another history has a leader, and this replica has applied nothing of its own.
+    if !own.has_applied && latest_leader.is_some() {
         return Step::Forget;
     }
     // A founding member has no history until its first vote.
-    let fellows = || {
+    let eligible = || {
         others.iter().chain([own]).filter(|it| !it.is_in_doubt && it.history.is_none_or(|it| it == history))
     };
-    if !members.is_majority(|id| fellows().any(|it| it.replica == id)) {
+    if !members.is_majority(|id| eligible().any(|it| it.replica == id)) {
         return Step::Stuck;
     }
-    let free = || fellows().filter(|it| !it.is_following);
+    // A replica that still follows a leader would refuse its vote.
+    let free = || eligible().filter(|it| !it.is_following);
     let best =
         free().filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
     let is_best = best.is_some_and(|best| best.replica == own.replica);
@@ -66,7 +71,7 @@ pub(crate) fn decide<'a>(
         it.vote.leader == it.replica && (it.vote > own.vote || it.vote == own.vote && !it.vote.is_won)
     };
     // A successor may not have noticed yet that it follows nobody.
-    let has_candidate = fellows().any(|it| it.replica != own.replica && is_candidate(it));
+    let has_candidate = eligible().any(|it| it.replica != own.replica && is_candidate(it));
     if can_win && (is_best && !has_candidate || is_overdue) { Step::Stand } else { Step::Wait }
 }
 

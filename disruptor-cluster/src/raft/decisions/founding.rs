@@ -33,6 +33,7 @@ pub(crate) enum Step {
     Lacks(usize),
 }
 
+/// Returns the next step of the replica `own`. `others` have responded to its survey, and none has a log.
 pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Census) -> Step {
     let present = others.len() + 1;
     let all = || others.iter().chain([own]);

@@ -27,10 +27,13 @@ pub(crate) enum Need {
     LastResort,
 }
 
+/// Returns what would repair a damaged part.
+///
 /// `lost` is `None` if the part has no journal, or its journal has no gap.
 pub(crate) fn decide(part: &Part, lost: Option<Lost>, checkpoint: &Checkpoint) -> Need {
-    // Without an applied entry, the stream may have events that no log has brought.
-    let logged = checkpoint.applied.last.map(|_| checkpoint.applied.next);
+    // The log has the events from this sequence on. Without an applied entry, the stream may have events that
+    // no log has brought.
+    let logged = if checkpoint.applied.last.is_some() { Some(checkpoint.applied.next) } else { None };
     match (part, lost) {
         (Part::Consumer(name), _) => Need::Files(name.clone()),
         (Part::Timers, _) => Need::LastResort,
@@ -45,12 +48,14 @@ pub(crate) fn decide(part: &Part, lost: Option<Lost>, checkpoint: &Checkpoint) -
 
 /// Whether the other replicas have everything, and can do without this one's vote.
 pub(crate) fn is_dispensable(own: Option<History>, others: &[Standing]) -> bool {
-    let is_kin = |it: &Standing| own.zip(it.history).is_none_or(|(own, it)| it == own || it.supersedes(own));
+    let continues_own_history = |leader: &Standing| {
+        own.zip(leader.history).is_none_or(|(own, theirs)| theirs == own || theirs.supersedes(own))
+    };
     let has_majority = |leader: &Standing| {
         let voters = others.iter().filter(|it| it.is_voter && it.history == leader.history);
         2 * voters.count() > leader.voters
     };
-    others.iter().any(|it| it.is_leader && it.is_ready && is_kin(it) && has_majority(it))
+    others.iter().any(|it| it.is_leader && it.is_ready && continues_own_history(it) && has_majority(it))
 }
 
 /// Whether two replicas have the same dead letter. Each has given it its own time.

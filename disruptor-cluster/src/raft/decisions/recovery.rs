@@ -14,9 +14,12 @@ pub(crate) fn is_led(all: &[Standing]) -> bool {
 /// replica without a log may have more committed events than any log.
 pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
     let generation = all.iter().map(Standing::generation).max()?;
-    let latest = || all.iter().filter(|it| it.generation() == generation);
-    let committed = latest().map(|it| it.committed).max()?;
-    latest().max_by_key(|it| (it.end >= committed, it.last, it.past, it.end, it.history.is_some()))
+    let of_latest_generation = || all.iter().filter(|it| it.generation() == generation);
+    let committed = of_latest_generation().map(|it| it.committed).max()?;
+    of_latest_generation().max_by_key(|it| {
+        let has_all_committed = it.end >= committed;
+        (has_all_committed, it.last, it.past, it.end, it.history.is_some())
+    })
 }
 
 #[cfg(test)]

@@ -14,6 +14,8 @@ pub(crate) struct Rival {
     pub(crate) prevails: bool,
 }
 
+/// Returns the rival with the most voters: a replica of another cluster, or the leader of another history of
+/// the same generation.
 pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
     let history = own.history?;
     let rivals = others.iter().filter(|it| !it.is_in_doubt).filter_map(|it| Some((it, it.history?)));
@@ -38,14 +40,12 @@ pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Riv
         )
     };
     // A stray cluster of the same size must not be able to stop a healthy one.
-    Some(Rival {
-        alert,
-        prevails: rival.voters > own.voters || own.voters < MIN_VOTERS && rival.voters == own.voters,
-    })
+    let are_both_too_small = own.voters < MIN_VOTERS && rival.voters == own.voters;
+    Some(Rival { alert, prevails: rival.voters > own.voters || are_both_too_small })
 }
 
-/// A leader without new entries sends nothing. So after a pause, nothing else may tell it that it was
-/// replaced.
+/// Whether `other` leads the same history with a later vote, while `own` still counts itself as the leader. A
+/// leader without new entries sends nothing, so after a pause it may learn that only from a survey.
 pub(crate) fn has_replaced(other: &Standing, own: &Standing) -> bool {
     own.is_leader && other.is_leader && other.history == own.history && other.vote > own.vote
 }

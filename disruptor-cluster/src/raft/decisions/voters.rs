@@ -58,7 +58,8 @@ impl Facts<'_> {
         self.present.iter().filter(|(_, it)| !it.leaves).map(|(id, it)| (*id, it))
     }
 
-    /// Returns the next change.
+    /// Returns the next change, if one is needed. In this order, a leader finishes a joint change, adds new
+    /// replicas as learners, changes the voters, and removes the learners that are of no use.
     pub(crate) fn plan(&self) -> Option<ChangeMembers<ReplicaId, Member>> {
         let Self { members, present, .. } = *self;
         let [voters] = &members.voters[..] else {
@@ -95,14 +96,14 @@ impl Facts<'_> {
     /// Adds at most one learner that has caught up.
     fn add_voter(&self, voters: &mut BTreeSet<ReplicaId>) {
         // If two new servers joined at once, neither would take the place of an absent one.
-        let waits = self.has_spare(voters) && voters.iter().any(|id| !self.present.contains_key(id));
+        let awaits_removal = self.has_spare(voters) && voters.iter().any(|id| !self.present.contains_key(id));
         for (id, learner) in self.staying().filter(|(_, it)| it.may_vote) {
             // A server that has lost its data returns as another replica.
             let is_predecessor = |it: &&ReplicaId| self.members.all[*it].is_same_server(&learner.member);
             let predecessors: Vec<_> = voters.iter().filter(is_predecessor).copied().collect();
             // No server may have two votes, or its loss would count twice.
             let has_vote = predecessors.iter().any(|it| self.present.contains_key(it));
-            if has_vote || waits && predecessors.is_empty() {
+            if has_vote || awaits_removal && predecessors.is_empty() {
                 continue;
             }
             voters.retain(|it| !predecessors.contains(it));
@@ -111,6 +112,7 @@ impl Facts<'_> {
         }
     }
 
+    /// Removes the voters that are gone, as far as the module's rules allow.
     fn remove_absent(&self, voters: &mut BTreeSet<ReplicaId>) {
         for id in &self.gone {
             let server = &self.members.all[id];

@@ -27,7 +27,7 @@ impl Checkpoint {
         self.history.or(self.past.history())
     }
 
-    /// Whether it relies on nothing in the stream's files.
+    /// Whether the replica has applied no entry, and its stream has no known past.
     pub(crate) fn is_blank(&self) -> bool {
         self.applied.last.is_none() && self.past == Past::Nothing
     }

@@ -44,7 +44,8 @@ impl Key {
         Self { name: name.to_owned(), id }
     }
 
-    /// Orders equal candidates. Each group has another order, which spreads the leaders.
+    /// Returns a pseudo-random number for this disk, which breaks ties between candidates. It is the same on
+    /// all nodes, and differs between groups, which spreads their leaders.
     pub(crate) fn rank(&self, disk: DiskId) -> u64 {
         fastrand::Rng::with_seed(disk ^ self.id ^ u64::from(crc32c::crc32c(self.name.as_bytes()))).u64(..)
     }
@@ -160,6 +161,8 @@ impl Members {
         self.all.iter().map(|(id, member)| (*id, member)).filter(|(id, _)| self.is_voter(*id))
     }
 
+    /// Whether the replicas for which `counts` holds are a majority of the voters. While the voters change,
+    /// they must be a majority of both sets.
     pub(crate) fn is_majority(&self, counts: impl Fn(ReplicaId) -> bool) -> bool {
         let is_enough =
             |voters: &BTreeSet<_>| 2 * voters.iter().filter(|id| counts(**id)).count() > voters.len();

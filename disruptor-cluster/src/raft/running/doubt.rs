@@ -19,7 +19,7 @@ impl Node {
         while identity.is_in_doubt() {
             sleep(POLL_INTERVAL).await;
             let Ok(registry) = self.replica(&Key::REGISTRY) else { continue };
-            if registry.survey(false).await.iter().any(|it| it.is_leader) {
+            if registry.survey().await.iter().any(|it| it.is_leader) {
                 return identity.renew(disk);
             }
             // The copy may be older than some voters, so the peers of the settings count, too.

@@ -33,7 +33,8 @@ const IN_DOUBT: &str = "this server's data directory is a copy, so it votes only
                         recover`";
 
 impl Replica {
-    /// Runs for as long as the replica does.
+    /// Looks for a leader and follows it, whenever this replica doesn't lead. Runs for as long as the replica
+    /// does.
     pub(crate) async fn keep_following(self: Arc<Self>, node: Arc<Node>) {
         // At its start, openraft renews the last leader's lease for the sake of lease reads, which we don't
         // use.
@@ -90,12 +91,14 @@ impl<'a> Search<'a> {
             self.peers.mark_unchanged();
             let vote = replica.vote();
             let asked_at = Instant::now();
-            let others = replica.survey(std::mem::take(&mut is_first)).await;
+            let others = replica.endpoint.survey(&replica.key, replica.history(), is_first).await;
+            is_first = false;
             let own = replica.standing();
             let members = replica.members();
             if own.is_leader {
                 return replica.set_following(Following::Nobody(None));
             }
+            // The survey is outdated if the replica has voted meanwhile.
             if own.vote != vote {
                 continue;
             }
@@ -128,7 +131,8 @@ impl<'a> Search<'a> {
             if matches!(step, Step::Stand | Step::Wait | Step::Stuck) && replica.vote() == vote {
                 replica.end_lease().await;
             }
-            if step == Step::Stand && replica.raft.trigger().elect(true).await.is_ok() {
+            let with_pre_vote = true;
+            if step == Step::Stand && replica.raft.trigger().elect(with_pre_vote).await.is_ok() {
                 self.await_election(&own, election_time).await;
             } else {
                 self.await_news(vote).await;
@@ -157,16 +161,13 @@ impl<'a> Search<'a> {
         let Self { node, replica, .. } = *self;
         let returning =
             node.returns.awaited(&node.endpoint, &replica.key).filter(|leader| leader.term >= own.vote.term);
-        let returns = returning.is_some_and(|leader| leader.disk == own.member.disk);
-        let is_overdue = returns || self.since.elapsed() >= node.endpoint.settings.lease + election_time;
+        let is_awaited = returning.is_some_and(|leader| leader.disk == own.member.disk);
+        let is_overdue = is_awaited || self.since.elapsed() >= node.endpoint.settings.lease + election_time;
         let step = decide(&replica.key, own, members, others, node.cluster_id(), is_overdue);
         // The nodes may have turned out slower than they seemed when this replica stood.
         let is_electing = self.stood_at.is_some_and(|at| at.elapsed() < election_time);
-        if step == Step::Stand && (is_electing || returning.is_some() && !returns) {
-            Step::Wait
-        } else {
-            step
-        }
+        let awaits_another = returning.is_some() && !is_awaited;
+        if step == Step::Stand && (is_electing || awaits_another) { Step::Wait } else { step }
     }
 
     /// Waits for the result of the election in which this replica stands.

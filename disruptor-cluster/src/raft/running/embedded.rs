@@ -213,6 +213,7 @@ impl Embedded {
         key: Key,
     ) -> impl Future<Output = Result<Sequence, Error>> + Send + use<> {
         let node = Arc::clone(self.node());
+        // The call runs on the node's runtime, so that any executor can poll the future.
         let reading = self.runtime.spawn(async move { node.call_leader(&key, || Call::ReadIndex).await });
         async move {
             reading.await.unwrap_or_else(|error| Err(error.into())).map_err(unavailable("confirm the leader"))
@@ -227,6 +228,7 @@ impl Embedded {
         self.block_on(self.node().recover(lost)).map_err(unavailable("recover the cluster"))
     }
 
+    /// Gives up the vote on the list of pipelines. Returns false on timeout, and true for any later call.
     pub(crate) fn leave(&self, limit: Duration) -> bool {
         let list = lock(&self.list).take();
         list.is_none_or(|list| list.leave(limit))

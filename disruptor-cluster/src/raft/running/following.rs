@@ -15,7 +15,8 @@ use crate::raft::transport::peers::Peer;
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Replica {
-    /// Watches a leader until it is gone. Returns whether it has ever replied.
+    /// Joins the leader's history if this replica has none, and watches the leader until it is gone. Returns
+    /// whether this replica was following it then.
     pub(super) async fn follow(&self, leader: &Standing) -> io::Result<bool> {
         let Ok(peer) = self.endpoint.peers.get(leader.member.disk) else { return Ok(false) };
         if let Some(history) = leader.history
@@ -48,7 +49,7 @@ impl Replica {
                 () = self.wait_until(|| is_over(known.is_some())) => break,
                 _ = reports.changed() => continue,
                 never = &mut tracking => match never {},
-                () = self.miss_commit(), if known.is_some() => {
+                () = self.wait_for_overdue_commit(), if known.is_some() => {
                     // The leader greets a new follower with its commit.
                     known = None;
                     continue;
@@ -77,7 +78,11 @@ impl Replica {
     }
 
     pub(super) fn set_following(&self, following: Following) {
-        self.following.send_if_modified(|known| std::mem::replace(known, following.clone()) != following);
+        self.following.send_if_modified(|known| {
+            let has_changed = *known != following;
+            *known = following;
+            has_changed
+        });
     }
 
     /// Makes openraft grant votes again, by a transfer from the last leader to itself. That changes nothing
@@ -95,7 +100,7 @@ impl Replica {
 
     /// Returns once the log has had entries or has lacked events for a while, and has heard of no commit. A
     /// leader announces each commit only once, so a broken connection or a restart can lose the last one.
-    async fn miss_commit(&self) {
+    async fn wait_for_overdue_commit(&self) {
         let log = &self.machine.log;
         loop {
             let committed = log.state().committed;

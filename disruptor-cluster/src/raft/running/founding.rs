@@ -30,12 +30,13 @@ impl Replica {
         let settings = &self.endpoint.settings;
         let is_registry = self.key == Key::REGISTRY;
         // Two nodes that are joining a cluster must not found another one with each other.
-        let counts = |it: &&Standing| !is_registry || settings.peers.contains_key(&it.member.name);
-        let others = &others.iter().filter(counts).cloned().collect::<Vec<_>>()[..];
+        let may_found = |it: &&Standing| !is_registry || settings.peers.contains_key(&it.member.name);
+        let others = &others.iter().filter(may_found).cloned().collect::<Vec<_>>()[..];
         let all = if is_registry {
             let expected = settings.bootstrap_expect.unwrap_or(settings.peers.len());
             if expected == 1 && self.turns.started.elapsed() < DIAL_TIME {
                 tokio::time::sleep_until(self.turns.started + DIAL_TIME).await;
+                // The search then repeats its survey at once.
                 self.has_company.notify_one();
                 return Ok(());
             }
@@ -93,6 +94,8 @@ impl Replica {
         ))
     }
 
+    /// Begins the log, if this replica has the highest rank among the founders that respond. Fails if it
+    /// isn't a founder, and none responds.
     async fn begin(&self, founding: &Founding, own: &Standing, others: &[Standing]) -> io::Result<()> {
         if !founding.voters.contains_key(&self.id) {
             let has_founder = others.iter().any(|it| founding.voters.contains_key(&it.replica));

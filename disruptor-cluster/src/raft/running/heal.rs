@@ -127,6 +127,8 @@ impl Healer {
         self.site.unblock(move |site| site.diagnose(&damage)).await
     }
 
+    /// Returns a repair that is possible now: a cure, or else the last resort if that is allowed. Changes
+    /// nothing.
     async fn find_cure(&self, case: &Case, diagnosis: &Diagnosis) -> io::Result<Cure> {
         let Diagnosis { part, checkpoint, gap } = diagnosis;
         let lost = |gap: &Gap| Lost { events: gap.events(), is_at_end: gap.is_at_end() };
@@ -135,13 +137,14 @@ impl Healer {
             Err(()) => Need::LastResort,
         };
         tracing::debug!(group = self.site.key.name, ?part, ?need, "looking for a cure");
-        let has_cure = need != Need::LastResort;
+        let is_curable = need != Need::LastResort;
         let cure = match (need, gap.clone()) {
             (Need::Nothing, _) => case.opens.then_some(Cure::Nothing),
             (Need::Cut, Ok(Some(gap))) => Some(Cure::Cut(gap)),
             (Need::Patch(end), Ok(Some(gap))) => {
                 let donors = self.find_donors(diagnosis, &gap, end).await;
-                (gap.events().start >= end || !donors.is_empty()).then_some(Cure::Patch { gap, end, donors })
+                let can_fill = gap.events().start >= end || !donors.is_empty();
+                if can_fill { Some(Cure::Patch { gap, end, donors }) } else { None }
             }
             (Need::Files(name), _) => {
                 self.fetch_files(checkpoint, &name).await.map(|it| Cure::Files(name, it))
@@ -153,10 +156,12 @@ impl Healer {
         }
         let no_cure = || io::Error::other("no other server has an intact copy now");
         let is_new = checkpoint.is_blank();
-        if case.damage.may_be_torn || has_cure && !is_new && case.since.elapsed() < PATIENCE {
+        let awaits_donor = is_curable && !is_new && case.since.elapsed() < PATIENCE;
+        if case.damage.may_be_torn || awaits_donor {
             return Err(no_cure());
         }
-        let others = self.endpoint.survey(&self.site.key, checkpoint.history, false).await;
+        let is_first = false;
+        let others = self.endpoint.survey(&self.site.key, checkpoint.history, is_first).await;
         if is_new || is_dispensable(checkpoint.lineage(), &others) {
             return Ok(Cure::GiveUp { is_recovery: false });
         }
@@ -173,7 +178,8 @@ impl Healer {
         self.endpoint.world.unblock(move || decode_reply(&reply)).await
     }
 
-    /// Returns nothing unless the peer has the first of these events.
+    /// Fetches a page of the damaged journal's events or dead letters. Returns `None` unless the peer has the
+    /// one at `from`.
     async fn fetch_events(&self, peer: &Peer, diagnosis: &Diagnosis, from: Sequence) -> Option<Arc<Batch>> {
         let wanted =
             if diagnosis.part == Part::Events { Wanted::Events(from) } else { Wanted::DeadLetters(from) };
@@ -204,6 +210,7 @@ impl Healer {
         let mut has_first = false;
         let mut has_last = false;
         for peer in self.endpoint.peers.all() {
+            // Each replica numbers its own dead letters, so a donor must have the same one after the gap.
             if diagnosis.part == Part::DeadLetters {
                 let journal = journal.clone();
                 let own = self.site.unblock(move |_| repair::salvage_events(&journal, end)).await;
@@ -223,6 +230,8 @@ impl Healer {
         diagnosis.part.journal(&self.site.directory).expect("only a journal has a gap")
     }
 
+    /// Fills a gap up to `end` with what the peers have. Returns the words that follow "this replica" in the
+    /// line for the application's log.
     async fn patch(
         &self,
         diagnosis: &Diagnosis,
@@ -241,6 +250,7 @@ impl Healer {
                     break;
                 }
             }
+            // Without a batch, `add_events` fails and names the missing event.
             let batch = batch.unwrap_or_default();
             patch = self
                 .site

@@ -27,6 +27,7 @@ impl Node {
                 tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             }
         };
+        // After a timeout, the last attempt's error says more than the timeout itself.
         tokio::time::timeout(LEADER_TIMEOUT, attempts).await.or(Err(last_error))
     }
 

@@ -13,8 +13,9 @@ use tokio::time::{Instant, timeout};
 use super::replica::{LEADER_TIMEOUT, Replica};
 
 impl Replica {
-    /// Notes that a majority has accepted a message that this leader sent at this time. Followers wait for a
-    /// whole `lease` of silence, so half of it leaves room for a stage's next step.
+    /// Extends the time in which the stages may act, and returns its end. A majority must have accepted a
+    /// message that this leader `sent` at that time. Followers wait for a whole `lease` of silence, so half
+    /// of it leaves room for a stage's next step.
     pub(crate) fn renew_lease(&self, sent: Instant) -> Instant {
         let mut end = lock(&self.lease_end);
         *end = (*end).max(sent + self.endpoint.settings.lease / 2);

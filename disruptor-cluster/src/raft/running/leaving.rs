@@ -27,7 +27,7 @@ impl Replica {
     /// or in doubt has no vote, even though it is connected.
     async fn check_leave(&self, leaving: &BTreeSet<DiskId>) -> io::Result<()> {
         let members = self.members();
-        let standings = self.survey(false).await;
+        let standings = self.survey().await;
         let mut staying = 0;
         let mut absent = Vec::new();
         let mut also_leaving = Vec::new();
@@ -59,7 +59,11 @@ impl Node {
     /// on.
     pub(crate) async fn begin_leave(&self) -> io::Result<()> {
         *lock(&self.leaves) += 1;
-        self.check_leave().await.inspect_err(|_| *lock(&self.leaves) -= 1)
+        let checked = self.check_leave().await;
+        if checked.is_err() {
+            *lock(&self.leaves) -= 1;
+        }
+        checked
     }
 
     /// Fails if a group would have no majority without this node.
@@ -70,14 +74,14 @@ impl Node {
         futures_util::stream::iter(replicas).map(Ok).try_for_each_concurrent(MAX_SURVEYS, check).await
     }
 
-    /// Returns the peers that leave, or may. An earlier release refuses the request, as a node that stays
-    /// does.
+    /// Returns the peers that are leaving, and those that don't respond. A node that stays refuses the
+    /// request, and so does an earlier release.
     async fn find_leaving(&self) -> BTreeSet<DiskId> {
         // An async closure here crashes rustc 1.95 in incremental builds.
         let ask = |peer: Arc<Peer>| async move {
             let reply = timeout(LEADER_TIMEOUT, peer.link.call(&Request::IsLeaving).raw()).await;
             let stays = matches!(reply, Ok(Ok(reply)) if decode_reply(&reply).is_err());
-            (!stays).then_some(peer.member.disk)
+            if stays { None } else { Some(peer.member.disk) }
         };
         join_all(self.endpoint.peers.all().into_iter().map(ask)).await.into_iter().flatten().collect()
     }

@@ -19,9 +19,9 @@ use crate::raft::storage::wal::closed;
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Node {
-    /// Makes a call that returns a sequence of the list, and folds the list up to there. Calls `read` before
-    /// the list can be dropped again.
-    async fn reach<T>(&self, call: impl Fn() -> Call, read: impl Fn(&Folded) -> T) -> io::Result<T> {
+    /// Makes a call to the list's leader, folds this node's list up to the sequence in the reply, and reads
+    /// it. `read` runs under the lock, because the folded list is emptied whenever its replica closes.
+    async fn call_and_read<T>(&self, call: impl Fn() -> Call, read: impl Fn(&Folded) -> T) -> io::Result<T> {
         let end = self.call_leader(&Key::REGISTRY, call).await?;
         let attempts = async {
             loop {
@@ -44,14 +44,15 @@ impl Node {
             .map_err(|_| io::Error::other("this server's replica of the list is behind"))?
     }
 
+    /// Publishes an edit, and reads the list once it includes that edit.
     async fn edit<T>(&self, edit: &Edit, read: impl Fn(&Folded) -> T) -> io::Result<T> {
         let edit = bytes::Bytes::from(serde_json::to_vec(edit)?);
-        self.reach(|| Call::Publish(edit.clone()), read).await
+        self.call_and_read(|| Call::Publish(edit.clone()), read).await
     }
 
     /// Brings this node's list up to date.
     pub(crate) async fn refresh_list(&self) -> io::Result<()> {
-        self.reach(|| Call::ReadIndex, |_| ()).await
+        self.call_and_read(|| Call::ReadIndex, |_| ()).await
     }
 
     pub(crate) async fn list(&self, only: Option<&str>) -> io::Result<List> {
@@ -67,10 +68,11 @@ impl Node {
                 }
             }
         };
-        self.reach(|| Call::ReadIndex, read).await
+        self.call_and_read(|| Call::ReadIndex, read).await
     }
 
-    /// The edit may be published twice, so the slot shows whether it has counted.
+    /// Returns whether the name has this listing afterwards. A repeated call may publish the edit twice, so
+    /// only the folded list shows the result.
     pub(crate) async fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> io::Result<bool> {
         let edit = Edit::Put { name: name.to_owned(), listing: listing.clone(), revision: slot.revision };
         self.edit(&edit, |folded| folded.list.slots.get(name).and_then(Slot::listing) == Some(listing)).await
@@ -95,7 +97,8 @@ impl Node {
         self.call_leader(&Key::REGISTRY, || Call::Remove(name.to_owned())).await.map(|_| true)
     }
 
-    /// Waits until the list has changed since the last call.
+    /// Waits until the list has changed since the last call. If the list is closed or can't be read, this
+    /// never returns, so the caller needs a timeout.
     pub(crate) async fn wait_for_list(&self) {
         loop {
             let known = {

@@ -63,8 +63,8 @@ struct Versions {
     committed: Sequence,
 }
 
-/// Waits for the commit of a proposal.
-async fn land(flight: &mut Flight) -> io::Result<()> {
+/// Fails if openraft has rejected the proposal, or has stopped.
+async fn wait_for_commit(flight: &mut Flight) -> io::Result<()> {
     match flight.await {
         Ok(Ok(_)) => Ok(()),
         _ => Err(io::Error::other("this server no longer leads")),
@@ -111,6 +111,7 @@ impl Replica {
             .map(drop)
     }
 
+    /// Proposes the stream's batches, until the stream is closed and all of them are committed.
     async fn propose_events(&self, vote: Ballot) -> io::Result<()> {
         let mut flights = VecDeque::<BatchFlight>::new();
         let mut is_open = true;
@@ -120,8 +121,8 @@ impl Replica {
             let has_room = is_open && flights.len() < max_flights;
             tokio::select! {
                 biased;
-                landed = async { land(&mut flights[0].flight).await }, if has_flights => {
-                    landed?;
+                committed = async { wait_for_commit(&mut flights[0].flight).await }, if has_flights => {
+                    committed?;
                     let BatchFlight { proposed, .. } = flights.pop_front().expect("it has landed");
                     self.renew_lease(proposed);
                     self.machine.wait_for_journal().await;
@@ -141,7 +142,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Positions and states refer only to committed events, so they needn't wait for any batch.
+    /// Proposes what the consumers do, and a last time after `is_drained`. Positions and states refer only to
+    /// committed events, so they needn't wait for any batch.
     async fn propose_consumers(&self, vote: Ballot, notes: NoteWatch, is_drained: &Notify) -> io::Result<()> {
         let mut backlog = Backlog::new(self.machine.state().applied.dead_letters);
         let mut known = None;
@@ -165,6 +167,7 @@ impl Replica {
             if is_last {
                 return Ok(());
             }
+            // The interval doubles for as long as nothing happens.
             interval = if before == known {
                 (2 * interval).min(self.turns.idle_interval())
             } else {
@@ -185,8 +188,10 @@ impl Replica {
         let mut flights = VecDeque::<ChangeFlight>::new();
         loop {
             let read = self.machine.unblock(|machine| {
+                // Unlike a log on NATS, this one takes states of any size.
+                let log_retention_bytes = u64::MAX;
                 let read = machine.read(|source| match backlog.is_empty() {
-                    true => backlog.gather(source, PART_BYTES, u64::MAX),
+                    true => backlog.gather(source, PART_BYTES, log_retention_bytes),
                     false => backlog.refill(source, PART_BYTES),
                 });
                 read.map(|()| backlog)
@@ -194,7 +199,7 @@ impl Replica {
             backlog = read.await?;
             while let Some(change) = backlog.take(Sequence::MAX).map(change) {
                 while flights.iter().map(|it| it.bytes).sum::<usize>() >= MAX_IN_FLIGHT_BYTES {
-                    land(&mut flights[0].flight).await?;
+                    wait_for_commit(&mut flights[0].flight).await?;
                     flights.pop_front();
                 }
                 let bytes = change.bytes().max(MIN_CHANGE_BYTES);
@@ -202,7 +207,7 @@ impl Replica {
             }
             if backlog.is_empty() {
                 for ChangeFlight { flight, .. } in &mut flights {
-                    land(flight).await?;
+                    wait_for_commit(flight).await?;
                 }
                 return Ok(backlog);
             }

@@ -112,7 +112,8 @@ impl Node {
         Ok(try_join_all(survivors.iter().map(ask)).await?.into_iter().flatten().collect())
     }
 
-    /// Returns the open replicas of this cluster, including this one.
+    /// Returns the standings of a group's open replicas, on the survivors and on this node. Replicas of
+    /// another cluster are left out.
     async fn open_replicas(&self, key: &Key, survivors: &Survivors) -> io::Result<Vec<Standing>> {
         let request = Request::Group(key.clone(), None, Call::Survey { is_first: false });
         let mut all = Vec::new();
@@ -163,7 +164,8 @@ impl Node {
         names
     }
 
-    /// Waits until it is clear which nodes have been silent for [`SILENCE_TIME`].
+    /// Returns the nodes that are still absent [`SILENCE_TIME`] after this node's last loss of a connection,
+    /// or after its start. Waits for the rest of that time, unless all nodes are connected.
     async fn find_lost(&self) -> Vec<String> {
         let deadline = lock(&self.endpoint.peers.last_loss).unwrap_or(self.turns.started) + SILENCE_TIME;
         let mut silent = self.other_servers();
@@ -214,6 +216,8 @@ impl Node {
     }
 
     /// Has the survivors open their replicas even if these are damaged, because they may still have the most.
+    /// Returns their standings once they have had time for an election. Fails if a replica stays closed, or
+    /// an elected one can't serve.
     async fn open_all_replicas(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<Standing>> {
         site.let_give_up();
         let told = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
@@ -247,6 +251,8 @@ impl Node {
         }
     }
 
+    /// Has the best survivor begin a new history, and waits until it leads. Returns `None` if the group has a
+    /// leader without that.
     async fn recover_group(
         &self,
         site: &Site,
@@ -270,12 +276,12 @@ impl Node {
             this.call(&*self.endpoint.peers.get(best.member.disk)?, Call::Resolve).await?;
         }
         drop(this);
-        let replaced = all.iter().filter_map(Standing::generation).max();
+        let replaced_generation = all.iter().filter_map(Standing::generation).max();
         let name = &best.member.name;
         let deadline = Instant::now() + LEADING_TIMEOUT;
         loop {
             let open = self.open_replicas(&site.key, survivors).await?;
-            if open.iter().any(|it| it.is_leader && it.generation() > replaced) {
+            if open.iter().any(|it| it.is_leader && it.generation() > replaced_generation) {
                 return Ok(Some(Recovered {
                     name: site.key.name.clone(),
                     node: name.clone(),

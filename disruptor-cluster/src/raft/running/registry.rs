@@ -39,6 +39,7 @@ pub(super) struct Folded {
 }
 
 impl Folded {
+    /// Applies an edit. `new` has the revision and the time for a slot that the edit changes.
     fn apply(&mut self, edit: Edit, new: Slot) {
         match edit {
             Edit::Put { name, listing, revision } => {
@@ -79,8 +80,8 @@ impl Host for Arc<Registry> {
 }
 
 impl Registry {
-    /// Folds the committed events, and returns whether they include those below `end`. Those of a closed list
-    /// don't. This may wait for the disk.
+    /// Folds all committed events. Returns whether the list then includes the events below `end`, and false
+    /// if its replica is closed. This may wait for the disk.
     pub(super) fn fold(&self, end: Sequence) -> io::Result<bool> {
         let _reading = lock(&self.reading);
         let next = lock(&self.folded).next;

@@ -149,16 +149,22 @@ impl Replica {
         if self.disk != self.endpoint.identity.id() {
             return true;
         }
-        let is_alone = || self.endpoint.settings.peers.len() == 1 || self.endpoint.identity.has_lost_peers();
-        self.endpoint.identity.is_in_doubt()
-            && !(is_alone() && self.members().is_majority(|id| id == self.id))
+        if !self.endpoint.identity.is_in_doubt() {
+            return false;
+        }
+        let has_no_peers = self.endpoint.settings.peers.len() == 1 || self.endpoint.identity.has_lost_peers();
+        let is_sole_voter = has_no_peers && self.members().is_majority(|id| id == self.id);
+        !is_sole_voter
     }
 
+    /// Whether a write of the log, or of the node's stamp, has been running for too long.
     pub(crate) fn is_stalled(&self) -> bool {
         let writes = [self.machine.log.state().writing_since, *lock(&self.endpoint.identity.writing_since)];
         writes.into_iter().flatten().any(|since| since.elapsed() >= MAX_WRITE_TIME)
     }
 
+    /// Returns this replica's reply to a survey. Until it has joined a history, its former logs count as its
+    /// log.
     pub(crate) fn standing(&self) -> Standing {
         let log = self.machine.log.state();
         let salvaged = if log.history.is_none() { self.salvaged } else { None };
@@ -206,10 +212,12 @@ impl Replica {
     }
 
     /// Asks all connected nodes about their replicas.
-    pub(crate) async fn survey(&self, is_first: bool) -> Vec<Standing> {
+    pub(crate) async fn survey(&self) -> Vec<Standing> {
+        let is_first = false;
         self.endpoint.survey(&self.key, self.history(), is_first).await
     }
 
+    /// Connects to the replica on this disk, in order to copy its stream.
     pub(crate) async fn origin(&self, disk: DiskId, history: Option<History>) -> io::Result<Origin> {
         let link = self.endpoint.bulk(&*self.endpoint.peers.get(disk)?).await?;
         Ok(Origin { link, key: self.key.clone(), history: history.ok_or_else(closed)? })

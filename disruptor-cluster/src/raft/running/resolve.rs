@@ -12,8 +12,9 @@ use crate::raft::transport::link::lost;
 impl Replica {
     /// Makes this replica the only voter of a history that replaces all others.
     pub(crate) async fn resolve(&self, node: &Node) -> io::Result<()> {
+        // The operator's request also lets a copied disk vote without its peers.
         self.endpoint.identity.note_lost_peers();
-        let mut all = self.survey(false).await;
+        let mut all = self.survey().await;
         let own = self.standing();
         let cluster = match self.key == Key::REGISTRY {
             true => own.lineage().map_or_else(|| fastrand::u64(..), |it| it.cluster),

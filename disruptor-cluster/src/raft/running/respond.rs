@@ -58,7 +58,7 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
         Ok(Request::Groups) => Reply::Groups(node.undeleted_groups().await),
         Ok(Request::Group(key, history, call)) => match node.replica(&key) {
             Err(error) => refusal(error),
-            Ok(replica) => match (replica.admit(history, &call), call) {
+            Ok(replica) => match (replica.refusal_of(history, &call), call) {
                 (Some(refusal), _) => refusal,
                 (None, Call::Fetch(fetch)) => {
                     let machine = replica.machine.clone();
@@ -85,8 +85,10 @@ fn respond_from_disk(
 }
 
 impl Replica {
-    /// Returns the reply to a call that this replica must not take.
-    fn admit(&self, theirs: Option<History>, call: &Call) -> Option<Reply> {
+    /// Returns the reply to a call that this replica must not take, or `None` if it may. `theirs` is the
+    /// caller's history. A replica without a history adopts `theirs` with the first message of Raft, and one
+    /// whose history `theirs` supersedes is ordered to take a new id.
+    fn refusal_of(&self, theirs: Option<History>, call: &Call) -> Option<Reply> {
         let own = self.history();
         let is_for_me = matches!(call, Call::Raft(to, _) if *to == self.id);
         match (own, theirs, call) {
@@ -105,10 +107,12 @@ impl Replica {
         }
     }
 
+    /// Responds to a call of another node, or of this one.
+    ///
     /// Rare calls are boxed, because the future of every append would otherwise have their size.
     pub(crate) async fn respond(&self, node: &Node, caller: &Member, call: Call) -> io::Result<Reply> {
         Ok(match call {
-            Call::Raft(_, message) => self.take(caller, message).await?,
+            Call::Raft(_, message) => self.pass_to_raft(caller, message).await?,
             Call::Survey { is_first } => {
                 if is_first {
                     self.has_company.notify_one();
@@ -137,6 +141,7 @@ impl Replica {
         })
     }
 
+    /// Whether applying keeps up with the commits, and a full disk hasn't left too many events in memory.
     fn has_room_for_entries(&self) -> bool {
         let applied = self.machine.state().applied.last;
         let log = self.machine.log.state();
@@ -155,12 +160,12 @@ impl Replica {
         VoteRequest {
             vote: vote.into(),
             last_log_id: last.map(Into::into),
-            leadership_transfer_from: ends_lease.then(|| own.into()),
+            leadership_transfer_from: if ends_lease { Some(own.into()) } else { None },
         }
     }
 
-    /// Passes a message of Raft to openraft.
-    async fn take(&self, caller: &Member, message: Protocol) -> io::Result<Reply> {
+    /// Passes a message of Raft to openraft, unless the replica can't take entries or a snapshot now.
+    async fn pass_to_raft(&self, caller: &Member, message: Protocol) -> io::Result<Reply> {
         Ok(match message {
             Protocol::Append { ref entries, .. } if !entries.is_empty() && !self.has_room_for_entries() => {
                 refusal("the replica's disk is full, or too slow")

@@ -29,6 +29,7 @@ pub(crate) struct Returning {
 pub(crate) struct Returns(Mutex<BTreeMap<Key, Returning>>);
 
 impl Returns {
+    /// Makes a group wait for the leader of this term, which is on this disk, and forgets expired waits.
     pub(crate) fn expect(&self, key: Key, disk: DiskId, term: u64) {
         let now = Instant::now();
         let mut all = lock(&self.0);

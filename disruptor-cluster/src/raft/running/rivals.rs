@@ -24,7 +24,8 @@ impl Replica {
         lock(&list.rival).clone().filter(|it| it.prevails)
     }
 
-    /// Runs for as long as a replica of the list does, and for as long as any other replica leads.
+    /// Keeps the replica's rival current, by surveys while a connected node doesn't follow it. Runs for as
+    /// long as a replica of the list does, and for as long as any other replica leads.
     pub(crate) async fn keep_looking_for_rivals(self: Arc<Self>) {
         let mut peers = self.endpoint.peers.connected.subscribe();
         let mut watchers = self.watchers.subscribe();
@@ -40,7 +41,7 @@ impl Replica {
                     _ = watchers.changed() => {}
                 }
             } else {
-                let others = self.survey(false).await;
+                let others = self.survey().await;
                 let own = self.standing();
                 let mut histories = others.iter().filter_map(|it| it.history);
                 if own.history.is_some_and(|own| histories.any(|theirs| theirs.supersedes(own))) {

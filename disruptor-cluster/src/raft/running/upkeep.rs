@@ -32,7 +32,8 @@ const MAX_LAG_BYTES: u64 = 64 << 20;
 const QUIET_TIME: Duration = Duration::from_secs(3);
 
 impl Replica {
-    /// Runs for as long as the replica does.
+    /// Compacts the log while it is busy, and suspends it while it is quiet. Runs for as long as the replica
+    /// does.
     pub(crate) async fn keep_up(self: Arc<Self>, site: Arc<Site>, mut memory: Reservation) {
         let mut has_old_logs = true;
         loop {
@@ -123,13 +124,14 @@ impl Replica {
         }
     }
 
-    /// Purges the entries below this index, apart from those that a present follower lacks.
+    /// Purges the entries below `end`. Those that a present follower lacks stay, unless the log `is_large`.
     async fn purge(&self, end: u64, is_large: bool) {
-        let is_present = |id| !is_large && self.watchers.borrow().get(&id).is_some_and(|it| it.is_present());
+        let is_waited_for =
+            |id| !is_large && self.watchers.borrow().get(&id).is_some_and(|it| it.is_present());
         let end = self
             .matched()
             .into_iter()
-            .filter(|(id, _)| is_present(*id))
+            .filter(|(id, _)| is_waited_for(*id))
             .map(|(_, next)| next)
             .fold(end, u64::min);
         if end > next_index(self.machine.log.state().purged) {

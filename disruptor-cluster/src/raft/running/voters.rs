@@ -19,8 +19,12 @@ use crate::raft::transport::watchers::Watcher;
 const LEARNER_INTERVAL: Duration = Duration::from_millis(20);
 const ABSENCE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A replica that loses its vote leaves the group.
+const KEEPS_REMOVED_AS_LEARNERS: bool = false;
+
 impl Replica {
-    /// Returns how long a replica has been absent from a leader that began at `since`.
+    /// Returns how long a replica hasn't followed this leader, which began at `since`. Returns `None` if it
+    /// follows now, or is the leader.
     pub(crate) fn absence(&self, id: ReplicaId, since: Instant) -> Option<Duration> {
         match self.watchers.borrow().get(&id) {
             _ if id == self.id => None,
@@ -29,7 +33,7 @@ impl Replica {
         }
     }
 
-    /// Runs for as long as the replica leads.
+    /// Changes the members whenever a plan asks for that. Runs for as long as the replica leads.
     pub(crate) async fn keep_voters(self: Arc<Self>, node: Arc<Node>) {
         let mut watchers = self.watchers.subscribe();
         let since = Instant::now();
@@ -52,7 +56,9 @@ impl Replica {
                 GroupRole::Pipeline(listed.as_ref())
             };
             let committed = next_index(self.machine.log.state().committed);
-            let needed = std::mem::replace(&mut goal, committed).min(committed).max(1);
+            // Even before the first commit, a learner needs one entry.
+            let needed = goal.min(committed).max(1);
+            goal = committed;
             let has_caught_up = |id| matched.get(&id).is_some_and(|next| *next >= needed);
             let present = self.present(&watchers.borrow_and_update(), role, has_caught_up);
             let is_gone = |id: &ReplicaId| self.absence(*id, since) >= Some(MAX_ABSENCE);
@@ -70,7 +76,7 @@ impl Replica {
                     "changing the members"
                 );
                 // After an error, the next plan begins from whatever has been done.
-                if Box::pin(self.raft.change_membership(change, false)).await.is_err() {
+                if Box::pin(self.raft.change_membership(change, KEEPS_REMOVED_AS_LEARNERS)).await.is_err() {
                     sleep(LEARNER_INTERVAL).await;
                 }
                 goal = u64::MAX;
@@ -121,6 +127,8 @@ impl Replica {
         let latest = self.members();
         let own = self.endpoint.member();
         let learners = || latest.all.iter().filter(|(id, _)| !latest.is_voter(**id)).map(|(_, it)| it);
+        // A voter is lost if its server is known to have another replica now, on the same disk or on a new
+        // one.
         let is_lost = |voter: &Member| {
             let has_other_disk = self.endpoint.peers.named(&voter.name).is_some()
                 || learners().any(|learner| learner.name == voter.name);
@@ -147,7 +155,8 @@ impl Replica {
         }
         let members = self.members();
         let ids = members.voting().filter(|(_, voter)| voter.name == name).map(|(id, _)| id).collect();
-        let removing = self.raft.change_membership(ChangeMembers::RemoveVoters(ids), false);
+        let removing =
+            self.raft.change_membership(ChangeMembers::RemoveVoters(ids), KEEPS_REMOVED_AS_LEARNERS);
         removing.await.map_err(io::Error::other)?;
         Ok(Reply::Sequence(self.machine.stream.committed()))
     }

@@ -74,13 +74,15 @@ impl Shared {
             if started.elapsed() >= ROOM_TIMEOUT || self.state().is_closed {
                 return Err(io::Error::other("the journal doesn't take the leader's events"));
             }
-            // On a full disk, retention may remove what the leader's has.
+            // On a full disk, retention may make room by removing what the leader has removed.
             self.stream.release_before(oldest);
             std::thread::sleep(ROOM_TIMEOUT / 100);
         }
         self.stream.commit(batch).map_err(io::Error::other)
     }
 
+    /// Makes the positions and saved states those of the leader, and removes the consumers that it has
+    /// removed.
     pub(crate) fn replace_consumers(
         &self,
         Consumers { names, progress, states }: Consumers,

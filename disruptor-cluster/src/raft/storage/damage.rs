@@ -32,7 +32,8 @@ impl Site {
         Ok(Diagnosis { part, checkpoint, gap })
     }
 
-    /// Does without the damaged part, and returns the end of a line for the log that says so.
+    /// Takes the last resort, which drops the damaged part. Returns the words that follow "this replica" in
+    /// the line for the application's log. `is_recovery` says that an operator has allowed it.
     pub(crate) fn give_up(&self, diagnosis: &Diagnosis, is_recovery: bool) -> io::Result<String> {
         let path = match &diagnosis.part {
             Part::Events => return self.cut(is_recovery),
@@ -54,8 +55,9 @@ impl Site {
         Ok(format!("does without it until it has caught up; it is now in {}", move_aside(&path)?.display()))
     }
 
-    /// Cuts the journal at its damage. If it then lacks what the checkpoint covers, [`Site::open`] takes the
-    /// replica's vote. A journal whose oldest events are lost is of use only if it `may_begin_later`.
+    /// Cuts the journal at its damage. If the journal then lacks what the checkpoint covers, [`Site::open`]
+    /// takes the replica's vote. If its oldest events are lost, the whole stream is moved aside instead,
+    /// unless the journal `may_begin_later`.
     fn cut(&self, may_begin_later: bool) -> io::Result<String> {
         let journal = self.directory.join("journal");
         let truncation = match Truncation::plan(&journal, None) {
@@ -76,6 +78,7 @@ impl Site {
         Ok(format!("gets the events from {end} on again; it keeps the old ones as *.cut"))
     }
 
+    /// Moves the whole stream aside, so that the next opening begins an empty replica.
     fn begin_again(&self) -> io::Result<String> {
         Ok(format!("is fetched again; the old one is in {}", move_aside(&self.directory)?.display()))
     }

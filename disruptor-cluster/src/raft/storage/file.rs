@@ -27,8 +27,11 @@ pub(crate) fn read_file<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T
         read => read?,
     };
     let damaged = || io::Error::new(ErrorKind::InvalidData, format!("{} is damaged", path.display()));
-    let intact = bytes.split_first_chunk().filter(|(sum, rest)| crc32c::crc32c(rest).to_le_bytes() == **sum);
-    match intact.ok_or_else(damaged)?.1 {
+    let (checksum, contents) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
+    if crc32c::crc32c(contents).to_le_bytes() != *checksum {
+        return Err(damaged());
+    }
+    match contents {
         [FORMAT, value @ ..] => postcard::from_bytes(value).map(Some).map_err(|_| damaged()),
         _ => {
             Err(io::Error::other(format!("a newer version wrote {}, so upgrade this server", path.display())))

@@ -82,12 +82,14 @@ impl Lineage {
         self.boots.drain(..self.boots.len().saturating_sub(MAX_BOOTS));
     }
 
-    /// Whether this disk has passed through the stamp.
+    /// Whether this disk once had the stamp that a peer has seen. If not, the disk is an outdated copy.
     fn includes(&self, seen: Stamp) -> bool {
         let is_too_old_to_tell = self.boots.len() == MAX_BOOTS && seen.count < self.boots[0].count;
-        seen.boot == self.stamp().boot && seen.count <= self.stamp().count + MAX_OVERTAKING_STAMPS
-            || self.boots.iter().any(|last| last.boot == seen.boot && last.count >= seen.count)
-            || is_too_old_to_tell
+        let current = self.stamp();
+        let is_of_this_boot =
+            seen.boot == current.boot && seen.count <= current.count + MAX_OVERTAKING_STAMPS;
+        let is_recorded = self.boots.iter().any(|last| last.boot == seen.boot && last.count >= seen.count);
+        is_of_this_boot || is_recorded || is_too_old_to_tell
     }
 }
 
@@ -116,12 +118,13 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
+    /// Creates and locks the node's directory, and stores the stamp of a new boot.
     pub(crate) fn open(directory: &Path, world: &dyn World) -> io::Result<Self> {
-        // The list of pipelines can have secrets.
         if let Some(parent) = directory.parent() {
             files::create_directories(parent)?;
         }
         if !directory.is_dir() {
+            // Only the owner may enter, because the list of pipelines can have secrets.
             fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
             files::sync_parent(directory)?;
         }
@@ -186,11 +189,14 @@ impl Identity {
         is_current
     }
 
+    /// Remembers a peer's latest stamp. The first stamp of each boot is written to the disk at once.
     pub(crate) fn note(&self, peer: DiskId, stamp: Stamp) {
         let seen = &mut lock(&self.stored).seen;
-        if seen.get(&peer).map_or(0, |seen| seen.count) < stamp.count
-            && seen.insert(peer, stamp).is_none_or(|earlier| earlier.boot != stamp.boot)
-        {
+        if stamp.count <= seen.get(&peer).map_or(0, |seen| seen.count) {
+            return;
+        }
+        let earlier = seen.insert(peer, stamp);
+        if earlier.is_none_or(|earlier| earlier.boot != stamp.boot) {
             self.is_urgent.notify_one();
         }
     }
@@ -211,6 +217,7 @@ impl Identity {
         *lock(&self.has_lost_peers) = true;
     }
 
+    /// Whether the directory's birth time shows that it is a copy, and nothing has settled that yet.
     pub(crate) fn is_in_doubt(&self) -> bool {
         lock(&self.stored).birth.zip(self.birth).is_some_and(|(stored, actual)| stored != actual)
     }
@@ -220,7 +227,8 @@ impl Identity {
         self.is_urgent.notify_one();
     }
 
-    /// Gives up this id, if the disk still has it. If a crash undoes that, the evidence is found again.
+    /// Takes a new id, if the disk still has the `outdated` one. The next stamp stores it. After a crash
+    /// before that, the same evidence leads here again.
     pub(crate) fn renew(&self, outdated: DiskId) {
         if self.id() == outdated {
             let lineage = Lineage::new();
@@ -237,14 +245,15 @@ impl Identity {
             let _ = tokio::time::timeout(STAMP_INTERVAL, self.is_urgent.notified()).await;
             let mut next = lock(&self.stored).clone();
             let path = self.path.clone();
-            let disk = Arc::clone(world);
+            let job_world = Arc::clone(world);
             let count = if self.is_in_doubt() { 0 } else { next.lineage.next_count() };
             next.lineage.set_count(count);
             let lineage = next.lineage.clone();
             *lock(&self.writing_since) = Some(Instant::now());
             let written =
-                world.unblock(move || disk.check_disk().and_then(|()| write_file(&path, &next))).await;
+                world.unblock(move || job_world.check_disk().and_then(|()| write_file(&path, &next))).await;
             *lock(&self.writing_since) = None;
+            // Peers learn only of stored stamps. The disk may have taken a new id during the write.
             if written.is_ok() && lineage.disk == self.id() {
                 lock(&self.stored).lineage = lineage;
             }

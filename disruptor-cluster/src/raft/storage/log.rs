@@ -115,17 +115,17 @@ impl State {
     /// Returns how long a write takes. The first one counts while it still runs, because after a start all
     /// groups write at once.
     pub(crate) fn write_time(&self) -> Duration {
-        self.write_time.or_else(|| Some(self.writing_since?.elapsed())).unwrap_or_default()
+        self.write_time.or_else(|| self.writing_since.map(|since| since.elapsed())).unwrap_or_default()
     }
 
-    /// Returns the place of the first entry that has at least this index.
-    fn place(&self, index: u64) -> usize {
+    /// Returns the offset in `entries` of the first entry that has at least this index.
+    fn offset_of(&self, index: u64) -> usize {
         self.entries.partition_point(|held| held.entry.log_id.index < index)
     }
 
     /// Returns the size of the entries from this index on.
     pub(crate) fn bytes_from(&self, index: u64) -> u64 {
-        self.entries.get(self.place(index)).map_or(0, |held| self.total_bytes - held.bytes_before)
+        self.entries.get(self.offset_of(index)).map_or(0, |held| self.total_bytes - held.bytes_before)
     }
 
     /// Returns the sequence after the last event in the log.
@@ -147,16 +147,19 @@ impl State {
         self.total_bytes += bytes as u64 + ENTRY_BYTES;
     }
 
+    /// Removes the entries from this index on.
     fn truncate(&mut self, index: u64) {
         if self.entries.back().is_some_and(|last| last.entry.log_id.index >= index) {
-            self.entries.truncate(self.place(index));
+            self.entries.truncate(self.offset_of(index));
         }
     }
 
+    /// Drops the entries up to and including `last` from memory.
     pub(crate) fn purge(&mut self, last: Id) {
-        self.entries.drain(..self.place(last.index + 1));
+        self.entries.drain(..self.offset_of(last.index + 1));
         self.purged = Some(last);
         if self.entries.is_empty() {
+            // A quiet log gives its capacity back.
             self.entries = VecDeque::new();
         }
     }
@@ -174,10 +177,11 @@ impl State {
         };
     }
 
-    fn load(&mut self, place: Sequence, record: Record) {
+    /// Replays a record that begins at this sequence of the [`Wal`].
+    fn load(&mut self, sequence: Sequence, record: Record) {
         match record {
             Record::Entry(entry) => {
-                self.writes.push_back(Written { first_record: place, highest_index: entry.id.index });
+                self.writes.push_back(Written { first_record: sequence, highest_index: entry.id.index });
                 self.push(entry.into());
             }
             Record::Vote(vote) => self.vote = self.vote.max(Some(vote)),
@@ -187,8 +191,9 @@ impl State {
         }
     }
 
-    /// Returns the first record that a restart needs if the entries up to this one are applied.
-    pub(crate) fn needed(&mut self, applied: Option<Id>) -> Sequence {
+    /// Returns the first record that a restart needs if the entries up to `applied` are in the checkpoint,
+    /// and forgets the writes before that record.
+    pub(crate) fn first_needed_record(&mut self, applied: Option<Id>) -> Sequence {
         while self.writes.front().is_some_and(|write| write.highest_index < next_index(applied)) {
             self.writes.pop_front();
         }
@@ -210,8 +215,9 @@ impl Log {
         let history = checkpoint.history;
         let mut state = State { vote, history, committed: applied, ..State::default() };
         let (first_needed, known_end) = checkpoint.log;
-        let (wal, end) =
-            Wal::open(directory, first_needed, known_end, open_logs, |place, it| state.load(place, it))?;
+        let (wal, end) = Wal::open(directory, first_needed, known_end, open_logs, |sequence, record| {
+            state.load(sequence, record)
+        })?;
         state.end = end;
         if let Some(applied) = applied {
             state.purge(applied);
@@ -247,11 +253,12 @@ impl Log {
         &self.0.activity
     }
 
+    /// Makes the reservation as large as the entries in memory.
     pub(crate) fn charge(&self, memory: &mut Reservation) {
         memory.resize(self.state().bytes_from(0) as usize);
     }
 
-    /// Returns the replica's history, which is this one if it had none.
+    /// Joins `history` unless the replica has one already. Returns the history that the replica has then.
     pub(crate) fn adopt(&self, history: History) -> History {
         let mut state = self.state();
         if let Some(own) = state.history {
@@ -259,12 +266,13 @@ impl Log {
         }
         state.history = Some(history);
         state.unwritten.push(Record::History(history));
-        // The records after it fail if it does.
+        // Nobody waits for this write. If it fails, so do all later ones.
         self.submit(state, Box::new(drop));
         history
     }
 
-    /// Has the unwritten records written. One job at a time does so, which keeps votes and entries in order.
+    /// Starts a job that writes the unwritten records, unless one is running. That keeps votes and entries in
+    /// order. `callback` gets the result after the sync.
     fn submit(&self, mut state: MutexGuard<'_, State>, callback: Callback) {
         state.callbacks.push(callback);
         if state.writing_since.is_none() {
@@ -277,13 +285,15 @@ impl Log {
         self.0.activity.notify_all();
     }
 
+    /// Writes and syncs the waiting records, and repeats that until no callback waits. This waits for the
+    /// disk.
     fn write_all(&self, runtime: &Handle) {
         let mut state = self.state();
         while !state.callbacks.is_empty() {
             let mut records = std::mem::take(&mut state.unwritten);
             let callbacks = std::mem::take(&mut state.callbacks);
             if std::mem::take(&mut state.has_new_commit) {
-                // It goes last, so that it never survives without its entry.
+                // The commit goes last, so that it never survives without its entry.
                 records.extend(state.committed.map(Record::Committed));
             }
             let first = state.end;
@@ -345,8 +355,8 @@ impl RaftLogReader<Types> for Log {
     ) -> io::Result<Vec<Entry>> {
         let state = self.state();
         let start = match range.start_bound() {
-            Bound::Included(index) => state.place(*index),
-            Bound::Excluded(index) => state.place(index + 1),
+            Bound::Included(index) => state.offset_of(*index),
+            Bound::Excluded(index) => state.offset_of(index + 1),
             Bound::Unbounded => 0,
         };
         let entries = state.entries.range(start..).map(|held| &held.entry);
@@ -355,7 +365,7 @@ impl RaftLogReader<Types> for Log {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let state = self.state();
-        let mut entries = state.entries.range(state.place(start)..).peekable();
+        let mut entries = state.entries.range(state.offset_of(start)..).peekable();
         let limit = entries.peek().map_or(0, |first| first.bytes_before + MAX_APPEND_BYTES);
         let fitting = entries.take_while(|held| held.entry.log_id.index < end && held.bytes_before < limit);
         Ok(fitting.map(|held| held.entry.clone()).collect())

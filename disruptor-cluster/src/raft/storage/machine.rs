@@ -116,8 +116,8 @@ impl State {
         self.unfinished.as_ref().map_or(&self.applied, |value| &value.before)
     }
 
-    /// Adds a chunk, and returns all chunks after the last one. A value whose first chunks a snapshot has
-    /// replaced is ignored, because the snapshot has brought that value.
+    /// Collects the chunks of a value, and returns them all once `part` is the last one. A value whose first
+    /// chunks a snapshot has replaced is ignored, because the snapshot has brought that value.
     fn assemble(&mut self, part: &Part) -> Option<Vec<Part>> {
         if part.offset == 0 {
             if part.is_last() {
@@ -136,7 +136,8 @@ impl State {
 }
 
 impl Applied {
-    /// Records a change to the consumers.
+    /// Records a change to the consumers. `is_own` says that this replica has proposed it. A follower counts
+    /// its dead letters when it writes them, because its numbers may differ from the leader's.
     fn note(&mut self, change: &Change, is_own: bool) {
         match change {
             Change::Progress(all) => {
@@ -192,7 +193,8 @@ impl Shared {
         read(lock(&self.source).as_mut().ok_or_else(closed)?).map_err(io::Error::other)
     }
 
-    /// Removes the groups and notes that the leader lacks. A former leader may have created them in vain.
+    /// Removes the consumer groups and notes that aren't among the leader's `names`. As a former leader, this
+    /// replica may have created them without a commit.
     pub(crate) fn keep_only(&self, names: &[String]) -> io::Result<()> {
         let own = self.read(|source| Ok::<_, io::Error>(source.consumers()))?;
         for name in own.iter().filter(|name| is_awaited(name) && !names.contains(name)) {
@@ -201,6 +203,7 @@ impl Shared {
         Ok(())
     }
 
+    /// Stores a dead letter that the leader has sent.
     pub(crate) fn add_dead_letter(&self, stored: &[u8]) -> io::Result<()> {
         let number = self.consumers.add_dead_letter(stored).map_err(io::Error::other)?;
         // If this replica becomes the leader, it sends all dead letters beyond the count.
@@ -256,7 +259,7 @@ impl Shared {
         let mut log = self.log.state();
         let history = log.history;
         let vote = log.vote;
-        let first_needed = log.needed(applied.last);
+        let first_needed = log.first_needed_record(applied.last);
         let log_end = log.end;
         drop(log);
         let past = history.map_or(stored.past, Past::Raft);
@@ -279,7 +282,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes the stream's files durable, which are whole again.
+    /// Makes what a catch-up has copied durable, and then removes the mark that the stream is partial.
     pub(crate) fn end_catch_up(&self) -> io::Result<()> {
         if !self.stream.flush(self.stream.committed()) {
             return Err(io::Error::other("the journal doesn't take the events"));
@@ -308,7 +311,8 @@ impl Machine {
         self.world.unblock(move || job(&machine))
     }
 
-    /// Waits while the journal is far behind and makes progress.
+    /// If too many events are only in memory, waits until the journal has the applied ones, or fails to take
+    /// them.
     pub(crate) async fn wait_for_journal(&self) {
         if self.stream.unwritten_bytes() > MAX_UNWRITTEN_BYTES {
             let next = *self.next.borrow();
@@ -316,6 +320,8 @@ impl Machine {
         }
     }
 
+    /// Applies a committed entry to the stream. Fails once the run has ended, or if the stream has led and
+    /// the entry is another leader's.
     pub(crate) async fn apply_entry(&self, StoredEntry { id, content }: StoredEntry) -> io::Result<()> {
         let (is_own, mut next) = {
             let state = self.state();
@@ -370,6 +376,7 @@ impl Machine {
                 Some(Vec::new())
             }
         };
+        // Further chunks of the value are yet to come, or a snapshot has brought it.
         let Some(parts) = parts else { return Ok(()) };
         let change = change.clone();
         self.unblock(move |machine| machine.write(&change, &parts)).await

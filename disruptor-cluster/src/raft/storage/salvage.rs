@@ -57,7 +57,8 @@ impl Site {
     }
 }
 
-/// Returns the events that follow on from `next` in these records, between which others may be lost.
+/// Replays the records of a log, of which some may be lost, and returns the batches that continue a stream
+/// from `next` without a gap.
 fn continuation(records: Vec<Record>, mut next: Sequence) -> Option<Salvaged> {
     let mut entries: Vec<StoredEntry> = Vec::new();
     for record in records {

@@ -87,7 +87,7 @@ impl Site {
         self.partial_path().exists()
     }
 
-    /// Lets the replica do without what is damaged, if no other replica has it.
+    /// For the duration of a recovery, allows the replica to drop a damaged part that no other replica has.
     pub(crate) fn let_give_up(&self) {
         *lock(&self.gives_up_until) = Some(Instant::now() + 2 * HEALING_TIME);
     }

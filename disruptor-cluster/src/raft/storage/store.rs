@@ -59,52 +59,55 @@ pub(crate) struct Store {
 }
 
 impl Site {
-    /// Replaces a damaged `replica.json`. Once there is a log, it only names the stream's id.
-    fn repair_place(&self, say: &mut dyn FnMut(String)) -> io::Result<()> {
+    /// Rewrites a damaged `replica.json` with the stream's id, which is all that a replica on Raft needs of
+    /// that file. A replica without a checkpoint or a log may come from NATS, and its rank would be lost, so
+    /// its file is left alone.
+    fn repair_replica_file(&self, report: &mut dyn FnMut(String)) -> io::Result<()> {
         if let Some(path) = NatsCheckpoint::find_damaged(&self.directory)
             && (self.checkpoint().is_ok() || !self.logs().is_empty())
         {
             NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
-            say(format!("{} was damaged, and is rewritten", path.display()));
+            report(format!("{} was damaged, and is rewritten", path.display()));
         }
         Ok(())
     }
 
-    /// Checks and repairs the files beside an open stream. Returns whether only opening them again can do so.
-    pub(crate) fn scrub(&self, machine: &Shared, say: &mut dyn FnMut(String)) -> io::Result<bool> {
-        let file = lock(&machine.stored);
-        let Some(checkpoint) = &*file else { return Ok(false) };
+    /// Rewrites an open replica's checkpoint and `replica.json` if they are damaged. Returns whether the log
+    /// is damaged, which only opening the replica again can repair.
+    pub(crate) fn scrub(&self, machine: &Shared, report: &mut dyn FnMut(String)) -> io::Result<bool> {
+        let stored = lock(&machine.stored);
+        let Some(checkpoint) = &*stored else { return Ok(false) };
         if self.checkpoint().is_err() {
             self.write_checkpoint(checkpoint)?;
-            say(format!("{} was damaged, and is rewritten", machine.checkpoint_path.display()));
+            report(format!("{} was damaged, and is rewritten", machine.checkpoint_path.display()));
         }
-        self.repair_place(say)?;
+        self.repair_replica_file(report)?;
         Ok(machine.log.wal().is_damaged(&self.raft().join(log_name(checkpoint.replica))))
     }
 
-    /// Opens the files. `say` gets the lines for the application's log.
-    pub(crate) fn open(&self, repair: Repair, say: &mut dyn FnMut(Line)) -> io::Result<Store> {
-        self.repair_place(&mut |repair| say(Line::Repair(repair)))?;
-        let place = NatsCheckpoint::stored(&self.directory).map_err(io::Error::other)?;
-        if place.as_ref().is_some_and(|place| place.id != self.key.id) {
-            self.set_aside("it belongs to another pipeline with the same name", say)?;
-            return self.open(Repair::Nothing, say);
+    /// Opens the files. `report` gets the lines for the application's log.
+    pub(crate) fn open(&self, repair: Repair, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
+        self.repair_replica_file(&mut |repair| report(Line::Repair(repair)))?;
+        let replica_file = NatsCheckpoint::stored(&self.directory).map_err(io::Error::other)?;
+        if replica_file.as_ref().is_some_and(|file| file.id != self.key.id) {
+            self.set_aside("it belongs to another pipeline with the same name", report)?;
+            return self.open(Repair::Nothing, report);
         }
         if let Repair::Restart(first) = repair {
-            self.restart(first, say)?;
-            return self.open(Repair::Nothing, say);
+            self.restart(first, report)?;
+            return self.open(Repair::Nothing, report);
         }
-        let checkpoint = self.load_checkpoint(repair, place.as_ref(), say)?;
-        self.open_from(checkpoint, say)
+        let checkpoint = self.load_checkpoint(repair, replica_file.as_ref(), report)?;
+        self.open_from(checkpoint, report)
     }
 
     /// Returns the stored checkpoint if it can be trusted, and otherwise stores that of a new replica.
-    /// `place` is the replica's `replica.json`.
+    /// `replica_file` has the contents of `replica.json`.
     fn load_checkpoint(
         &self,
         repair: Repair,
-        place: Option<&NatsCheckpoint>,
-        say: &mut dyn FnMut(Line),
+        replica_file: Option<&NatsCheckpoint>,
+        report: &mut dyn FnMut(Line),
     ) -> io::Result<Checkpoint> {
         let is_new = !self.directory.join("journal").exists();
         files::create_directories(&self.raft())?;
@@ -115,9 +118,11 @@ impl Site {
             Err(error) if error.kind() == ErrorKind::InvalidData => (None, true),
             read => (read?, false),
         };
-        // If the node's directory is a copy too, the node decides for all replicas.
         let is_copy = |stored: &Checkpoint| {
-            stored.disk != disk || stored.births[0] == births[0] && stored.births[1] != births[1]
+            let is_node_copied = stored.births[0] != births[0];
+            let is_replica_copied = stored.births[1] != births[1];
+            // If the node's directory is a copy too, the node decides for all replicas.
+            stored.disk != disk || is_replica_copied && !is_node_copied
         };
         let distrust = match repair {
             Repair::Forget(reason) => Some(reason),
@@ -125,9 +130,9 @@ impl Site {
             _ if stored.as_ref().is_some_and(is_copy) => Some("its directory is a copy, or was restored"),
             _ => None,
         };
-        let past = match (&stored, place) {
+        let past = match (&stored, replica_file) {
             (Some(stored), _) => stored.past,
-            (None, Some(place)) => place.nats_rank().map_or(Past::Nothing, Past::Nats),
+            (None, Some(file)) => file.nats_rank().map_or(Past::Nothing, Past::Nats),
             (None, None) if is_new => Past::Nothing,
             (None, None) => Past::Local,
         };
@@ -139,19 +144,19 @@ impl Site {
                 }
                 Ok(stored)
             }
-            _ => self.renew(&Checkpoint { disk, births, past, ..Checkpoint::default() }, distrust, say),
+            _ => self.renew(&Checkpoint { disk, births, past, ..Checkpoint::default() }, distrust, report),
         }
     }
 
-    /// Gives the replica a new id and an empty log. Only a new replica needs no reason.
+    /// Gives the replica a new id and an empty log. `reason` is `None` for a replica that is new.
     fn renew(
         &self,
         old: &Checkpoint,
         reason: Option<&str>,
-        say: &mut dyn FnMut(Line),
+        report: &mut dyn FnMut(Line),
     ) -> io::Result<Checkpoint> {
         if let Some(reason) = reason {
-            say(Line::Repair(format!("this replica votes again once it has caught up, because {reason}")));
+            report(Line::Repair(format!("this replica votes again once it has caught up, because {reason}")));
         }
         let new = old.renewed();
         tracing::debug!(group = self.key.name, replica = new.replica, reason, "the replica takes a new id");
@@ -160,17 +165,18 @@ impl Site {
     }
 
     /// Opens the stream and the log, and checks that they have what the checkpoint says.
-    fn open_from(&self, mut checkpoint: Checkpoint, say: &mut dyn FnMut(Line)) -> io::Result<Store> {
+    fn open_from(&self, mut checkpoint: Checkpoint, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
+        // This creates `replica.json` if it is missing.
         NatsCheckpoint::read(&self.directory, self.key.id).map_err(io::Error::other)?;
         let stream = self.open_stream()?;
         if stream.committed() < checkpoint.applied.next {
-            checkpoint = self.renew(&checkpoint, Some("its journal has lost events"), say)?;
+            checkpoint = self.renew(&checkpoint, Some("its journal has lost events"), report)?;
         }
-        let ahead = Arc::new(WriteAhead::new(&stream));
-        let log = match self.open_log(&checkpoint, &ahead) {
+        let write_ahead = Arc::new(WriteAhead::new(&stream));
+        let log = match self.open_log(&checkpoint, &write_ahead) {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
-                checkpoint = self.renew(&checkpoint, Some(&error.to_string()), say)?;
-                self.open_log(&checkpoint, &ahead)?
+                checkpoint = self.renew(&checkpoint, Some(&error.to_string()), report)?;
+                self.open_log(&checkpoint, &write_ahead)?
             }
             opened => opened?,
         };
@@ -178,12 +184,12 @@ impl Site {
         // From now on, saving a note waits until the note is replicated.
         let notes = source.watch_notes();
         let Checkpoint { replica, disk, past, .. } = checkpoint;
-        let has_log = log.state().history.is_some();
-        let salvaged = if has_log { None } else { self.salvage_logs(replica, stream.committed()) };
+        let has_history = log.state().history.is_some();
+        let salvaged = if has_history { None } else { self.salvage_logs(replica, stream.committed()) };
         let machine = Machine::new(Shared {
             log,
             world: Arc::clone(&self.storage.world),
-            stream: ahead,
+            stream: write_ahead,
             consumers: replica::Replica::new(&stream).map_err(io::Error::other)?,
             source: Mutex::new(Some(source)),
             state: Mutex::new(State::new(checkpoint.applied.clone(), self.is_partial())),
@@ -213,24 +219,26 @@ impl Site {
             .map_err(io::Error::other)
     }
 
-    fn set_aside(&self, reason: &str, say: &mut dyn FnMut(Line)) -> io::Result<PathBuf> {
+    fn set_aside(&self, reason: &str, report: &mut dyn FnMut(Line)) -> io::Result<PathBuf> {
         let aside = move_aside(&self.directory)?;
-        say(Line::Change(format!("moved this server's replica to {}: {reason}", aside.display())));
+        report(Line::Change(format!("moved this server's replica to {}: {reason}", aside.display())));
         Ok(aside)
     }
 
-    /// Replaces the stream with an empty one. The replica keeps its id and its log, because a majority may
-    /// need its vote. If a crash interrupts this, it only loses those.
-    fn restart(&self, first: Sequence, say: &mut dyn FnMut(Line)) -> io::Result<()> {
+    /// Replaces the stream with an empty one that begins at `first`. The replica keeps its id and its log,
+    /// because a majority may need its vote. After a crash in between, it begins with a new id instead.
+    fn restart(&self, first: Sequence, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let stored = self.checkpoint()?;
         let old = self.open_stream()?;
         let is_empty = is_blank(&old);
         drop(old);
         let reason = "the leader's events don't follow on from this replica's events";
-        let aside = if is_empty { move_aside(&self.directory)? } else { self.set_aside(reason, say)? };
+        let aside = if is_empty { move_aside(&self.directory)? } else { self.set_aside(reason, report)? };
+        // Create `replica.json` and the empty stream.
         NatsCheckpoint::read(&self.directory, self.key.id).map_err(io::Error::other)?;
         drop(self.options.clone().first_sequence(first).open(&self.directory).map_err(io::Error::other)?);
         files::create_directories(&self.raft())?;
+        // The new stream lacks what the applied entries have written, so only a catch-up makes it whole.
         if stored.applied.last.is_some() {
             files::replace(&self.partial_path(), b"")?;
         }
@@ -246,7 +254,8 @@ impl Site {
 
 impl Store {
     /// Makes the replica the only voter of a new history. Any entry in its log may have been acknowledged, so
-    /// all of them count as committed. `name` is that of this node.
+    /// all of them count as committed. The history begins in a term after `term`. `name` is that of this
+    /// node.
     pub(crate) async fn seed(
         &self,
         site: &Arc<Site>,
@@ -275,7 +284,9 @@ impl Store {
             let member = Member { disk: site.storage.identity.id(), name: name.to_owned() };
             let members = (Some(id), Members::of_voters([(replica, member)].into()));
             let next = self.stream.committed();
-            *state = State::new(Applied { last: Some(id), members, next, ..Applied::default() }, false);
+            let applied = Applied { last: Some(id), members, next, ..Applied::default() };
+            let is_partial = false;
+            *state = State::new(applied, is_partial);
             machine.next.send_replace(next);
             log.restart(history, Ballot { term, leader: replica, is_won: false }, id);
         }
@@ -292,7 +303,7 @@ impl Store {
             stream.clone().close();
         }
         release();
-        // Without it, the next start applies more entries.
+        // If the checkpoint fails, the next start only applies more entries.
         let _ = machine.checkpoint();
         *lock(&machine.stored) = None;
         machine.log.wal().close();

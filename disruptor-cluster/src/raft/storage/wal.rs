@@ -64,7 +64,8 @@ fn failure(error: Error) -> io::Error {
     io::Error::new(if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other }, error)
 }
 
-/// Closes a gap among the records before `needed`, which are never read again. Returns false for any other.
+/// Fills a gap in the log with empty chunks, if the gap lies before `needed`, where no record is read again.
+/// Returns false if there is no such gap.
 fn bridge_gap(directory: &Path, damaged: &Path, needed: Sequence) -> Result<bool, Error> {
     let salvage = Salvage::open(directory)?;
     let Some(gap) = salvage.find_gap(damaged)?.filter(|it| !it.is_at_end() && it.events().end <= needed)
@@ -88,16 +89,16 @@ fn bridge_gap(directory: &Path, damaged: &Path, needed: Sequence) -> Result<bool
 pub(crate) fn salvage(directory: &Path) -> Vec<Record> {
     let mut records = Vec::new();
     let mut record = None::<Vec<u8>>;
-    let mut next = 0;
-    let take = |place, chunk: &[u8]| {
+    let mut expected = 0;
+    let add_chunk = |sequence, chunk: &[u8]| {
         let Some((flags, bytes)) = chunk.split_first() else { return };
         if flags & FIRST != 0 {
             record = Some(Vec::new());
-        } else if place != next {
+        } else if sequence != expected {
             // A chunk of this record is lost.
             record = None;
         }
-        next = place + 1;
+        expected = sequence + 1;
         if let Some(record) = &mut record {
             record.extend_from_slice(bytes);
         }
@@ -106,17 +107,17 @@ pub(crate) fn salvage(directory: &Path) -> Vec<Record> {
         }
     };
     // What can't be read counts as lost.
-    let _ = Salvage::open(directory).and_then(|salvage| salvage.read_all(take));
+    let _ = Salvage::open(directory).and_then(|salvage| salvage.read_all(add_chunk));
     records
 }
 
 impl Wal {
-    /// Opens or creates a log that once ended at `end`, and passes on its records since `from`, each with its
-    /// place. Returns the log's end, too.
+    /// Opens or creates a log, and returns it with its end. `load` gets each record since `from`, with the
+    /// sequence of its first chunk. A log that ends before `known_end` counts as damaged.
     pub(crate) fn open(
         directory: &Path,
         from: Sequence,
-        end: Sequence,
+        known_end: Sequence,
         open_logs: &Arc<()>,
         mut load: impl FnMut(Sequence, Record),
     ) -> io::Result<(Self, Sequence)> {
@@ -134,25 +135,25 @@ impl Wal {
         }
         let mut journal = opened.map_err(failure)?;
         let next = journal.next_sequence();
-        if next < end {
+        if next < known_end {
             return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log is shorter than it was"));
         }
         if from < next {
             let mut chunks = journal.tail().follow(from).map_err(failure)?;
             let mut record = Vec::new();
-            let mut place = from;
+            let mut first_chunk = from;
             while let Some(chunk) = chunks.next_event().map_err(failure)? {
                 let (flags, bytes) = chunk.bytes.split_first().ok_or(ErrorKind::InvalidData)?;
                 if flags & FIRST != 0 {
                     // A crash may have cut off the record before, which nobody has relied on.
                     record.clear();
-                    place = chunk.sequence;
+                    first_chunk = chunk.sequence;
                 }
                 record.extend_from_slice(bytes);
                 if flags & LAST != 0 {
                     let newer =
                         |_| io::Error::other("a newer version wrote its Raft log, so upgrade this server");
-                    load(place, postcard::from_bytes(&record).map_err(newer)?);
+                    load(first_chunk, postcard::from_bytes(&record).map_err(newer)?);
                 }
             }
         }
@@ -163,7 +164,8 @@ impl Wal {
         Ok((Self { files, open_logs, buffer: Vec::new(), directory, options, erased_at: None }, next))
     }
 
-    /// Appends records with one sync, and returns the log's new end.
+    /// Appends records with one sync, and returns the log's new end. A suspended log is opened for that, and
+    /// stays open if the records have events, or if few logs are open.
     pub(crate) fn write(&mut self, records: &[Record], has_events: bool) -> io::Result<Sequence> {
         let was_open = matches!(self.files, Some(Files::Open(..)));
         let (mut journal, token) = match self.files.take().ok_or_else(closed)? {
@@ -181,7 +183,8 @@ impl Wal {
                     into.put(chunk);
                     Ok(())
                 };
-                journal.append_with(number == last && index + 1 == records.len(), put).map_err(failure)?;
+                let is_end_of_batch = number == last && index + 1 == records.len();
+                journal.append_with(is_end_of_batch, put).map_err(failure)?;
             }
         }
         if self.buffer.capacity() > 8 * CHUNK_BYTES {
@@ -212,6 +215,7 @@ impl Wal {
         }
         self.suspend()?;
         drop(self.files.take().ok_or_else(closed)?);
+        // The journal is opened once with a retention that keeps nothing, and then with its usual one.
         let options = self.options.clone().keep_from(from);
         let erased = options.clone().retention(Retention::Age(Duration::ZERO)).open(&self.directory);
         let erased = erased.and_then(|mut journal| journal.apply_retention().and_then(|()| journal.close()));

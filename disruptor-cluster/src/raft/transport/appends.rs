@@ -126,6 +126,8 @@ struct Appends<'a, S> {
 }
 
 impl<S> Appends<'_, S> {
+    /// Sends a request, and adds it to the flights. The request leaves out the commit if one was announced
+    /// recently and another request is sure to follow.
     fn send(&mut self, request: AppendEntriesRequest<Types>) {
         let vote = request.vote.into();
         let bytes = request.entries.iter().map(content_bytes).sum();
@@ -138,7 +140,7 @@ impl<S> Appends<'_, S> {
         if let Some(trailing) = &mut self.trailing {
             let has_all =
                 request.entries.last().is_some_and(|it| Some(it.log_id.into()) == log.state().last());
-            trailing.until = (has_all && bytes < MAX_TRAILING_BYTES).then(|| now + delay);
+            trailing.until = if has_all && bytes < MAX_TRAILING_BYTES { Some(now + delay) } else { None };
         }
         let announces = !is_uncommitted || self.announced.is_none_or(|at| now - at >= delay);
         if announces {
@@ -167,6 +169,7 @@ impl<S> Appends<'_, S> {
         self.trailing.as_ref()?.until
     }
 
+    /// Ends the oldest flight with its reply, and decides whether the follower trails.
     fn settle(&mut self, reply: io::Result<Reply>) -> io::Result<AppendResult<Types>> {
         let Flight { vote, acknowledged, bytes, .. } = self.flights.pop_front().expect("it has replied");
         self.bytes -= bytes;
@@ -230,8 +233,11 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
             let Some(due) = dues.into_iter().flatten().min() else {
                 return if this.input.is_done() { Poll::Ready(None) } else { Poll::Pending };
             };
-            // A timer that is too early stays as it is, because setting it costs a system call.
-            if due < this.timer.deadline() || this.timer.is_elapsed() && due > this.timer.deadline() {
+            // A timer that is too early stays as it is until it fires, because setting it costs a system
+            // call.
+            let is_too_late = due < this.timer.deadline();
+            let has_fired_early = this.timer.is_elapsed() && due > this.timer.deadline();
+            if is_too_late || has_fired_early {
                 this.timer.as_mut().reset(due);
             }
             ready!(this.timer.as_mut().poll(context));

@@ -66,6 +66,8 @@ impl Endpoint {
         }
     }
 
+    /// Dials the address again whenever its connection ends, until the address is of no more use. `retry`
+    /// cuts the wait between two attempts short.
     async fn keep_dialling(self: Arc<Self>, address: String, retry: Arc<Notify>) {
         let is_configured = self.settings.peers.values().any(|known| *known == address);
         let mut backoff = DIAL_BACKOFF;
@@ -121,9 +123,12 @@ impl Endpoint {
         }
     }
 
+    /// Connects, exchanges greetings, and checks that neither disk is outdated. `silence` is how long the
+    /// connection may be silent afterwards.
     async fn dial(self: &Arc<Self>, address: &str, silence: Duration) -> io::Result<(Socket, Greeting)> {
         let opening = self.world.dial(address).await?;
-        let own = self.greeting(silence, false);
+        let is_peer_outdated = false;
+        let own = self.greeting(silence, is_peer_outdated);
         let open = async {
             let mut socket = opening.await?;
             write_greeting(&mut socket, &own).await?;
@@ -146,6 +151,7 @@ impl Endpoint {
         Ok((socket, greeting))
     }
 
+    /// Fails if the peer belongs to another cluster, or has the id of this disk.
     fn check(&self, peer: &Greeting) -> io::Result<()> {
         if peer.cluster != self.settings.cluster {
             let reason = format!("it belongs to the cluster `{}`", peer.cluster.escape_debug());
@@ -242,6 +248,8 @@ impl Endpoint {
         }
     }
 
+    /// Exchanges greetings on an accepted connection. Even a peer that is refused gets a greeting, from which
+    /// it learns why.
     async fn greet(self: &Arc<Self>, socket: Opening) -> io::Result<(Socket, Greeting)> {
         let mut socket = socket.await?;
         let peer = read_greeting(&mut socket).await?;
@@ -261,6 +269,7 @@ impl Endpoint {
         if is_outdated || own.lineage.disk != self.identity.id() { Err(lost()) } else { Ok((socket, peer)) }
     }
 
+    /// Runs an accepted connection, with a task for each request. The tasks end with the connection.
     async fn answer<F>(&self, socket: Socket, peer: &Greeting, respond: impl Fn(Incoming) -> F)
     where
         F: Future<Output = ()> + Send + 'static,

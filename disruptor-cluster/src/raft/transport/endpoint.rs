@@ -79,7 +79,8 @@ impl Endpoint {
         Member { disk: self.identity.id(), name: self.settings.node.clone() }
     }
 
-    /// Asks all connected nodes about their replicas of a group.
+    /// Asks all connected nodes about their replicas of a group, and returns the replies that arrive within a
+    /// lease. The survey that `is_first` in a search for a leader makes those replicas search, too.
     pub(crate) async fn survey(&self, key: &Key, history: Option<History>, is_first: bool) -> Vec<Standing> {
         let peers = self.peers.all();
         let request = Request::Group(key.clone(), history, Call::Survey { is_first });
@@ -89,7 +90,7 @@ impl Endpoint {
         join_all(calls).await.into_iter().filter_map(standing).collect()
     }
 
-    /// Adds to a problem why this node lacks connections.
+    /// Returns the problem's text, followed by any known reasons why this node lacks connections.
     pub(crate) fn with_causes(&self, problem: String) -> String {
         let mut causes = Vec::from_iter(self.world.obstacle());
         causes.extend(self.peers.failures(|_| true));

@@ -49,9 +49,10 @@ struct State {
     is_closed: bool,
 }
 
-/// Appends a frame.
+/// Appends a frame to `into`, and returns that buffer.
 pub(crate) fn frame(number: u64, body: &impl Serialize, mut into: Vec<u8>) -> Vec<u8> {
     let start = into.len();
+    // The length is filled in once the body is encoded.
     into.extend([[0; 8], number.to_le_bytes()].as_flattened());
     let mut into = encode(body, into);
     let length = (into.len() - start - HEAD_BYTES) as u64;
@@ -63,6 +64,7 @@ impl Link {
     pub(crate) fn send(&self, number: u64, body: &impl Serialize) {
         let mut state = lock(&self.state);
         if !state.is_closed {
+            // Small frames share a buffer, and so a write.
             let last = state.output.pop_if(|last| last.len() < READ_BYTES).unwrap_or_default();
             state.output.push(frame(number, body, last));
             self.has_output.notify_one();
@@ -149,6 +151,8 @@ impl Link {
     }
 }
 
+/// Passes each frame's number and body to `receive`, until the connection fails. `heard` is called whenever
+/// bytes arrive.
 async fn read(
     mut socket: impl AsyncRead + Unpin,
     heard: impl Fn(),
@@ -172,7 +176,9 @@ async fn read(
             wanted = HEAD_BYTES;
         }
         let missing = (wanted - buffer.len()).min(MAX_GROWTH_BYTES);
-        if buffer.capacity() - buffer.len() < missing.clamp(READ_BYTES / 16, READ_BYTES) {
+        // Reserving may copy the buffer, so it waits until little room is left.
+        let min_room = missing.clamp(READ_BYTES / 16, READ_BYTES);
+        if buffer.capacity() - buffer.len() < min_room {
             buffer.reserve(missing.max(READ_BYTES));
         }
         if socket.read_buf(&mut buffer).await? == 0 {

@@ -105,6 +105,7 @@ impl Client {
         self.send(&*self.link()?, message).await.and_then(|reply| self.check(reply))
     }
 
+    /// Passes a reply on, unless it says that this replica's history has been replaced.
     pub(super) fn check(&self, reply: Reply) -> io::Result<Reply> {
         if matches!(reply, Reply::Superseded) {
             (self.network.on_superseded)();
@@ -113,6 +114,7 @@ impl Client {
         Ok(reply)
     }
 
+    /// Returns the index after the last entry that the follower has acknowledged under this vote, or 0.
     pub(super) fn acknowledged(&self, vote: Ballot) -> u64 {
         lock(&self.network.acknowledged)
             .get(&self.target)

@@ -23,6 +23,9 @@ use crate::raft::storage::catch_up::PAGE_BYTES;
 use crate::raft::storage::machine::{CopyStream, Machine, Shared};
 use crate::raft::storage::wal::closed;
 
+/// A limit of bytes with which a read returns as few events as it can.
+const FEWEST_BYTES: usize = 0;
+
 /// A leader's stream, and the connection to it.
 pub(crate) struct Origin {
     pub(crate) link: Arc<Link>,
@@ -54,7 +57,7 @@ impl Origin {
         let first = |_: &Shared, reply| {
             if let Reply::Events(it, _) = reply { Ok(it.0.first()) } else { Err(unexpected()) }
         };
-        self.fetch(machine, Fetch::Events(0, 0), first).await
+        self.fetch(machine, Fetch::Events(0, FEWEST_BYTES), first).await
     }
 
     /// Whether this stream is the beginning of the leader's. Each event includes its time, so streams that
@@ -63,7 +66,7 @@ impl Origin {
         let last = machine.stream.committed() - 1;
         let compare = move |machine: &Shared, reply| {
             let Reply::Events(theirs, _) = reply else { return Err(unexpected()) };
-            let own = machine.read_events(last, 0)?;
+            let own = machine.read_events(last, FEWEST_BYTES)?;
             Ok(own.get(last).is_some_and(|own| Some(own) == theirs.0.get(last)))
         };
         // A new leader may not have applied all committed events yet.
@@ -73,7 +76,7 @@ impl Origin {
         if own_first > self.first_sequence(machine).await? {
             return Ok(false);
         }
-        self.fetch(machine, Fetch::Events(last, 0), compare).await
+        self.fetch(machine, Fetch::Events(last, FEWEST_BYTES), compare).await
     }
 
     /// Returns the copy as a part of a snapshot, for the machine that installs it.
@@ -87,7 +90,8 @@ impl Origin {
         tracing::debug!(group = self.key.name, oldest, "copying the leader's stream");
         machine.unblock(Shared::begin_catch_up).await?;
         // A stream with events has its timers already.
-        let is_empty = machine.unblock(|machine| machine.read_events(0, 0)).await?.ends().is_empty();
+        let is_empty =
+            machine.unblock(|machine| machine.read_events(0, FEWEST_BYTES)).await?.ends().is_empty();
         if is_empty && oldest > 0 {
             self.copy_timers(machine).await?;
         }

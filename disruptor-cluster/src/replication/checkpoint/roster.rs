@@ -53,8 +53,8 @@ impl Roster {
     /// Returns the name under which this replica became a voter, if its node has another name now. The
     /// replica may also be a clone of that voter.
     pub(crate) fn former_name(&self, node: &str, instance: Option<u64>) -> Option<&str> {
-        let voter = self.instances.iter().find(|(_, known)| Some(**known) == instance)?.0;
-        (!self.has(node, instance)).then_some(voter)
+        let (voter, _) = self.instances.iter().find(|(_, known)| Some(**known) == instance)?;
+        if self.has(node, instance) { None } else { Some(voter.as_str()) }
     }
 
     /// Gives each voter the name that `current` returns for its present one. A voter whose name is taken in

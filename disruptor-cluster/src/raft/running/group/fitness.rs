@@ -39,7 +39,8 @@ struct HostState {
 }
 
 impl Group {
-    /// Asks the host and the disk how fit the replica is, and tells the leader.
+    /// Asks the host and the disk how fit the replica is, and tells the leader. Fails once the host has had a
+    /// problem for [`HOST_RETRY_DELAY`], so that the next run offers it the stream again.
     pub(super) fn assess(&mut self, run: &mut Run<'_>) -> io::Result<Fitness> {
         let before = run.replica.report.borrow().clone();
         let host = self.ask_host(before.is_complete);
@@ -51,9 +52,9 @@ impl Group {
                 }
             }
         }
-        let full = run.store.stream.unavailable();
-        let has_room = full.is_none();
-        let disk_problem = if run.replica.is_stalled() { Some(STALLED.to_owned()) } else { full };
+        let journal_problem = run.store.stream.unavailable();
+        let has_room = journal_problem.is_none();
+        let disk_problem = if run.replica.is_stalled() { Some(STALLED.to_owned()) } else { journal_problem };
         let leaves = self.wishes.leave.is_some();
         let files = self.assess_damage(run);
         // Whatever bars the replica outranks whatever only delays it.
@@ -85,7 +86,8 @@ impl Group {
         Ok(Fitness { readiness, problem: host.problem.or(disk_problem) })
     }
 
-    /// A host that is busy isn't ready, and is as complete as it was before.
+    /// Returns the host's state without waiting for its lock. A host that is busy isn't ready, and is as
+    /// complete as it was before.
     fn ask_host(&self, was_complete: bool) -> HostState {
         match self.try_host() {
             Some(host) => HostState {
@@ -107,7 +109,8 @@ impl Group {
         if damage.as_ref() != self.case.as_ref().map(|case| &case.damage) {
             run.healing = None;
         }
-        self.note_damage(damage, true);
+        let opens = true;
+        self.note_damage(damage, opens);
         let Some(case) = &self.case else { return Readiness::Ready };
         if run.healing.is_none() {
             let awaiting = self.healer().await_cure(case.clone(), Arc::clone(&run.replica));
@@ -123,7 +126,8 @@ impl Group {
         }
     }
 
-    /// Records the damage that the stream has now. The same damage keeps its age.
+    /// Records the damage that the stream has now, and whether the stream `opens` in spite of it. Damage in
+    /// the same file as before keeps its age.
     pub(super) fn note_damage(&mut self, damage: Option<Damage>, opens: bool) {
         self.status_publisher.publish_damage(damage.as_ref());
         let known =

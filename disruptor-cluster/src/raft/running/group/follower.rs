@@ -40,7 +40,8 @@ impl Group {
             if has_left || self.wishes.stop.is_some() {
                 return Ok(Next::Stop);
             }
-            self.restore(run, leader.end().is_some_and(|end| committed >= end)).await;
+            let has_caught_up = leader.end().is_some_and(|end| committed >= end);
+            self.report_restored(run, has_caught_up).await;
             let fitness = self.assess(run)?;
             if self.wishes.promote.or(self.wishes.leave).or(self.wishes.resolve).is_some() {
                 run.hurry();
@@ -74,6 +75,7 @@ impl Group {
         }
     }
 
+    /// Returns a problem if the leader has been unable to call this replica for a while since `reached_at`.
     fn describe_unreached(&self, reached_at: Instant) -> Option<String> {
         if reached_at.elapsed() < MAX_UNREACHED_TIME {
             return None;
@@ -115,7 +117,7 @@ impl Group {
             }
             Following::Nobody(reason) => status.problem = status.problem.or(reason),
         }
-        self.show(run, None);
+        self.show_details(run, None);
         self.publish_status(is_available && status.leader.is_some(), |old| *old = status);
     }
 }

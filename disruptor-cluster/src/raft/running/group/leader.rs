@@ -50,7 +50,7 @@ const REOPEN: Next = Next::Open(Repair::Nothing);
 
 /// A handover in progress.
 #[derive(Clone, Copy)]
-struct End {
+struct Handover {
     to: Option<ReplicaId>,
     /// The deadline for committing the events that the stream has accepted.
     until: Instant,
@@ -65,7 +65,7 @@ struct Leadership {
     proposing: Option<Task<io::Result<()>>>,
     /// Whether that task has ended.
     is_drained: bool,
-    end: Option<End>,
+    handover: Option<Handover>,
     /// The follower that has just asked for a handover.
     asked: Option<ReplicaId>,
     /// When the replica was last ready, and when it last had a majority.
@@ -151,7 +151,7 @@ impl Leadership {
             elected_at: now,
             proposing: None,
             is_drained: false,
-            end: None,
+            handover: None,
             asked: None,
             ready_at: now,
             majority_at: now,
@@ -181,8 +181,9 @@ impl Leadership {
         turn.now - self.applied_at < limit || turn.members.is_majority(follows)
     }
 
-    /// Notes what goes well in this turn. Fails if the leader has long had no majority, or no commit.
-    fn note(&mut self, turn: &Turn, applied: Option<Id>) -> io::Result<()> {
+    /// Records the turn's time for each sign of health that it shows: a majority, a commit, and readiness.
+    /// Fails if the leader has long had no majority, or no commit.
+    fn record_health(&mut self, turn: &Turn, applied: Option<Id>) -> io::Result<()> {
         let now = turn.now;
         if turn.has_majority {
             self.majority_at = now;
@@ -215,23 +216,26 @@ impl Leadership {
         // A leader may have finished a change that an earlier leader began, and that removes it.
         let is_removed =
             *is_current && !members.is_voter(self.replica.id) && *members == self.replica.committed_members();
-        is_removed || is_unfit && (!successors.is_empty() || fitness.is_barred() && self.has_served())
+        // A barred replica must stop serving even if no other one can take over.
+        let must_stop_serving = fitness.is_barred() && self.has_served();
+        is_removed || is_unfit && (!successors.is_empty() || must_stop_serving)
     }
 
-    /// A replica that isn't ready serves only after a lease in which no other one could take over.
+    /// Whether the stream should begin to lead in this turn. A replica that isn't ready serves only after a
+    /// lease in which no other one could take over.
     fn should_serve(&self, turn: &Turn) -> bool {
         let has_waited = turn.now - self.elected_at >= self.replica.endpoint.settings.lease;
         !self.has_served()
-            && self.end.is_none()
+            && self.handover.is_none()
             && turn.is_current
             && !turn.fitness.is_barred()
             && (turn.fitness.is_ready() || has_waited)
     }
 
     /// Returns the handover, once waiting longer would commit no more events, or takes too long.
-    fn due_end(&self, turn: &Turn) -> Option<End> {
+    fn due_handover(&self, turn: &Turn) -> Option<Handover> {
         let is_finished = self.is_drained || !self.has_served() || !turn.has_majority;
-        self.end.filter(|end| is_finished || turn.now >= end.until)
+        self.handover.filter(|handover| is_finished || turn.now >= handover.until)
     }
 
     /// Makes the stream refuse events for this reason, or accept them again. While a job reads the stream,
@@ -273,12 +277,12 @@ impl Group {
         let mut leadership = Leadership::new(Arc::clone(&replica), vote);
         while replica.leading() == Some(vote) {
             let turn = self.begin_turn(run, &mut leadership).await?;
-            self.begin_end_if_due(run, &mut leadership, &turn);
+            self.begin_handover_if_due(run, &mut leadership, &turn);
             if leadership.should_serve(&turn) {
                 leadership.proposing = Some(self.serve(run, vote));
             }
-            if let Some(end) = leadership.due_end(&turn) {
-                return Ok(self.step_down(&leadership, &turn, end).await);
+            if let Some(handover) = leadership.due_handover(&turn) {
+                return Ok(self.step_down(&leadership, &turn, handover).await);
             }
             let rival = replica.rival(&self.node);
             let prevailing = rival.as_ref().filter(|it| it.prevails).map(|it| it.alert.clone());
@@ -313,6 +317,7 @@ impl Group {
         Ok(if leadership.has_served() { Some(REOPEN) } else { None })
     }
 
+    /// Gathers the facts for a turn. Fails if the leadership can't go on.
     async fn begin_turn(&mut self, run: &mut Run<'_>, leadership: &mut Leadership) -> io::Result<Turn> {
         let replica = &leadership.replica;
         let now = Instant::now();
@@ -324,29 +329,29 @@ impl Group {
             if replica.machine.state().is_partial {
                 replica.machine.unblock(Shared::end_catch_up).await?;
             }
-            self.restore(run, true).await;
+            self.report_restored(run, is_current).await;
         }
         let fitness = self.assess(run)?;
         let successors = replica.successors(&members);
         let has_majority = members.is_majority(|id| leadership.is_here(&members, id));
         let turn = Turn { now, members, is_current, fitness, successors, has_majority };
-        leadership.note(&turn, applied)?;
+        leadership.record_health(&turn, applied)?;
         Ok(turn)
     }
 
     /// Begins a handover if there is a reason, and closes the stream to new events.
-    fn begin_end_if_due(&self, run: &Run<'_>, leadership: &mut Leadership, turn: &Turn) {
+    fn begin_handover_if_due(&self, run: &Run<'_>, leadership: &mut Leadership, turn: &Turn) {
         let may_leave = |until: &Instant| !turn.successors.is_empty() || turn.now >= *until;
-        let wish = self.wishes.stop.or(self.wishes.leave.filter(may_leave));
+        let stop_deadline = self.wishes.stop.or(self.wishes.leave.filter(may_leave));
         let gives_way = leadership.should_give_way(&self.node, turn);
         let to = leadership.asked.take().filter(|to| turn.successors.contains(to));
-        let has_reason = wish.is_some() || gives_way || to.is_some() || leadership.is_drained;
-        if leadership.end.is_some() || !has_reason {
+        let has_reason = stop_deadline.is_some() || gives_way || to.is_some() || leadership.is_drained;
+        if leadership.handover.is_some() || !has_reason {
             return;
         }
-        let stops = wish.is_some();
+        let stops = stop_deadline.is_some();
         tracing::debug!(group = self.key.name, stops, gives_way, to, "ending the leadership");
-        leadership.end = Some(End { to, until: wish.unwrap_or(turn.now + UNFIT_TIME) });
+        leadership.handover = Some(Handover { to, until: stop_deadline.unwrap_or(turn.now + UNFIT_TIME) });
         if leadership.has_served() {
             let stream = run.store.stream.clone();
             self.node.endpoint.world.run(Box::new(move || stream.close()));
@@ -390,6 +395,7 @@ impl Group {
                     }
                 };
                 replica.endpoint.world.unblock(lead).await;
+                // `None` stays, because it means that the run is ending.
                 replica.is_serving.send_modify(|is_serving| *is_serving = is_serving.map(|_| true));
                 Ok(())
             };
@@ -399,19 +405,19 @@ impl Group {
         }))
     }
 
-    /// Hands over, or asks the others to wait for this replica's return. The result is that of
-    /// [`lead`](Self::lead).
-    async fn step_down(&mut self, leadership: &Leadership, turn: &Turn, end: End) -> Option<Next> {
+    /// Hands over, or asks the others to wait for this replica's return. Returns `None` if the replica can
+    /// follow without being opened again.
+    async fn step_down(&mut self, leadership: &Leadership, turn: &Turn, handover: Handover) -> Option<Next> {
         let Leadership { replica, vote, .. } = leadership;
         self.publish_status(false, Status::forget_leader);
         if self.wishes.returns {
             self.node.returns.announce(&self.node.endpoint, &self.key, vote.term).await;
             return Some(REOPEN);
         }
-        let to = end.to.filter(|to| turn.successors.contains(to)).or(turn.successors.first().copied());
+        let to = handover.to.filter(|to| turn.successors.contains(to)).or(turn.successors.first().copied());
         let mut deadline = turn.now + TRANSFER_TIMEOUT;
         if self.wishes.stop.is_some() {
-            deadline = deadline.min(end.until);
+            deadline = deadline.min(handover.until);
         }
         let has_moved = match to {
             Some(to) => replica.transfer(*vote, to, deadline).await,
@@ -446,8 +452,8 @@ impl Group {
         };
         let is_cut_off = turn.now - leadership.majority_at >= settings.lease;
         let lacks_majority = is_cut_off || is_serving && !leadership.is_followed(&turn);
-        let minority = if lacks_majority { Some(leadership.replica.describe_minority()) } else { prevailing };
-        let is_available = is_serving && leadership.end.is_none() && minority.is_none();
+        let obstacle = if lacks_majority { Some(leadership.replica.describe_minority()) } else { prevailing };
+        let is_available = is_serving && leadership.handover.is_none() && obstacle.is_none();
         let is_ready = turn.fitness.is_ready();
         let bar = match turn.fitness.readiness {
             Readiness::Barred(reason) if !is_serving => Some(reason),
@@ -456,7 +462,7 @@ impl Group {
         let mut status = Status {
             epoch: leadership.vote.term,
             next: run.store.stream.committed(),
-            problem: minority.or(turn.fitness.problem).or(bar),
+            problem: obstacle.or(turn.fitness.problem).or(bar),
             ..Status::default()
         };
         if is_serving {
@@ -464,7 +470,7 @@ impl Group {
             status.leader = Some(settings.node.clone());
             status.url = Some(settings.url.clone());
         }
-        self.show(run, warning);
+        self.show_details(run, warning);
         self.publish_status(is_available, |old| *old = status);
         if !is_available || !is_ready || self.wishes.leave.is_some() {
             run.hurry();

@@ -110,6 +110,7 @@ impl Group {
         }
     }
 
+    /// Repeats runs, with a backoff after a failure, until the replica is told to stop or has left.
     pub(super) async fn run(mut self) {
         let mut repair = Repair::Nothing;
         let mut backoff = RETRY_BACKOFF;
@@ -137,6 +138,7 @@ impl Group {
             }
         }
         let Self { node, site, host, .. } = self;
+        // A later group with the same key may have taken the entry over.
         lock(&node.sites).retain(|key, it| *key != site.key || it.as_ptr() != Arc::as_ptr(&site));
         node.endpoint.world.unblock(move || drop(host)).await;
     }
@@ -158,6 +160,8 @@ impl Group {
         self.node.endpoint.world.unblock(move || call(&mut **lock(&host))).await;
     }
 
+    /// Publishes the status, and passes the waiting lines to the host's log. They keep waiting while the host
+    /// is busy.
     fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
         let lines = self.status_publisher.publish_status(is_available, change);
         self.lines.extend(lines);
@@ -171,7 +175,7 @@ impl Group {
     }
 
     /// Publishes the voters, and what needs an operator's attention.
-    fn show(&mut self, run: &Run<'_>, warning: Option<String>) {
+    fn show_details(&mut self, run: &Run<'_>, warning: Option<String>) {
         let voters = run.replica.voter_names();
         let is_small =
             (1..MIN_VOTERS).contains(&voters.len()) && self.node.endpoint.settings.peers.len() >= MIN_VOTERS;
@@ -190,6 +194,7 @@ impl Group {
         });
     }
 
+    /// Records a command as a wish. `None` means that the application has dropped its handle.
     fn handle_command(&mut self, command: Option<Command>) {
         let until = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
         match command {

@@ -41,28 +41,29 @@ impl Group {
         };
         let (opened, lines) = storage.world.unblock(open).await;
         self.add_lines(lines);
+        let opens = opened.is_ok();
         let damage =
             opened.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref::<Error>()?.damage());
         if damage.is_some() {
-            self.note_damage(damage, false);
+            self.note_damage(damage, opens);
             // The next attempt shows whether that was all.
             self.heal().await;
         }
-        // The leader asks for a restart again if it is still needed, but a second one would lose the first's
-        // events.
-        if opened.is_ok() || matches!(repair, Repair::Restart(_)) {
+        // A failed repair is tried again, apart from a restart, which would replace the stream a second time.
+        // If the restart is still needed, the next run finds that out from the leader.
+        if opens || matches!(repair, Repair::Restart(_)) {
             *repair = Repair::Nothing;
         }
         let store = opened?;
-        let mut is_given = false;
+        let mut host_has_stream = false;
         if let Some(case) = self.case.as_ref().filter(|case| case.opens && !case.damage.may_be_torn) {
             store.stream.report_damage(case.damage.clone());
         }
-        let result = self.start(&store, wanted, disk, &mut is_given).await;
-        self.note_damage(store.stream.damage(), true);
+        let result = self.start(&store, wanted, disk, &mut host_has_stream).await;
+        self.note_damage(store.stream.damage(), opens);
         let host = Arc::clone(&self.host);
         let release = move || {
-            if is_given {
+            if host_has_stream {
                 lock(&host).release();
             }
         };
@@ -70,13 +71,13 @@ impl Group {
         result
     }
 
-    /// Runs the replica on its open files. `is_given` is set before the host gets the stream.
+    /// Runs the replica on its open files. `host_has_stream` is set before the host gets the stream.
     async fn start(
         &mut self,
         store: &Store,
         repair: Repair,
         disk: watch::Receiver<DiskId>,
-        is_given: &mut bool,
+        host_has_stream: &mut bool,
     ) -> io::Result<Next> {
         let node = Arc::clone(&self.node);
         if let Repair::Seed(history, term) = repair {
@@ -90,7 +91,7 @@ impl Group {
         run.has_resolved = matches!(repair, Repair::Seed(..));
         self.start_tasks(&mut run);
         let stream = store.stream.clone();
-        *is_given = true;
+        *host_has_stream = true;
         self.with_host(|host| host.follow(stream)).await;
         let result = self.follow(&mut run).await;
         let is_stalled = run.replica.is_stalled();
@@ -166,16 +167,17 @@ impl Group {
         let Some(case) = self.case.clone() else { return };
         let mut healed = self.healer().heal(&case).await;
         // Another replica's files must have caught up with the checkpoint that this one has just written.
-        let closed = Instant::now();
+        let closed_at = Instant::now();
         let is_consumer = matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_));
-        while healed.is_err() && case.opens && is_consumer && closed.elapsed() < PEER_CHECKPOINT_TIME {
+        while healed.is_err() && case.opens && is_consumer && closed_at.elapsed() < PEER_CHECKPOINT_TIME {
             tokio::time::sleep(PEER_CHECKPOINT_TIME / 10).await;
             healed = self.healer().heal(&case).await;
         }
         match healed {
             Ok(repair) => {
                 self.add_lines(repair.map(Line::Repair).into_iter().collect());
-                self.note_damage(None, true);
+                let opens = true;
+                self.note_damage(None, opens);
             }
             Err(error) => {
                 let node = &self.node.endpoint.settings.node;

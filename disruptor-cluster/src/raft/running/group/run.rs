@@ -100,16 +100,18 @@ impl<'a> Run<'a> {
         self.active_until = Instant::now() + ACTIVE_TIME;
     }
 
-    /// Returns whether the group is active.
+    /// Whether the log's end has changed, or [`hurry`](Self::hurry) was called, within [`ACTIVE_TIME`].
     fn is_active(&mut self) -> bool {
         let end = next_index(self.store.machine.log.state().last());
-        if std::mem::replace(&mut self.known_end, end) != end {
+        if end != self.known_end {
+            self.known_end = end;
             self.hurry();
         }
         Instant::now() < self.active_until
     }
 
-    /// Returns why openraft has stopped.
+    /// Returns what follows once openraft has stopped: a restart of the stream if a catch-up needs one, and
+    /// otherwise the error.
     fn failure(&self) -> io::Result<Next> {
         if let Some(first) = self.replica.machine.state().restart_at {
             return Ok(Next::Open(Repair::Restart(first)));
@@ -129,9 +131,13 @@ pub(super) enum Woken {
 }
 
 impl Group {
-    /// Tells the host once the stream has the notes and states that belong to its events.
-    pub(super) async fn restore(&mut self, run: &mut Run<'_>, is_current: bool) {
-        if !run.is_restored && run.is_whole() && (is_current || !run.store.machine.stream.has_state_ahead()) {
+    /// Tells the host once the stream has the notes and states that belong to its events. Unless the replica
+    /// `has_caught_up`, that also waits until no saved state is ahead of the events.
+    pub(super) async fn report_restored(&mut self, run: &mut Run<'_>, has_caught_up: bool) {
+        if !run.is_restored
+            && run.is_whole()
+            && (has_caught_up || !run.store.machine.stream.has_state_ahead())
+        {
             self.with_host(|host| host.restored()).await;
             run.is_restored = true;
             run.hurry();
@@ -161,12 +167,13 @@ impl Group {
         let site = Arc::clone(&self.site);
         let host = Arc::clone(&self.host);
         self.node.endpoint.world.run(Box::new(move || {
-            let mut say = |repair: String| {
+            let mut report = |repair: String| {
                 details.send_modify(|details| details.add_repair(&repair));
                 lock(&host).log(&repair);
             };
             // The next pass tries again after a failure.
-            if site.scrub(&replica.machine, &mut say).unwrap_or(false) {
+            let is_log_damaged = site.scrub(&replica.machine, &mut report).unwrap_or(false);
+            if is_log_damaged {
                 replica.order(Order::Reopen(Repair::Nothing));
             }
         }));
