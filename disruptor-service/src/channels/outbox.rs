@@ -59,6 +59,7 @@ impl Outbox {
         self.bytes += input.len();
     }
 
+    /// Removes the messages that are among the first `delivered` ones of the channel.
     pub(crate) fn forget_delivered(&mut self, delivered: u64) {
         while self.start.next < delivered
             && let Some(first) = self.messages.pop_front()
@@ -109,9 +110,10 @@ impl Outbox {
         batch
     }
 
-    /// Returns where a halted channel goes on. A restored sender may still have messages that the receiver
-    /// has applied. They are no newer than the receiver's last one, unlike those that were sent after the
-    /// restore. Their numbers only break ties, because an accepted divergence may have shifted them.
+    /// Returns the position from which a halted channel goes on: after the messages that the receiver has
+    /// applied, which a restored sender may still have. Those are no newer than the receiver's last message,
+    /// unlike the ones that were sent after the restore. The numbers only break ties between times, because
+    /// an accepted divergence may have shifted them.
     pub(crate) fn resume_at(&self, receiver: Position) -> Position {
         let is_applied = |end: &Position| (end.time, end.next) <= (receiver.time, receiver.next);
         let ends = self.messages.iter().map(|message| message.end);

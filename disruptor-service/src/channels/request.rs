@@ -41,8 +41,9 @@ impl<'a> Batch<'a> {
         Self { start, messages: messages.iter().map(|it| (it.end.time, &*it.input)).collect() }
     }
 
-    /// Returns the entries that a receiver at this position logs. They end before a message that it can't
-    /// take, which in its log would stop the service. If that is the first, the error says why.
+    /// Returns the entries that a receiver at the position `inbox` logs, which are none unless the batch
+    /// starts there. They end before a message that the receiver can't take, because in its log that message
+    /// would stop the service. If it is the first message, the error says why.
     pub(crate) fn entries<D: Declaration>(
         &self,
         sender: &'a str,

@@ -24,7 +24,8 @@ pub(crate) struct Member {
     pub(crate) endpoint: Weak<dyn Endpoint>,
 }
 
-/// A declaration can't have a `-` in a name, so it writes `_`.
+/// Returns true if a declaration's `target` names this service. A declaration writes `_` for each `-` in a
+/// service's name.
 pub(crate) fn is_same_name(target: &str, service: &str) -> bool {
     target == service.replace('-', "_")
 }
@@ -66,6 +67,8 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    /// Brings an encoded request to the target, and returns the encoded answer. It goes through the relay, if
+    /// there is one and the target's replica in this process doesn't lead.
     pub(crate) fn deliver(&self, target: &str, request: &[u8]) -> Result<Vec<u8>, String> {
         let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
         let index = find_target(&names, target).map_err(|reason| format!("an earlier build {reason}"))?;

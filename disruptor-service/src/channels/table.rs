@@ -121,6 +121,8 @@ impl ChannelPorts {
         self.move_inbox(sender, end, |inbox| inbox.after(end.time, input) == end)
     }
 
+    /// Moves a sender's inbox to `to`, if `may_move` accepts its current position. Returns true if it has
+    /// moved.
     pub(crate) fn move_inbox(&self, sender: &str, to: Position, may_move: impl Fn(Position) -> bool) -> bool {
         let mut inboxes = lock(&self.inboxes);
         match inboxes.get_mut(sender) {
@@ -143,6 +145,7 @@ impl ChannelPorts {
         lock(&self.deliveries).push_back((target.to_owned(), delivered));
     }
 
+    /// Removes the messages of the oldest queued delivery from their outbox.
     pub(crate) fn apply_delivery(&self) {
         let (target, delivered) = lock(&self.deliveries).pop_front().expect("the sequencer has queued it");
         if let Some(outbox) = lock(&self.outboxes).get_mut(&target) {
@@ -150,8 +153,8 @@ impl ChannelPorts {
         }
     }
 
-    /// Returns each target that has confirmed messages which are still in its outbox, and its number of
-    /// messages.
+    /// Returns the deliveries that the leader has yet to log: each target that has confirmed messages which
+    /// are still in its outbox, and how many messages it has confirmed in total.
     pub(crate) fn confirmations(&self) -> Vec<(String, u64)> {
         let outboxes = lock(&self.outboxes);
         let mut confirmations = Vec::new();
@@ -163,7 +166,8 @@ impl ChannelPorts {
         confirmations
     }
 
-    /// Returns what clients get because a channel is full. While its messages still flow, they only wait.
+    /// Returns the error for clients' calls if a channel is full. It is `Busy`, so that they only wait,
+    /// unless a full channel also has a problem.
     pub(crate) fn refusal(&self, max_backlog: usize) -> Option<CallError> {
         let outboxes = lock(&self.outboxes);
         let progress = lock(&self.progress);
@@ -201,7 +205,7 @@ impl ChannelPorts {
     }
 }
 
-/// A target that only an earlier build has declared still gets the messages that wait for it.
+/// Returns true if this build declares the target, or if messages of an earlier build still wait for it.
 pub(crate) fn is_in_use(name: &str, outbox: &Outbox, targets: &[Target]) -> bool {
     outbox.len() > 0 || targets.iter().any(|target| target.name == name)
 }

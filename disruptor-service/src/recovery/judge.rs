@@ -157,6 +157,7 @@ impl Draft<'_> {
         }
     }
 
+    /// Increases the manifest's generation if this plan changes anything.
     fn count_generation(&mut self) {
         // A rebuild at the sequence of the last one changes no other field, but outdates that one's snapshot.
         if self.manifest != self.survey.manifest || self.rebuilds {
@@ -167,6 +168,8 @@ impl Draft<'_> {
         }
     }
 
+    /// Returns true if the run must write a snapshot, because its states or its stateful stages differ from
+    /// the stored ones.
     fn needs_snapshot(&self) -> bool {
         let old = &self.survey.manifest;
         // A snapshot has a copy of the manifest, so a new one also protects a changed manifest against
@@ -179,6 +182,7 @@ impl Draft<'_> {
 
 /// Fails if the recovery would replay a call without a removed stage that may have sent messages for it.
 fn check_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(), Failure> {
+    // The first replayed entry that can change a state. Without a snapshot, the whole log is replayed.
     let first_replayed = chosen.map_or(Some(0), |it| it.next_change);
     let Some(sequence) = first_replayed.filter(|sequence| *sequence < manifest.messages_from) else {
         return Ok(());
@@ -194,6 +198,8 @@ fn judge_types(
     config: &Config,
     is_empty: bool,
 ) -> Result<(), Failure> {
+    // Forget the schemas of data that this build won't read: all of them for an empty log, and otherwise
+    // those of the states that aren't loaded.
     let is_loaded = |id| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
     schemas.0.retain(|key, _| {
         !is_empty && key.strip_prefix(STATE_PREFIX).is_none_or(|id| is_loaded(id.to_owned()))
@@ -220,6 +226,7 @@ fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Fa
     let found = usable.iter().find(|(_, it)| written.is_none_or(|written| written.includes(it.produced)));
     match (found, usable.last()) {
         (Some((index, _)), _) => Ok(Some(*index)),
+        // A complete log needs no snapshot. But after a reshard, it is replayed only if none is usable.
         _ if log.start == 0 && (manifest.moved_at() == 0 || usable.is_empty()) => Ok(None),
         (_, Some((_, oldest))) => {
             let reason = "the output stream ends before the oldest snapshot";
@@ -268,11 +275,13 @@ fn match_stages<'a>(
     config: &Config,
     is_empty: bool,
 ) -> Result<Matches<'a>, Failure> {
-    let mut left = Vec::from_iter(&old.stages);
+    let mut unmatched = Vec::from_iter(&old.stages);
     let mut matched = vec![None; declared.len()];
+    // Each call matches the remaining stages by one rule, so the earlier rules take precedence.
     let mut pair = |is_pair: &dyn Fn(&Stage, &StageInfo) -> bool| {
         for (info, found) in declared.iter().zip(&mut matched).filter(|(_, found)| found.is_none()) {
-            *found = left.iter().position(|stage| is_pair(stage, info)).map(|index| left.remove(index));
+            *found =
+                unmatched.iter().position(|stage| is_pair(stage, info)).map(|index| unmatched.remove(index));
         }
     };
     let is_listed = |names: &[String], name: &str| names.iter().any(|listed| listed == name);
@@ -288,16 +297,17 @@ fn match_stages<'a>(
     pair(&|stage, info| is_unannounced(stage, info) && is_listed(&stage.former_names, info.name));
 
     let is_lost = |stage: &Stage| !stage.is_effect && !is_listed(&config.removed_stages, &stage.name);
-    let lost: Vec<_> = (0..left.len()).filter(|index| is_lost(left[*index]) && !is_empty).collect();
-    let Some(&first) = lost.first() else { return Ok(Matches { continued: matched, vanished: left }) };
-    let is_added = |index: &usize| matched[*index].is_none() && is_unannounced(left[first], declared[*index]);
+    let lost: Vec<_> = (0..unmatched.len()).filter(|index| is_lost(unmatched[*index]) && !is_empty).collect();
+    let Some(&first) = lost.first() else { return Ok(Matches { continued: matched, vanished: unmatched }) };
+    let is_added =
+        |index: &usize| matched[*index].is_none() && is_unannounced(unmatched[first], declared[*index]);
     let added: Vec<_> = (0..declared.len()).filter(is_added).collect();
     // `ignore_snapshots` gives up all saved states, so only the seed of a renamed stage is at stake.
     match (config.ignores_snapshots, &lost[..], &added[..]) {
         (true, _, []) => {}
-        (true, [_], [index]) => matched[*index] = Some(left.remove(first)),
+        (true, [_], [index]) => matched[*index] = Some(unmatched.remove(first)),
         _ => {
-            let name = &left[first].name;
+            let name = &unmatched[first].name;
             let renamed = added.first().map_or("NEW_NAME", |index| declared[*index].name);
             let reason = format!(
                 "the stored data has a stateful stage `{name}` that this build lacks; call \
@@ -307,9 +317,10 @@ fn match_stages<'a>(
             return Err(Failure::new(FailureKind::Settings, reason));
         }
     }
-    Ok(Matches { continued: matched, vanished: left })
+    Ok(Matches { continued: matched, vanished: unmatched })
 }
 
+/// Returns the id for a new stage: its name, with a number if a stored or removed stage has that id.
 fn unused_id(name: &str, old: &Manifest) -> String {
     let is_used = |id: &String| old.retired.contains(id) || old.stages.iter().any(|stage| stage.id == *id);
     let mut ids = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}#{number}")));
@@ -335,7 +346,8 @@ fn layout_change(stored: &Stage, info: &StageInfo, config: &Config, is_rerouted:
     }
 }
 
-/// Returns true if the stage's states in this snapshot belong to other workers, and the build can move them.
+/// Returns true if the stage's states in this snapshot must move to other workers, and fails if this build
+/// can't move them. `change` is the result of [`layout_change`].
 fn must_reshard(
     stage: &Stage,
     info: &StageInfo,
@@ -384,10 +396,11 @@ pub(crate) fn pending_effect(
     config: &Config,
 ) -> Result<(), Failure> {
     for (position, call) in pending {
-        let is_its = |stage: &&Stage| position_name(&stage.id) == *position;
-        let name = old.effects().find(is_its).map_or(&position[EFFECT_PREFIX.len()..], |it| &it.name);
+        let owns_position = |stage: &&Stage| position_name(&stage.id) == *position;
+        let name = old.effects().find(owns_position).map_or(&position[EFFECT_PREFIX.len()..], |it| &it.name);
         let is_removed = |removed: &String| removed == name || position_name(removed) == *position;
-        if !new.effects().any(|stage| is_its(&stage)) && !config.removed_stages.iter().any(is_removed) {
+        let is_kept = new.effects().any(|stage| owns_position(&stage));
+        if !is_kept && !config.removed_stages.iter().any(is_removed) {
             let reason = format!(
                 "this build lacks the effect `{name}`, which hasn't handled the calls from this sequence on; \
                  call `removed_stage` to discard the pending effects, or `renamed_stage` to keep them"

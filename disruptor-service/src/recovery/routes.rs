@@ -20,15 +20,16 @@ const SAMPLED_ENTRIES: Sequence = 4_096;
 const MAX_SAMPLES: usize = 64;
 const MAX_SAMPLE_BYTES: usize = 16 << 10;
 
-/// Returns the indices of the stages that must run to route a call. It is empty if no shard can be checked.
+/// Returns the indices of the stages that must run to route a call: each shard that follows only plain
+/// stages, and those stages. It is empty if no shard can be checked.
 fn routing_stages<D: Declaration>() -> Vec<usize> {
     let rows = D::TOPOLOGY.stages;
     let mut needed = Vec::new();
-    let index =
+    let stage_of =
         |row: usize| D::STAGES.iter().position(|it| it.name == rows[row].name.trim_start_matches("r#"));
     for row in 0..rows.len() {
         let is_shard = |stage: &usize| D::STAGES[*stage].shard_key.is_some() && D::STAGES[*stage].workers > 1;
-        let Some(shard) = index(row).filter(is_shard) else { continue };
+        let Some(shard) = stage_of(row).filter(is_shard) else { continue };
         let mut upstream = Vec::new();
         let mut unvisited = rows[row].after.to_vec();
         while let Some(row) = unvisited.pop() {
@@ -37,7 +38,7 @@ fn routing_stages<D: Declaration>() -> Vec<usize> {
                 unvisited.extend(rows[row].after);
             }
         }
-        let upstream: Vec<_> = upstream.into_iter().filter_map(index).collect();
+        let upstream: Vec<_> = upstream.into_iter().filter_map(stage_of).collect();
         if upstream.iter().all(|stage| D::STAGES[*stage].kind == StageKind::Plain) {
             needed.extend(upstream.into_iter().chain([shard]));
         }
@@ -45,8 +46,8 @@ fn routing_stages<D: Declaration>() -> Vec<usize> {
     needed
 }
 
-/// Returns the inputs to sample for a snapshot that ends at `next`. `skipped` lists the inputs that must not
-/// run.
+/// Returns the inputs to sample for a snapshot that ends at `next`: distinct calls from the entries before
+/// it, filled up with the `previous` snapshot's samples. `skipped` lists the inputs that must not run.
 pub(crate) fn recent_inputs<D: Declaration>(
     log: &impl Source,
     next: Sequence,
@@ -110,8 +111,9 @@ pub(super) fn rerouted<D: Declaration>(
     let stages = routing_stages::<D>();
     let mut rerouted = Vec::new();
     let Some(mut router) = Machine::router(recipe, &stages) else { return rerouted };
-    // The samples of a snapshot from before a recorded change say nothing about the current workers.
     let saved = || snapshot.manifest.iter().flat_map(|it| &it.stages);
+    // True if the id names the declared stage `name`, and no reshard of it was recorded after the snapshot.
+    // Otherwise the samples say nothing about the current workers.
     let is_stage = |id: &String, name: &str| {
         manifest.stages.iter().filter(|stage| stage.id == *id).any(|stage| {
             let is_renamed = config.renamed_stages.iter().any(|it| it.old == stage.name && it.new == name);

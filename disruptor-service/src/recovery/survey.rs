@@ -63,6 +63,8 @@ pub(crate) struct Candidate {
     pub(crate) next_change: Option<Sequence>,
 }
 
+/// Reads the snapshots, the manifest and the effects' positions. A damaged snapshot is left out, and reported
+/// as the survey's `problem`.
 pub(crate) fn survey<D: Declaration>(
     log: &impl Source,
     recipe: &Recipe<D>,
@@ -134,6 +136,7 @@ fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String])
     for (name, &first) in &decisions.new_stages {
         match snapshot {
             _ if saved.iter().any(|saved| saved.stage == *name) => {}
+            // The stage had started before the snapshot, but has no state in it, so it was removed.
             Some(snapshot) if snapshot.cursor.next > first => retired.push(name.clone()),
             _ => stages.push(Stage::new(name, false, first)),
         }

@@ -28,21 +28,23 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Adopts a manifest that the leader has recorded since. It reaches a standby before the entries to which
-    /// it applies. `next` is the first entry that the run hasn't read.
+    /// Adopts a manifest that the leader has recorded since the run began, or fails with [`RunError::Replan`]
+    /// if that manifest or a new skip needs another run. A manifest reaches a standby before the entries to
+    /// which it applies. `next` is the first entry that the run hasn't read.
     pub(crate) fn follow(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), RunError> {
-        // This replica's build may get past the skipped call, so it can't wait for its own failure.
+        // A new skip needs a new plan at once, because this replica's build may not fail at the skipped call.
         let version = Some(log.note_version(decisions::NOTE));
-        if std::mem::replace(&mut self.skips_version, version) != version
-            && Decisions::load(log)?.skips != self.skips
-        {
+        let has_new_decisions = std::mem::replace(&mut self.skips_version, version) != version;
+        if has_new_decisions && Decisions::load(log)?.skips != self.skips {
             return Err(RunError::Replan);
         }
         let version = log.note_version(manifest::NOTE);
-        if std::mem::replace(&mut self.note_version, version) == version {
+        let has_new_manifest = std::mem::replace(&mut self.note_version, version) != version;
+        if !has_new_manifest {
             return Ok(());
         }
         let Some(stored) = Manifest::load(log)?.filter(|it| *it != self.stored) else { return Ok(()) };
+        // The manifest comes too late if it has other rules for an entry that the run has read.
         let is_late = stored.strict_from.min(next) != self.planned.strict_from.min(next);
         if is_late || !self.planned.runs_like(&stored) {
             return Err(RunError::Replan);
@@ -53,7 +55,9 @@ impl Watch {
         Ok(())
     }
 
-    /// Returns true if the stages depend on where the log ends, and that wasn't known when they started.
+    /// Returns true if the run can't go live with a log that ends at `end`, and needs a new plan. That is so
+    /// if its stages depend on a change at the end of the log, and the plan had no sequence or another one
+    /// for that end.
     pub(crate) fn is_premature(&self, end: Sequence) -> bool {
         let mut stateful = self.planned.stages.iter().filter(|stage| !stage.is_effect);
         let is_placed = stateful.all(|stage| stage.first.max(stage.resharded_at) <= end);

@@ -69,6 +69,8 @@ pub(super) fn recorded_outputs(
     let journal = disruptor_journal::Reader::open(stream.join("journal")).ok()?;
     let mut events = journal.replay(journal.first_sequence()).ok()?;
     let mut found = BTreeMap::<_, Vec<_>>::new();
+    // Retention has removed none of these outputs if the stream is whole, or has the output of an earlier
+    // entry.
     let mut is_complete = journal.first_sequence() == 0;
     while let Some(stored) = events.next_event().ok()? {
         let event = Event::decode(stored.sequence, stored.bytes)?;

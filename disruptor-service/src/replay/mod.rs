@@ -129,7 +129,7 @@ impl<D: Declaration> Replay<D> {
                     };
                     let is_refused = failure.is_refusal && !self.is_handled(stored, at)?;
                     let is_skipped =
-                        is_refused || use_up(&mut skips, at) && self.may_skip(stored, &failure, at)?;
+                        is_refused || (use_up(&mut skips, at) && self.may_skip(stored, &failure, at)?);
                     if !is_skipped {
                         return Err(failure);
                     }
@@ -197,11 +197,15 @@ impl<D: Declaration> Replay<D> {
         Ok(Stored { survey: survey.map_err(as_unreadable)?, log, decisions })
     }
 
+    /// Returns true if an earlier run may have handled this entry. Outputs that can't be read count as a sign
+    /// of that, unlike in [`may_skip`](Self::may_skip).
     fn is_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
         let outputs = recorded_outputs(&self.outputs, sequence..Sequence::MAX);
         Ok(outputs.is_none_or(|it| !it.is_empty()) || self.is_handled_without_outputs(stored, sequence)?)
     }
 
+    /// Returns true unless the stored data shows that the operator's skip of this failure would undo
+    /// something.
     fn may_skip(&self, stored: &Stored, failure: &Failure, sequence: Sequence) -> Result<bool, Failure> {
         if failure.kind != FailureKind::Input {
             return Ok(effect_beyond(&stored.log, sequence)?.is_none());
@@ -211,13 +215,15 @@ impl<D: Declaration> Replay<D> {
         Ok(!has_output && !self.is_handled_without_outputs(stored, sequence)?)
     }
 
+    /// Returns true if a snapshot, the log or an effect shows that the stages have handled this entry.
     fn is_handled_without_outputs(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
         let is_saved = stored.survey.snapshots.iter().any(|it| it.snapshot.cursor.next > sequence);
         Ok(is_saved || is_handled_in_log(&stored.log, sequence)?)
     }
 
     fn plan(&self, survey: Survey) -> Result<Plan, Failure> {
-        judge(D::STAGES, &self.shared.config, survey, true)
+        let leads = true;
+        judge(D::STAGES, &self.shared.config, survey, leads)
     }
 
     /// Returns each sequence from which this build can replay under its own manifest, the latest first, and
@@ -238,6 +244,8 @@ impl<D: Declaration> Replay<D> {
         Ok(Pass { entries: stored.log.journal.replay(machine.next()).map_err(unreadable)?, machine })
     }
 
+    /// Replays from the snapshot that is chosen among those of `survey`, and compares the results. After a
+    /// divergence, it replays again to describe the difference.
     fn check(&self, stored: &Stored, survey: &Survey, manifest: &Manifest) -> Result<Verification, Failure> {
         let pass = self.start(stored, survey.clone())?;
         let compared = Compared {

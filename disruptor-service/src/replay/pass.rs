@@ -46,6 +46,7 @@ struct Unverified {
 }
 
 impl<D: Declaration> Pass<D> {
+    /// Applies the next entry. Returns `None` at the end of the log.
     pub(super) fn step(&mut self) -> Result<Option<Stepped<'_, D>>, Failure> {
         let Some(stored) = self.entries.next_event().map_err(unreadable)? else { return Ok(None) };
         let unknown = || Failure::unknown_entry(stored.sequence);
@@ -67,6 +68,7 @@ impl<D: Declaration> Pass<D> {
             Verification { first, next: first, calls: 0, unverified: 0, difference: None, starts: true };
 
         let mut unverified = BTreeMap::new();
+        // The end of the last snapshot that this build couldn't save, and the failure.
         let mut unsaved = None;
         let mut divergence = None;
         while divergence.is_none()
@@ -121,7 +123,8 @@ impl<D: Declaration> Pass<D> {
         Ok((report, divergence.or_else(outputs)))
     }
 
-    /// Replays up to the entry that differs, because [`verify`](Self::verify) keeps only hashes.
+    /// Describes a divergence with its entry's input and results. It replays up to that entry, because
+    /// [`verify`](Self::verify) keeps only hashes.
     pub(super) fn explain(mut self, failure: Failure, outputs: &Path) -> Result<Difference, Failure> {
         let sequence = failure.sequence.unwrap_or_default();
         let mut reason = failure.reason;
@@ -153,7 +156,9 @@ fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) ->
     if !entries.values().any(|entry| entry.is_call || entry.results.outputs().next().is_some()) {
         return None;
     }
-    let recorded = recorded_outputs(stream, *entries.keys().next()?..*entries.keys().last()? + 1)?;
+    let sequences = *entries.keys().next()?..*entries.keys().last()? + 1;
+    // Without recorded outputs, there is nothing to compare.
+    let recorded = recorded_outputs(stream, sequences)?;
     let last = *recorded.keys().last()?;
     for (&sequence, entry) in entries.range(..=last) {
         let own = entry.results.payloads();

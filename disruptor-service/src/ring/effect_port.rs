@@ -61,15 +61,21 @@ impl EffectPort {
         self.position.as_ref().map_or_else(|| self.unstored.load(Ordering::Relaxed), Position::get)
     }
 
-    /// Changes the outbox, and moves the position as far as the outbox allows. The position stops at the
-    /// cause of the first follow-up that isn't committed, so that a crash repeats the effect instead of
-    /// losing it.
+    /// Changes the outbox, and notes that the effect has run for every call below `finished`. The position
+    /// then moves there, but stops at the cause of the first follow-up that isn't committed, so that a crash
+    /// repeats the effect instead of losing the follow-up.
     pub(crate) fn update_outbox<T>(&self, finished: Sequence, change: impl FnOnce(&mut Outbox) -> T) -> T {
         let mut outbox = lock(&self.outbox);
         let result = change(&mut outbox);
         outbox.finished = outbox.finished.max(finished);
         self.advance(outbox.calls.front().map_or(outbox.finished, |call| call.cause.sequence));
         result
+    }
+
+    /// Like [`update_outbox`](Self::update_outbox), for a caller that has no progress of the effect to
+    /// report.
+    pub(crate) fn change_outbox<T>(&self, change: impl FnOnce(&mut Outbox) -> T) -> T {
+        self.update_outbox(0, change)
     }
 
     /// Moves the position forward, in memory only.

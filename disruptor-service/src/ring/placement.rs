@@ -37,6 +37,7 @@ impl Placement {
     pub(crate) fn has_cores_for(&self, threads: usize, machine_cores: usize) -> bool {
         match self.cores.len() {
             0 => machine_cores >= threads + OTHER_THREADS,
+            // The first listed core is the feeder's.
             listed => listed > threads,
         }
     }
@@ -44,8 +45,9 @@ impl Placement {
 
 /// Pins this thread. Other pipelines avoid the core until the result is dropped.
 pub(crate) fn pin(core: usize) -> Result<ThreadPlace, String> {
-    let place = ThreadPlace::default().core(core).and_then(|place| place.apply().map(|()| place));
-    place.map_err(|error| error.to_string())
+    let place = ThreadPlace::default().core(core).map_err(|error| error.to_string())?;
+    place.apply().map_err(|error| error.to_string())?;
+    Ok(place)
 }
 
 #[cfg(test)]

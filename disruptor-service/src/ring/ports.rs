@@ -271,7 +271,8 @@ impl Ports {
         lock(&self.error).clone()
     }
 
-    /// Like [`error`](Self::error), where neither a feeder nor a supervisor can have asked for a new plan.
+    /// Returns the failure that has stopped the run. Unlike [`error`](Self::error), it ignores a request for
+    /// a new plan, so it is for callers without a feeder or a supervisor.
     pub(crate) fn failure(&self) -> Option<Failure> {
         lock(&self.error).as_ref()?.failure().cloned()
     }
@@ -340,8 +341,9 @@ impl Ports {
         self.workers.iter().map(|port| port.due()).fold(Due::NEVER, Due::earliest)
     }
 
-    /// Returns the entries for the scheduled calls that are due by `until`, once every worker that has such
-    /// calls has offered them, after it handled the entries below `next`.
+    /// Takes the workers' offers, and returns the entries for the scheduled calls that are due by `until`.
+    /// Returns `None` if there are no such calls, or while a worker that has some hasn't offered them. An
+    /// offer counts only if its worker had handled the entries below `next`.
     pub(crate) fn take_due_calls(
         &self,
         until: u64,
@@ -355,6 +357,7 @@ impl Ports {
             return None;
         }
         let mut calls = Vec::new();
+        // When the first timer is due that isn't among `calls`.
         let mut others = self.due().plain;
         for port in &self.workers {
             let offer = lock(&port.offer).take();
@@ -370,8 +373,9 @@ impl Ports {
         if entries.is_empty() { None } else { Some(entries) }
     }
 
-    /// Turns a tentative call into a tick unless its timer is the first of all. The stages must have handled
-    /// every earlier entry, so that every replica decides the same.
+    /// Returns the entry as the stages must see it. A tentative scheduled call becomes a tick, unless its
+    /// timer is still the first of all workers' timers. The stages must have handled every earlier entry, so
+    /// that every replica decides the same.
     #[inline]
     pub(crate) fn confirm<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
         let Some(timer) = entry.tentative_timer() else { return entry };

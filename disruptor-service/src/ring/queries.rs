@@ -34,6 +34,8 @@ impl Desk {
         }
     }
 
+    /// Takes a worker's state, which includes the entry with this sequence, and runs the queued queries on
+    /// it.
     pub(crate) fn park(&self, state: Box<dyn Any + Send>, sequence: Sequence) {
         let mut parked = lock(&self.parked);
         *parked = Some((state, sequence));
@@ -45,6 +47,7 @@ impl Desk {
         lock(&self.parked).take().map(|(state, _)| state)
     }
 
+    /// Runs the queued queries if the state is parked, and otherwise leaves them queued.
     fn run(&self, parked: &Parked) {
         let Some((state, sequence)) = parked else { return };
         let queries = std::mem::take(&mut *lock(&self.queries));

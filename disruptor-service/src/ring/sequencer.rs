@@ -89,7 +89,8 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// Makes an identity the latest one, unless it is empty. Returns the flag for its slot.
+    /// Shares an identity with the stages, unless it is empty or the same as the latest one. Returns the flag
+    /// for its slot: [`Header::IDENTIFIED`], or 0 for an empty identity.
     #[inline(never)]
     fn identify(
         &mut self,
@@ -110,7 +111,8 @@ impl<D: Declaration> Sequencer<D> {
         Header::IDENTIFIED
     }
 
-    /// Returns the flags of the entry's slot. An entry that would open or close a session again does nothing.
+    /// Opens or closes a session, and returns the flags of the entry's slot. An entry that would open or
+    /// close a session again is only a tick.
     #[cold]
     fn change_session(&mut self, sequence: Sequence, entry: SessionEntry, caller: Option<&str>) -> u32 {
         let (session, event) = match entry {
@@ -130,11 +132,15 @@ impl<D: Declaration> Sequencer<D> {
             }
             _ => return Header::TICK,
         };
-        let told = if self.skipped.binary_search(&sequence).is_ok() { 0 } else { Header::SESSION_EVENT };
-        self.identify(caller, Some(session), Some(event)) | told | Header::CHANGES_SESSIONS | Header::TICK
+        // A skipped entry still opens or closes its session, but the handlers don't get the event.
+        let is_skipped = self.skipped.binary_search(&sequence).is_ok();
+        let event_flag = if is_skipped { 0 } else { Header::SESSION_EVENT };
+        let identity_flag = self.identify(caller, Some(session), Some(event));
+        identity_flag | event_flag | Header::CHANGES_SESSIONS | Header::TICK
     }
 
-    /// Returns the flags of the entry's slot.
+    /// Queues a delivery for the collector, or moves the inbox of a channel that is resumed. Returns the
+    /// flags of the entry's slot.
     #[inline(never)]
     fn change_channel(&self, entry: ChannelEntry<'_>) -> u32 {
         let channels = &self.ports.channels;
@@ -169,6 +175,7 @@ impl<D: Declaration> Sequencer<D> {
         self.cursor.next = sequence + 1;
         self.cursor.time = self.cursor.time.max(time);
         flags |= Header::ENTRY | self.rule_flags(sequence) | self.origin_flags(entry);
+        // The header has one field for the timer of a scheduled call, and for the index of an identity.
         let timer = match entry {
             Entry::Call { origin: Origin::Timer { timer, .. }, .. } => timer,
             _ => self.latest_index,
@@ -268,6 +275,7 @@ impl<D: Declaration> Sequencer<D> {
     }
 }
 
+/// Fails if an input has a field that this build doesn't know, because a replay would lose its value.
 #[cold]
 fn check_fields<D: Declaration>(input: &[u8]) -> Result<(), BoxError> {
     match ignored_field::<D>(input) {

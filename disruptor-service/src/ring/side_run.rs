@@ -20,10 +20,11 @@ pub(crate) const STUCK_HALT_TIMEOUT: Duration = Duration::from_millis(100);
 /// Whether a run is a side run. That changes only between two batches of its collector, so that two
 /// collectors never write outputs or answer calls.
 #[derive(Default)]
-pub(crate) struct SideRun(Mutex<Stand>);
+pub(crate) struct SideRun(Mutex<Activity>);
 
+/// What the run's collector is doing.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Stand {
+enum Activity {
     #[default]
     BetweenBatches,
     InBatch,
@@ -34,13 +35,15 @@ enum Stand {
 }
 
 impl SideRun {
-    /// Returns false, and changes nothing, if the collector is in a batch.
+    /// Makes this run a side run. `processed` returns how far its collector has got, and is called while no
+    /// batch can begin. Returns false, and changes nothing, if the collector is in a batch or the run is
+    /// aside already.
     pub(crate) fn set_aside(&self, processed: impl FnOnce() -> Sequence) -> bool {
-        let mut stand = lock(&self.0);
-        if *stand != Stand::BetweenBatches {
+        let mut activity = lock(&self.0);
+        if *activity != Activity::BetweenBatches {
             return false;
         }
-        *stand = Stand::Aside { processed: processed() };
+        *activity = Activity::Aside { processed: processed() };
         true
     }
 
@@ -50,22 +53,24 @@ impl SideRun {
 
     /// In a side run, returns the sequence below which every entry has passed its collector.
     pub(crate) fn processed(&self) -> Option<Sequence> {
-        if let Stand::Aside { processed } = *lock(&self.0) { Some(processed) } else { None }
+        if let Activity::Aside { processed } = *lock(&self.0) { Some(processed) } else { None }
     }
 
-    /// Returns true in a side run.
+    /// Notes that the collector begins a batch, during which the run can't be set aside. Returns true if the
+    /// run is a side run already.
     pub(crate) fn begin_batch(&self) -> bool {
-        let mut stand = lock(&self.0);
-        if *stand == Stand::BetweenBatches {
-            *stand = Stand::InBatch;
+        let mut activity = lock(&self.0);
+        if *activity == Activity::BetweenBatches {
+            *activity = Activity::InBatch;
         }
-        *stand != Stand::InBatch
+        *activity != Activity::InBatch
     }
 
+    /// Notes that the collector has ended its batch, and has handled every entry below `next`.
     pub(crate) fn end_batch(&self, next: Sequence) {
         match &mut *lock(&self.0) {
-            Stand::Aside { processed } => *processed = next,
-            stand => *stand = Stand::BetweenBatches,
+            Activity::Aside { processed } => *processed = next,
+            activity => *activity = Activity::BetweenBatches,
         }
     }
 }

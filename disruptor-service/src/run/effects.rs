@@ -35,6 +35,8 @@ impl<'a, R> EffectWatchdog<'a, R> {
         Self { ports, gate, positions: Cell::new(-1), unchanged_since: Cell::new(Instant::now()) }
     }
 
+    /// Returns true if some effect has had work for [`MAX_STALL_AT_STOP`], and none has moved in that time.
+    /// It notices progress only when it is called, so call it repeatedly.
     pub(super) fn is_stuck(&self) -> bool {
         let positions = || self.ports.effects.iter().map(EffectPort::next);
         let has_work = positions().any(|next| next < self.gate.processed());

@@ -59,7 +59,7 @@ pub(super) fn wait<D: Declaration>(
 ) -> Next {
     // A standby retries if it has no usable snapshot, because the leader may still replicate one.
     let awaits_snapshot = failure.kind == FailureKind::Snapshot && failure.stage.is_none();
-    let retries = failure.kind == FailureKind::Storage || awaits_snapshot && !shared.signals.leads.get();
+    let retries = failure.kind == FailureKind::Storage || (awaits_snapshot && !shared.signals.leads.get());
     let refused = refusal(shared, streams, &mut failure);
     if failure.kind == FailureKind::Input
         && let Some(sequence) = failure.sequence
@@ -75,9 +75,9 @@ pub(super) fn wait<D: Declaration>(
         let stops = commands.stop.is_some();
         let restarts = commands.restart;
         drop(commands);
-        if (!stops || refused.is_some())
-            && let Err(error) = decide(shared, streams, &failure, refused.is_some())
-        {
+        // A service that is stopping records no decision of the operator, but does record its own refusal.
+        let may_decide = !stops || refused.is_some();
+        if may_decide && let Err(error) = decide(shared, streams, &failure, refused.is_some()) {
             report(shared, &error);
         } else if !stops && Decisions::load(&streams.log) != attempt.decisions {
             match refused {
@@ -95,24 +95,26 @@ pub(super) fn wait<D: Declaration>(
         if stops {
             return Next::Stop;
         }
-        if restarts
-            || may_be_overruled && Judged::now(shared, streams) != attempt.judged
-            || retry_at.is_some_and(|at| Instant::now() >= at)
-        {
+        let may_get_other_verdict = || may_be_overruled && Judged::now(shared, streams) != attempt.judged;
+        let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
+        if restarts || may_get_other_verdict() || is_retry_due() {
             return Next::Run;
         }
         shared.signals.supervisor.wait(DECISION_POLL_INTERVAL);
     }
 }
 
-/// Returns the call that the service may skip by itself, because nobody has answered it. The last answers of
-/// another leader leave no trace in the log, and its build or its limits may differ.
+/// Returns the sequence of the failed call if the service may skip it by itself, because nobody has answered
+/// it. A call that another leader may have logged never qualifies, and the failure's reason then says why:
+/// that leader's last answers leave no trace in the log, and its build or its limits may differ.
 fn refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &mut Failure) -> Option<Sequence> {
     if !failure.is_refusal {
         return None;
     }
     let sequence = failure.sequence?;
-    if streams.log.has_quorum() && lock(&shared.current).live_from.is_none_or(|from| sequence < from) {
+    let may_be_from_other_leader =
+        streams.log.has_quorum() && lock(&shared.current).live_from.is_none_or(|from| sequence < from);
+    if may_be_from_other_leader {
         failure.reason += "; the call arrived before this server last became the leader, and may \
                            have been answered, so first check that all servers have the same build and \
                            the same `max_event`";

@@ -41,7 +41,8 @@ use crate::stored::hashes::SnapshotHashes;
 /// How often a feeder that waits for the stages checks whether the run is ending.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// It has no handle that keeps the log open, because a handler that never returns would keep its thread.
+/// The feeder of one run. It has no handle that keeps the log open, because a handler that never returns
+/// would keep its thread, and so that handle.
 pub(super) struct Feeder<D: Declaration> {
     pub(super) shared: Arc<Shared<D>>,
     /// True if the consumer's current entry isn't in the ring yet.
@@ -93,12 +94,14 @@ impl Replicate {
         assert!(self.ahead.is_empty() || self.word.is_some(), "only `replicate` can hold a slot back");
         assert!(self.ahead.len() as Sequence <= self.published, "only published slots are held back");
         if let Some(guests) = guests {
-            guests.run(self.word.map(|word| (word, self.published - self.ahead.len() as Sequence)));
+            let committed_slots = self.published - self.ahead.len() as Sequence;
+            guests.run(self.word.map(|word| (word, committed_slots)));
         }
     }
 }
 
 impl<D: Declaration> Feeder<D> {
+    /// The feeder's thread. `guests` are the stages that this thread runs, too.
     pub(super) fn run(mut self, mut feed: Box<dyn Feed<D::Event>>, mut guests: Option<&mut Guests<'_>>) {
         self.consumer.read_ahead();
         let fed = self.feed(&mut *feed, &mut guests);
@@ -137,6 +140,7 @@ impl<D: Declaration> Feeder<D> {
         self.consumer.next_sequence() - Sequence::from(self.holds_entry)
     }
 
+    /// Publishes entries and the requested markers until the run ends.
     fn feed(
         &mut self,
         feed: &mut dyn Feed<D::Event>,
@@ -171,6 +175,7 @@ impl<D: Declaration> Feeder<D> {
                 self.holds_entry = self.consumer.try_next().map_err(unreadable)?.is_some();
             }
             let next = self.next_unpublished();
+            // Publish the committed entries. If there are none, calls that are only synced may run ahead.
             let mut count = if self.holds_entry { usize::try_from(committed - next).unwrap_or(0) } else { 0 };
             if count == 0 && self.holds_entry && !wants_marker && self.may_run_ahead()? {
                 count = ((synced - next).max(1) as usize).min(self.replicate.room(half_ring));
@@ -186,7 +191,7 @@ impl<D: Declaration> Feeder<D> {
                 pace.note_caught_up();
                 let reads_ahead = !self.holds_entry && self.replicate.word.is_some();
                 let has_moved = |(now_committed, now_synced)| {
-                    now_committed > committed || reads_ahead && now_synced > next
+                    now_committed > committed || (reads_ahead && now_synced > next)
                 };
                 if !self.wait_for_log(has_moved) {
                     return Err(Failure::log_closed().into());
@@ -233,7 +238,7 @@ impl<D: Declaration> Feeder<D> {
         Ok(Entry::decode(&self.consumer.current().map_err(unreadable)?).is_some_and(|it| it.is_from_client()))
     }
 
-    /// Returns false if the run is ending.
+    /// Publishes one slot without an entry, which carries these requests. Returns false if the run is ending.
     fn publish_marker(&mut self, feed: &mut dyn Feed<D::Event>, requests: Requests) -> bool {
         assert!(self.replicate.ahead.is_empty(), "a marker follows only committed entries");
         // Catch up with the consumer, which may have skipped sequences. It skips timer events that someone
@@ -242,7 +247,8 @@ impl<D: Declaration> Feeder<D> {
         self.sequencer.cursor.next = self.sequencer.cursor.next.max(next.min(self.replicate.committed));
         let mut header = self.sequencer.marker();
         if requests.snapshot {
-            header.flags |= self.begin_snapshot(false);
+            let is_logged = false;
+            header.flags |= self.begin_snapshot(is_logged);
         }
         if let Some(due) = requests.due_calls {
             header.timer = due;
@@ -290,12 +296,12 @@ impl<D: Declaration> Feeder<D> {
 
     /// Returns the sequence below which every entry has passed this run's collector.
     fn processed(&self) -> Sequence {
-        // Read this first: it is ours only until the run is set aside.
+        // Read the gate first, because it shows this run's progress only until the run is set aside.
         let at_gate = self.shared.gate.processed();
         self.handle.ports.side_run.processed().unwrap_or(at_gate)
     }
 
-    /// Waits for a collector. Returns false if the run is ending.
+    /// Waits until a condition on a collector's progress holds. Returns false if the run is ending.
     fn wait_until(&self, holds: impl Fn() -> bool) -> bool {
         while !holds() {
             if self.handle.ports.is_stopping.get() {
@@ -372,13 +378,16 @@ impl<D: Declaration> Feeder<D> {
         Ok(true)
     }
 
-    /// Returns false if the log has no further entry for this batch.
+    /// Fills a slot with the next entry, and queues what the collector needs for it. Returns false if the log
+    /// has no further entry for this batch.
     #[inline(never)]
     fn fill_slot(&mut self, slot: &mut Slot<D::Event>, is_first: bool) -> Result<bool, Failure> {
         let event = if is_first { self.consumer.current().map(Some) } else { self.consumer.try_next() };
         let Some(event) = event.map_err(unreadable)? else { return Ok(false) };
         let entry = Entry::decode(&event);
         let is_ahead = event.sequence >= self.replicate.committed;
+        // Only the first entry of a batch may begin to run ahead, and only the calls of clients may follow
+        // it. A tentative call needs the results of all earlier entries, so it begins a batch, too.
         let must_wait = |entry: Entry<'_>| {
             if is_ahead {
                 self.replicate.ahead.is_empty() || !entry.is_from_client()
@@ -413,7 +422,8 @@ impl<D: Declaration> Feeder<D> {
             // Standbys and the live leader take the snapshot. A leader that is still replaying ignores the
             // entry, because it is an old request.
             Entry::Snapshot if ports.is_live.get() || !ports.signals.leads.get() => {
-                slot.header.flags |= self.begin_snapshot(true);
+                let is_logged = true;
+                slot.header.flags |= self.begin_snapshot(is_logged);
             }
             Entry::SnapshotHash(hash)
                 if event.sequence >= self.accepted_below
@@ -434,7 +444,8 @@ impl<D: Declaration> Feeder<D> {
         Ok(true)
     }
 
-    /// Returns the flag for the slot, or no flag if the previous snapshot is still in progress.
+    /// Starts a snapshot after the entry that was read last, and returns the flag for its slot. It does
+    /// nothing, and returns no flag, if the previous snapshot is still in progress.
     fn begin_snapshot(&self, is_logged: bool) -> u32 {
         let ports = &self.handle.ports;
         if ports.is_snapshotting.set(true) {

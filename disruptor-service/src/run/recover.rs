@@ -56,7 +56,8 @@ use crate::stored::manifest::{self, Manifest};
 use crate::stored::outputs::{self, OutputWriter, Produced, Tail, Written};
 use crate::stored::replies::Replies;
 
-/// `side_effects` are the ports of a [side run](crate::ring::side_run), which then runs the effects.
+/// Starts a run from the stored data. If `side_effects` are given, they are the effects' ports of a
+/// [side run](crate::ring::side_run), which then runs the effects instead of this run.
 pub(super) fn start<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -127,6 +128,7 @@ impl<R> Loaded<R> {
             hash: None,
             states: Vec::new(),
             replies: Replies::default(),
+            // No call precedes the start of the log, so no client's calls are forgotten.
             clients: Clients::new(-1),
             continued: Identity::default(),
             sessions: Sessions::default(),
@@ -337,7 +339,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         }
     }
 
-    /// `loaded_hash` is that of the states with which the run begins.
+    /// Creates what writes the run's snapshots. `loaded_hash` is the hash of the states with which the run
+    /// begins.
     fn snapshot_writer(
         &self,
         handle: &Arc<RunHandle>,
@@ -377,7 +380,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         sequencer
     }
 
-    /// The feeder compares the leader's hashes of snapshots with those of `writer`.
+    /// Creates the feeder. It shares the table of `writer`, in which the leader's hashes of snapshots are
+    /// compared with this replica's.
     fn feeder(
         &self,
         writer: &SnapshotWriter<D>,
@@ -459,7 +463,8 @@ fn spawn_feeder<D: Declaration>(
     })
 }
 
-/// Nobody joins this thread, because a query may never return.
+/// Starts the thread that runs queries, if any stage has a state. Nobody joins it, because a query may never
+/// return.
 fn spawn_queries<D: Declaration>(ports: &Arc<Ports>) {
     if !ports.workers.is_empty() {
         let served = Arc::clone(ports);

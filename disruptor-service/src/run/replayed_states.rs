@@ -83,8 +83,8 @@ impl Replayer {
         &self,
         target: &Target<'_, D>,
     ) -> Result<Vec<FrozenState>, Unreplayed> {
-        // After a crash in here, the guard refuses. The stages then clone, and each answers for its own
-        // crashes.
+        // Once a replay has crashed the process, the guard refuses further ones. The live stages then clone
+        // their states, so that the next crash is traced to a stage.
         let guard = target.shared.signals.guard("");
         let replay = || guard.save(|| self.replay(target)).map_err(Unreplayed::Failed)?;
         thread::scope(|scope| {

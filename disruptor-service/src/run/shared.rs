@@ -111,6 +111,7 @@ pub(crate) struct Requests {
 }
 
 impl RunHandle {
+    /// Changes the requests to the feeder, and interrupts its wait for the log.
     pub(crate) fn ask(&self, request: impl FnOnce(&mut Requests)) {
         request(&mut lock(&self.requests));
         self.stopper.stop();

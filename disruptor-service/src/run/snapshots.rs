@@ -90,6 +90,8 @@ impl From<Failure> for Unsaved {
 }
 
 impl<D: Declaration> SnapshotWriter<D> {
+    /// The snapshots' thread. It handles one snapshot after the other, and shows each outcome in the status,
+    /// until the run ends.
     pub(super) fn run(mut self, parts: &Receiver<Part>) {
         let mut began = Instant::now();
         while let Ok(Part::Begin { cursor, continued, inboxes, is_logged }) = parts.recv() {
@@ -129,12 +131,13 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
     }
 
-    /// Lets the next snapshot choose between a clone and a replay. This one has begun `interval` after the
-    /// last.
+    /// Records what this snapshot has cost, so that the next one can choose between a clone and a replay. It
+    /// has needed the time `took`, and began `interval` after the previous one.
     fn note_cost(&self, measured: Sizing, took: Duration, interval: Duration) {
         let ports = &self.handle.ports;
         if !ports.is_snapshot_replayed.get() {
-            return lock(&ports.clone_cost).note_clone(measured, ports.usage());
+            lock(&ports.clone_cost).note_clone(measured, ports.usage());
+            return;
         }
         lock(&ports.clone_cost).note_replay(measured.bytes, ports.usage());
         if took > interval.max(MAX_LAGGING_REPLAY_TIME) {
@@ -218,7 +221,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
         // Wait for the earlier outputs, because a recovery from this snapshot won't produce them again.
         if let Some(receipt) = received.receipt {
-            self.outputs_hold.advance(receipt.wait_unless_broken().map_err(outputs::unavailable)?);
+            let last_output = receipt.wait_unless_broken().map_err(outputs::unavailable)?;
+            self.outputs_hold.advance(last_output);
             self.outputs_hold.store().map_err(outputs::unavailable)?;
         }
         self.release_last_output(received.produced)?;
@@ -256,7 +260,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         states.map_err(Unsaved::Unreplayed)
     }
 
-    /// A recovery from a snapshot won't run the effects for earlier calls, so their work must be complete.
+    /// Waits until the effects have handled the calls below `next`, and their follow-up calls are committed.
+    /// A recovery from the snapshot won't run the effects for those calls.
     fn wait_for_effects(&self, next: Sequence) -> Result<(), Unsaved> {
         let ports = &self.handle.ports;
         let is_pending = |port: &EffectPort| {
@@ -284,8 +289,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(())
     }
 
-    /// The leader saves the snapshot, and writes its hash to the log. A standby only compares the hash,
-    /// because it receives the leader's snapshot.
+    /// The leader saves the snapshot, writes its hash to the log, and returns its status. A standby only
+    /// compares the hash, and returns `None`, because it receives the leader's snapshot.
     fn save(
         &mut self,
         mut snapshot: Snapshot,

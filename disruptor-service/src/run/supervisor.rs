@@ -66,7 +66,7 @@ fn begin_recovery<D: Declaration>(shared: &Shared<D>) {
     });
 }
 
-/// Returns when the service is told to stop, or when the run fails.
+/// Gives a run its turns until the service is told to stop, or the run fails or must be replaced.
 fn run_to_end<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -96,8 +96,8 @@ fn run_to_end<D: Declaration>(
     }
 }
 
-/// The service isn't marked as failed. The next run starts as soon as the dead process is replaced, and calls
-/// wait until then.
+/// Interrupts the calls in flight after a stage process has died. The service isn't marked as failed: the
+/// next run starts as soon as the process is replaced, and new calls wait until then.
 fn note_lost_process<D: Declaration>(shared: &Shared<D>, failure: Failure) -> Next {
     shared.gate.interrupt(&failure, None);
     if shared.is_stopping() {

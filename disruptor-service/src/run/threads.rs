@@ -7,7 +7,7 @@ use super::shared::RunHandle;
 use crate::ring::parts::Part;
 use crate::ring::ports::Ports;
 
-/// A thread that has panicked has already printed its message, so nothing reports that here.
+/// The threads of a run. One that has panicked has already printed its message, so nothing reports that here.
 pub(super) struct Threads {
     /// Lets the stages finish their slots for this long, and then halts them.
     pub(super) stages: Box<dyn FnOnce(Duration)>,
@@ -23,6 +23,7 @@ impl Threads {
         join(self.snapshots.take());
     }
 
+    /// Stops all threads of a run. The stages get `timeout` to finish their slots.
     pub(super) fn stop(self, handle: &RunHandle, timeout: Duration) {
         let ports = &handle.ports;
         ports.is_stopping.set(true);

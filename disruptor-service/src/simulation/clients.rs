@@ -56,7 +56,8 @@ impl Clients {
         if is_repeated { fault(format!("The stages got {event:?} twice.")) } else { Ok(()) }
     }
 
-    /// Resumes a client's session. Returns the id for which a session must be opened first, if it has none.
+    /// Resumes a client's session, and returns `None`. If the client has no open session, it returns a new id
+    /// instead. The caller must then log the opening of a session for that id, and call this again.
     pub(super) fn connect(
         &mut self,
         number: u64,
@@ -119,7 +120,8 @@ impl Clients {
                 found.push(message.json.to_vec());
                 true
             });
-            if attachment.next_sequence == Sequence::MAX {
+            let has_read_all = attachment.next_sequence == Sequence::MAX;
+            if has_read_all {
                 break;
             }
         }

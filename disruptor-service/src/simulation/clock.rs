@@ -65,6 +65,7 @@ struct Suspect {
     is_stable_in_past: bool,
 }
 
+/// Fails if a result of the log changes as real time passes.
 pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(), Found> {
     if disk.log.is_empty() {
         return Ok(());
@@ -84,6 +85,8 @@ pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(
 }
 
 impl Suspect {
+    /// Returns a suspect if the entry's result differs between the past and the future, but is the same for
+    /// both dates on one of these sides.
     fn find(entry: usize, past: &[Vec<Results>; 2], future: &[Vec<Results>; 2]) -> Option<Self> {
         for measure in MEASURES {
             let past = past.each_ref().map(|run| measure(&run[entry]));
@@ -101,6 +104,7 @@ impl Suspect {
         None
     }
 
+    /// Returns true if these results are those of a log that lies in the past, judging by the stable side.
     fn is_like_past(&self, results: &Results) -> bool {
         ((self.measure)(results) == self.stable) == self.is_stable_in_past
     }
@@ -131,6 +135,7 @@ impl Suspect {
         Ok(())
     }
 
+    /// Computes the result again until the deadline, and fails once it differs from `before`.
     fn wait_for_flip(
         &self,
         before: &Results,

@@ -217,7 +217,8 @@ impl<'a> Network<'a> {
         Ok(())
     }
 
-    /// Adds the service's name to a fault, if there are several.
+    /// Runs `act` on the service with this index. If there are several services, a fault gets this one's
+    /// name.
     fn on<T>(
         &mut self,
         index: usize,
@@ -229,6 +230,8 @@ impl<'a> Network<'a> {
         })
     }
 
+    /// Sends a channel's next batch, which meets this fate. If an answer arrives with a new position, the
+    /// sender logs the delivery.
     fn send(&mut self, channel: usize, fate: Fate, report: &mut Report) -> Result<(), Found> {
         let Channel { sender, target, answer: start, .. } = self.channels[channel];
         let messages = lock(&self.services.0[sender].channels().outboxes)[target].batch(start);
@@ -258,6 +261,7 @@ impl<'a> Network<'a> {
         self.on(receiver, |service| service.receive(&caller, &batch, report))
     }
 
+    /// Returns true if every receiver has all messages that were sent to it.
     fn is_settled(&self) -> bool {
         self.channels.iter().all(|Channel { sender, receiver, caller, target, .. }| {
             let end = lock(&self.services.0[*sender].channels().outboxes)[*target].end();

@@ -64,7 +64,8 @@ impl SecondProcess {
         let runs = runs.unwrap_or_else(|| number < MAX_SIMULATIONS && test_name().is_some());
         match env::var(VARIABLE) {
             Ok(wanted) if wanted == number.to_string() => {
-                std::process::exit(repeat(checks).map_or(1, |()| 0))
+                let exit_code = if repeat(checks).is_some() { 0 } else { 1 };
+                std::process::exit(exit_code)
             }
             _ if !runs => None,
             Ok(_) => Some(Self::Done),
@@ -72,15 +73,17 @@ impl SecondProcess {
         }
     }
 
-    /// Returns false, after a warning, if the second process didn't reach the simulation.
+    /// Lets a second process recover from a snapshot in the middle of the log, and fails if its results
+    /// differ. Returns false, after a warning, if that process didn't reach the simulation.
     pub(super) fn check<D: Declaration>(self, checks: &Checks<D>, disk: &Disk) -> Result<bool, Found> {
         let Self::Of(number) = self else { return Ok(true) };
         let middle = disk.log.len() / 2;
         let mut replica = checks.start(disk, None)?;
         replica.follow(&disk.log, middle as Sequence)?;
-        let printed = Self::run(number, &encode(disk, &replica.machine.snapshot()?.encode()));
+        let snapshot = replica.machine.snapshot()?.encode();
+        let printed = Self::run(number, &encode(disk, &snapshot));
         let printed = printed.map(|text| text.split(PREFIX).skip(1).map(first_line).collect::<Vec<_>>());
-        let Some([_, lines @ ..]) = printed.as_deref().ok() else {
+        let Some([_started, lines @ ..]) = printed.as_deref().ok() else {
             let cause =
                 printed.err().map_or("it ended before the simulation".to_owned(), |it| it.to_string());
             drop(writeln!(io::stderr(), "warning: the simulation's second process checked nothing: {cause}"));
@@ -102,6 +105,7 @@ impl SecondProcess {
         Ok(true)
     }
 
+    /// Runs this program or test again with this standard input, and returns what it has printed.
     fn run(number: usize, input: &[u8]) -> io::Result<String> {
         let mut command = Command::new(env::current_exe()?);
         match test_name() {
@@ -144,6 +148,7 @@ fn repeat<D: Declaration>(checks: &Checks<D>) -> Option<()> {
     Some(())
 }
 
+/// Encodes the standard input of the second process: the snapshot, and then each entry of the log.
 fn encode(disk: &Disk, snapshot: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     put_bytes(&mut bytes, snapshot);

@@ -147,7 +147,8 @@ impl<D: Declaration> Checks<D> {
         service.config.contract.parts.clear();
         let decisions = Decisions::default();
         let survey = survey(&Stored { disk, snapshot }, &service.recipe, &service.config, &decisions, None)?;
-        let plan = judge(D::STAGES, &service.config, survey, true)?;
+        let leads = true;
+        let plan = judge(D::STAGES, &service.config, survey, leads)?;
         let restored_at = plan.snapshot.as_ref().map(|snapshot| snapshot.cursor.next);
         let limits = Limits::new(service.log.max_event_bytes(), service.outputs.max_event_bytes());
         let machine = Machine::new(&service.recipe, &service.config, plan, decisions, limits)?;
@@ -168,7 +169,8 @@ impl<D: Declaration> Checks<D> {
         Ok(())
     }
 
-    /// Returns all the values that are compared between two replicas at the same sequence.
+    /// Returns the name and the text of each value that is compared between two replicas at the same
+    /// sequence.
     pub(super) fn observe(&self, machine: &mut Machine<D>) -> Result<Vec<(String, String)>, Found> {
         let mut observed = Vec::new();
         for saved in machine.snapshot()?.states {
@@ -178,8 +180,8 @@ impl<D: Declaration> Checks<D> {
         }
         let mut view = View { machine, call: None, results: &Results::default() };
         for (name, probe) in &self.probes {
-            observed
-                .push((format!("the query \"{name}\""), catch(|| probe(&mut view)).unwrap_or_else(|it| it)));
+            let result = catch(|| probe(&mut view)).unwrap_or_else(|panic| panic);
+            observed.push((format!("the query \"{name}\""), result));
         }
         Ok(observed)
     }
@@ -207,6 +209,8 @@ impl<D: Declaration> Replica<D> {
         Ok(())
     }
 
+    /// Describes a value in which this replica differs from the reference. The likely cause depends on
+    /// whether the replica has started from a snapshot.
     pub(super) fn differs(&self, what: &str, sequence: Sequence, expected: &str, found: &str) -> Found {
         let fault;
         let replica;

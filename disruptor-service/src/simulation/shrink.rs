@@ -37,6 +37,7 @@ pub(super) fn shrink(run: &Run<'_>, mut found: Counterexample) -> Counterexample
             }
             end = start.min(found.case.steps());
         }
+        // Single steps are tried again for as long as that shortens the case.
         if length > 1 || found.case.steps() == before {
             length /= 2;
         }

@@ -163,6 +163,7 @@ impl<'a, D: Declaration> World<'a, D> {
         self.append(Written::Call(origin, caller, input.to_vec()), self.clock)
     }
 
+    /// Checks the reply that a retry would get for the call that was made this many calls ago.
     fn retry(&self, calls_ago: u64, report: &mut Report) -> Result<(), Found> {
         let mut replies = self.disk.log.iter().rev().filter_map(|logged| logged.results.reply.as_deref());
         let Some(stored) = replies.nth(calls_ago as usize) else { return Ok(()) };
@@ -320,6 +321,8 @@ impl<'a, D: Declaration> World<'a, D> {
         Ok(())
     }
 
+    /// Logs an entry. The reference applies it first, and must keep the invariants. The twin and the leader
+    /// must then have the same results.
     fn append(&mut self, written: Written, time: u64) -> Result<(), Found> {
         let results = self.reference.apply(Stamp::new(self.end(), time), written.entry())?;
         let unstorable = |reason| Found(Fault::Encoding, format!("A reply can't be stored: {reason}"));
@@ -348,10 +351,9 @@ impl<'a, D: Declaration> World<'a, D> {
         let sequence = self.end() - 1;
         for replica in [&mut self.twin, &mut self.leader] {
             let observed = self.checks.observe(&mut replica.machine)?;
-            if let Some(((what, one), (_, other))) =
-                expected.iter().zip(&observed).find(|(one, other)| one != other)
-            {
-                return Err(replica.differs(what, sequence, one, other));
+            let difference = expected.iter().zip(&observed).find(|(one, other)| one != other);
+            if let Some(((what, expected), (_, found))) = difference {
+                return Err(replica.differs(what, sequence, expected, found));
             }
         }
         Ok(())
@@ -369,7 +371,8 @@ fn decode<T>(what: &str, bytes: &[u8], decode: impl FnOnce() -> Result<T, BoxErr
     })
 }
 
-/// A retry gets the decoded form of the stored reply, which must be the same reply.
+/// Fails unless a stored reply stays the same when it is decoded and encoded again. A retry gets the decoded
+/// form.
 fn check_stored_reply<D: Declaration>(stored: &[u8]) -> Result<(), Found> {
     let reply = decode_reply::<D>(stored)?;
     let mut buffer = EncodeBuffer::new();

@@ -92,6 +92,8 @@ impl CloneCost {
         self.is_replay_forbidden = true;
     }
 
+    /// Returns true if a replay should compute the next snapshot's states, because a clone might pause the
+    /// calls for too long.
     pub(crate) fn needs_replay(&self, now: Usage) -> bool {
         if self.has_replay_failed || self.is_replay_forbidden {
             return false;
@@ -101,7 +103,8 @@ impl CloneCost {
         self.was_slow() || had_time_to_grow && has_more_memory
     }
 
-    /// Whether a clone would have been slow at the last snapshot.
+    /// Returns true if a clone would have been slow at the last snapshot. It scales the last measured clone
+    /// to that snapshot's size, and without a useful measurement goes by the size and the initial clone.
     fn was_slow(&self) -> bool {
         let clone = match self.last_clone {
             Some(clone) if self.bytes >= MIN_SLOW_BYTES => clone,

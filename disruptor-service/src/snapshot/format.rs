@@ -127,6 +127,7 @@ impl Snapshot {
                 bytes.extend(worker.to_le_bytes());
             }
         }
+        // The remaining parts are optional. Each is written if it, or any later part, has content.
         let has_callers = self.continued != Identity::default() || !self.sessions.is_empty() || has_channels;
         if !self.clients.is_empty() || has_callers {
             put_bytes(&mut bytes, &self.clients);
@@ -178,6 +179,7 @@ impl Snapshot {
                 sessions: Vec::new(),
                 channels: SavedChannels::default(),
             };
+            // The remaining parts are optional, so the bytes may end here, and at each later check.
             if fields.0.is_empty() {
                 return Some(snapshot);
             }

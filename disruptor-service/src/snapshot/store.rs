@@ -18,13 +18,15 @@ pub(crate) const NOTES: [&str; 2] = ["snapshot-0", "snapshot-1"];
 /// # Errors
 /// Returns a [`Failure`] if the log or its snapshots can't be read.
 pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
-    // If the manifest is damaged, the snapshots have its copy.
-    let copies = |_| candidates(log).map(|all| all.first().map_or(0, |newest| newest.moved_at));
-    let moved_at =
-        Manifest::load(log).map(|it| it.map_or(0, |manifest| manifest.moved_at())).or_else(copies)?;
+    let moved_at = match Manifest::load(log) {
+        Ok(manifest) => manifest.map_or(0, |manifest| manifest.moved_at()),
+        // If the manifest is damaged, the snapshots have its copy.
+        Err(_) => candidates(log)?.first().map_or(0, |newest| newest.moved_at),
+    };
     if log.first_sequence().map_err(Failure::storage)? == 0 && moved_at == 0 {
         return Ok(0);
     }
+    // Start at the older snapshot, unless that is from before the states were moved to other workers.
     let oldest = candidates(log)?
         .into_iter()
         .reduce(|newer, older| if older.age.next < moved_at { newer } else { older });

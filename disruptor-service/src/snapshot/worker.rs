@@ -35,6 +35,7 @@ impl<'a> WorkerState<'a> {
     }
 }
 
+/// Runs the user's code, and returns its error or its panic as text.
 fn describe(call: impl FnOnce() -> Result<(), BoxError>) -> Result<(), String> {
     catch(call)?.map_err(|error| error.to_string())
 }

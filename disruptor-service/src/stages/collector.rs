@@ -60,14 +60,17 @@ struct Inbox {
     offset: usize,
 }
 
-/// Describes an encoded reply. It is all zero if there is none.
-#[derive(Clone, Copy, Default)]
+/// Describes an encoded reply.
+#[derive(Clone, Copy)]
 struct Encoded {
     hash: u64,
     bytes: usize,
 }
 
 impl Encoded {
+    /// For an entry without a reply.
+    const NONE: Self = Self { hash: 0, bytes: 0 };
+
     #[inline(always)]
     fn of(reply: &[u8]) -> Self {
         Self { hash: hashes::add(0, reply), bytes: reply.len() }
@@ -128,9 +131,9 @@ impl<D: Declaration> Collector<D> {
             self.begin_batch();
         }
         if header.is_call() {
-            self.call(header, reply);
+            self.handle_call(header, reply);
         } else {
-            self.other(header).map_err(|failure| stop(&self.ports, failure))?;
+            self.handle_other(header).map_err(|failure| stop(&self.ports, failure))?;
         }
         if end_of_batch {
             self.end_batch(header).map_err(|failure| stop(&self.ports, failure))?;
@@ -167,11 +170,13 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
+    /// Hashes a call's results, and keeps its reply for whoever may need it: a retry, the client's next
+    /// connection, and a caller that is waiting.
     #[inline(always)]
-    fn call(&mut self, header: &Header, reply: Option<&D::Reply>) {
+    fn handle_call(&mut self, header: &Header, reply: Option<&D::Reply>) {
         let encoded = match reply {
             Some(reply) => self.store_reply(header, reply),
-            None => Encoded::default(),
+            None => Encoded::NONE,
         };
         self.finish_entry(header, encoded.hash);
         self.work += 1;
@@ -189,6 +194,8 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
+    /// Stores the reply to a call that came over a connection, so that the client can get it after it
+    /// reconnects.
     #[inline(always)]
     fn store_for_client(&mut self, header: &Header, reply: Option<&D::Reply>, reply_bytes: usize) {
         let call =
@@ -222,7 +229,9 @@ impl<D: Declaration> Collector<D> {
             Err(error) => {
                 let reason = format!("the reply at sequence {} can't be stored: {error}", header.sequence);
                 self.ports.warn(Warning { stage: None, reason, count: 1 });
-                encode_reply(&mut self.buffer, reply, false).map(Encoded::of).unwrap_or_default()
+                // The entry's hash covers the reply even if that wouldn't read back.
+                let is_checked = false;
+                encode_reply(&mut self.buffer, reply, is_checked).map_or(Encoded::NONE, Encoded::of)
             }
         }
     }
@@ -235,7 +244,8 @@ impl<D: Declaration> Collector<D> {
         self.hashes.push(sequence, hash);
     }
 
-    /// Takes outputs in the order of the workers, so that every replay writes them in the same order.
+    /// Passes an entry's outputs to their recipients, and returns `hash` with these outputs added. It takes
+    /// them in the order of the workers, so that every replay writes them in the same order.
     #[inline(never)]
     fn collect_outputs(&mut self, sequence: Sequence, time: u64, mut hash: u64) -> u64 {
         self.next_output = Sequence::MAX;
@@ -255,7 +265,9 @@ impl<D: Declaration> Collector<D> {
                         self.has_touched_sessions = true;
                     }
                     Recipient::Service(target) => {
-                        if self.ports.channels.send(target, time, output.payload, self.setup.max_backlog) {
+                        let max_backlog = self.setup.max_backlog;
+                        let is_full = self.ports.channels.send(target, time, output.payload, max_backlog);
+                        if is_full {
                             self.ports.signals.supervisor.wake();
                         }
                         self.has_sent = true;
@@ -268,14 +280,15 @@ impl<D: Declaration> Collector<D> {
         hash
     }
 
+    /// Handles a marker, or an entry that has no input for the stages.
     #[inline(never)]
-    fn other(&mut self, header: &Header) -> Result<(), Failure> {
+    fn handle_other(&mut self, header: &Header) -> Result<(), Failure> {
         if header.has(Header::CHANGES_SESSIONS) {
             lock(&self.ports.sessions).apply(header.stamp());
             self.has_touched_sessions = true;
         }
         if header.has(Header::ENTRY) {
-            self.finish_entry(header, 0);
+            self.finish_entry(header, Encoded::NONE.hash);
             self.work += i64::from(header.has(Header::TICK));
         }
         if header.has(Header::DELIVERY) {
@@ -284,7 +297,8 @@ impl<D: Declaration> Collector<D> {
             self.ports.signals.supervisor.wake();
         }
         if header.has(Header::FROM_CONNECTION) {
-            self.store_for_client(header, None, 0);
+            // The entry is a skipped call, which has no reply.
+            self.store_for_client(header, None, Encoded::NONE.bytes);
         }
         if header.has(Header::HASHES) {
             self.verify_hashes(header.sequence)?;
@@ -307,7 +321,8 @@ impl<D: Declaration> Collector<D> {
         if sequence >= *accepted_below {
             verified?;
         }
-        // A replica that has handled a skipped call heard of the skip before any hash could stop it.
+        // A mismatch from a skipped call on does count. This replica may have handled that call in an earlier
+        // run, and heard of the skip before any hash could stop it.
         if let Some(skip) = skipped.iter().find(|skip| *skip >= first.max(accepted_below))
             && let Some(mismatch) = mismatches.range(skip..).next()
         {
@@ -399,11 +414,13 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    /// Lets the messages follow the replies that were just passed on.
+    /// Lets the connections send the private messages of the entries below `next`. Call this after the
+    /// replies of those entries were passed on, so that no message overtakes its reply.
     #[inline(never)]
     fn release_messages(&self, next: Sequence) {
         let mut sessions = lock(&self.ports.sessions);
         let woken = sessions.release(next);
+        // The deadline 0 means that a session must close at once, which the supervisor logs.
         let must_close = sessions.next_deadline() == Some(0);
         drop(sessions);
         for waker in woken {
@@ -431,7 +448,9 @@ impl<D: Declaration> Collector<D> {
         let entries = (self.setup.max_entry_bytes / 4).clamp(1, MAX_RECORD_ENTRIES);
         let min_entries = if is_wanted { 1 } else { entries };
         while self.hashes.unrecorded() >= min_entries {
-            if !self.hashes.record(entries, |it| gate.append(Entry::Hashes(it), SystemTime::now()).is_ok()) {
+            let is_written =
+                self.hashes.record(entries, |it| gate.append(Entry::Hashes(it), SystemTime::now()).is_ok());
+            if !is_written {
                 return;
             }
         }
@@ -441,6 +460,7 @@ impl<D: Declaration> Collector<D> {
     }
 }
 
+/// Returns the answer to a retry of the call with this sequence: its stored reply, or why there is none.
 fn stored_reply<D: Declaration>(setup: &Setup<D::Reply>, sequence: Sequence) -> Outcome<D::Reply> {
     let reason = match setup.replies.get(sequence).map(|bytes| catch(|| D::decode_reply(&bytes))) {
         Some(Ok(Ok(reply))) => return Ok(Answer::new(sequence, reply)),

@@ -84,6 +84,8 @@ impl<D: Declaration> Effect<D> {
         handled
     }
 
+    /// Runs the handler for a call, and advances the position. On a standby, it first waits until the
+    /// leader's effect has handled the call, or until this replica leads.
     #[inline(always)]
     fn call<R: Returns>(
         &mut self,
@@ -101,7 +103,8 @@ impl<D: Declaration> Effect<D> {
         }
         // A skipped call doesn't end a batch, because the handler never hears of it.
         if self.skips.contains(&(header.sequence, FailureKind::Effect)) {
-            return self.advance(header.sequence + 1, true);
+            let writes = true;
+            return self.advance(header.sequence + 1, writes);
         }
         self.is_in_batch = self.works_in_batches && !header.ends_batch();
         let service = Arc::as_ptr(&self.ports.signals).addr();
@@ -111,12 +114,14 @@ impl<D: Declaration> Effect<D> {
         ACTING.set(outer);
         match (outcome, self.follow_up.error.take()) {
             (Ok(Ok(())), None) => {}
+            // The handler has returned an error, so the stage's `on_error` policy decides what happens.
             (Ok(Err(error)), _) => {
                 self.is_in_batch = self.works_in_batches;
                 self.follow_up.inputs.clear();
                 *lock(&self.ports.effects[self.port].error) = Some(self.failure(header, &error));
                 return Err(error);
             }
+            // A panic, or a follow-up call that can't be stored, stops the service under any policy.
             (Err(reason), _) | (_, Some(reason)) => {
                 return Err(stop(&self.ports, self.failure(header, &reason)));
             }
@@ -127,6 +132,8 @@ impl<D: Declaration> Effect<D> {
         self.advance(header.sequence + 1, header.ends_batch())
     }
 
+    /// Moves the handler's follow-up calls to the port's outbox, from which the supervisor writes them to the
+    /// log.
     #[inline(never)]
     fn send_follow_ups(&mut self, sequence: Sequence) {
         let inputs = (0..).zip(self.follow_up.inputs.drain(..));
@@ -163,10 +170,13 @@ impl<D: Declaration> Effect<D> {
         }
     }
 
+    /// Handles a slot without a call. In a live run or a side run, the position moves past the slot, so that
+    /// an idle effect doesn't look stuck.
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> HandlerResult {
         if header.sequence >= self.next && (self.ports.is_live.get() || self.ports.side_run.is_aside()) {
-            self.advance(header.sequence + 1, false)?;
+            let writes = false;
+            self.advance(header.sequence + 1, writes)?;
         }
         if header.has(Header::SNAPSHOT) {
             self.ports.contribute(Part::Effect { effect: self.port, is_in_batch: self.is_in_batch });
@@ -174,7 +184,8 @@ impl<D: Declaration> Effect<D> {
         Ok(())
     }
 
-    /// Advances the position. If `writes` is true, the new position survives a crash of this process.
+    /// Advances the position, unless the handler is in the middle of a batch. If `writes` is true, the new
+    /// position survives a crash of this process.
     #[inline]
     fn advance(&mut self, next: Sequence, writes: bool) -> HandlerResult {
         if self.is_in_batch {

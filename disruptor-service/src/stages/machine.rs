@@ -20,7 +20,8 @@ use crate::handler::state::State;
 use crate::ring::effect_port::EffectPort;
 use crate::ring::parts::{FrozenState, Part};
 use crate::ring::plan::{Basis, Plan};
-use crate::ring::ports::Ports;
+use crate::ring::ports::{Port, Ports};
+use crate::ring::queries::Query;
 use crate::ring::sequencer::Sequencer;
 use crate::sessions::Sessions;
 use crate::snapshot::{Saved, Snapshot};
@@ -36,6 +37,7 @@ use crate::stored::outputs::{Output, Produced, Recipient};
 use crate::stored::replies::Replies;
 use crate::stored::timers::Due;
 
+/// A function that takes the state of any stage, and downcasts it to the type that it looks for.
 pub(crate) type ReadState = Arc<dyn Fn(&dyn Any) + Send + Sync>;
 
 /// What an entry has produced.
@@ -48,6 +50,7 @@ pub(crate) struct Results {
 }
 
 impl Results {
+    /// Returns each output or message, together with its encoded bytes.
     pub(crate) fn outputs(&self) -> impl Iterator<Item = (Output<'_>, &[u8])> {
         let mut rest = &self.outputs[..];
         std::iter::from_fn(move || {
@@ -63,15 +66,13 @@ impl Results {
 
     /// Shows the outputs and the messages.
     pub(crate) fn show_outputs(&self) -> String {
-        let to = |output: &Output<'_>| match output.recipient {
+        let recipient = |output: &Output<'_>| match output.recipient {
             Recipient::Session(session) => format!(" to session {session}"),
             Recipient::Service(target) => format!(" to `{target}`"),
             Recipient::Stream(_) | Recipient::Schedule => String::new(),
         };
-        format!(
-            "[{}]",
-            self.outputs().map(|(it, _)| show(it.payload) + &to(&it)).collect::<Vec<_>>().join(", ")
-        )
+        let shown: Vec<_> = self.outputs().map(|(it, _)| show(it.payload) + &recipient(&it)).collect();
+        format!("[{}]", shown.join(", "))
     }
 
     /// Shows the reply, the outputs and the messages in one line.
@@ -119,8 +120,8 @@ impl<D: Declaration> Machine<D> {
     }
 
     /// Returns a machine that repeats a live run from the entry after `snapshot`. It has no effects, and
-    /// makes none of the checks that the run has made below the sequence `end`. [`freeze`](Self::freeze) ends
-    /// it.
+    /// makes none of the checks that the run has made below the sequence `end`. [`freeze`](Self::freeze)
+    /// moves the states out of this machine instead of cloning them, so call it last.
     pub(crate) fn repeating(
         recipe: &Recipe<D>,
         config: &Config,
@@ -146,9 +147,14 @@ impl<D: Declaration> Machine<D> {
         let decisions = Decisions::default();
         let basis = Basis { first: 0, manifest, resharded: Vec::new(), decisions, limits: Limits::NONE };
         let others = (0..D::STAGES.len()).filter(|stage| !stages.contains(stage)).collect();
-        catch(|| Self::wire(recipe, &Config::default(), None, basis, others)).ok()?.ok()
+        match catch(|| Self::wire(recipe, &Config::default(), None, basis, others)) {
+            Ok(Ok(machine)) => Some(machine),
+            Ok(Err(_)) | Err(_) => None,
+        }
     }
 
+    /// Creates the stages, apart from those whose indices are in `left_out`, and loads the snapshot into
+    /// them.
     fn wire(
         recipe: &Recipe<D>,
         config: &Config,
@@ -184,6 +190,7 @@ impl<D: Declaration> Machine<D> {
             self.sequencer.fill(&mut self.slot, Stamp::new(0, 0), call).is_ok() && self.run_slot().is_ok();
         let mut reached = Vec::new();
         for port in &self.ports.workers {
+            // No stateful stage of a router has started, so a worker only notes that it has got the call.
             let has_call = port.has_ignored_call.set(false);
             if has_call && is_routed {
                 reached.push((D::STAGES[port.stage].name, port.worker as u32));
@@ -215,7 +222,7 @@ impl<D: Declaration> Machine<D> {
         &self.ports.channels
     }
 
-    /// Returns whom the last entry concerns.
+    /// Returns the caller, the session and the session's event of the last entry, as far as it has them.
     pub(crate) fn identity(&self) -> Identity {
         let header = &self.slot.header;
         if !header.has(Header::IDENTIFIED) {
@@ -240,7 +247,7 @@ impl<D: Declaration> Machine<D> {
     pub(crate) fn take_follow_ups(&self) -> Vec<(Origin, Vec<u8>)> {
         let mut calls = Vec::new();
         for (port, effect) in self.ports.effects.iter().zip(self.manifest.effects()) {
-            let taken = port.update_outbox(0, |outbox| std::mem::take(&mut outbox.calls));
+            let taken = port.change_outbox(|outbox| std::mem::take(&mut outbox.calls));
             calls.extend(
                 taken.into_iter().map(|it| (Origin::Effect(origin_of(&effect.id), it.cause), it.input)),
             );
@@ -253,7 +260,8 @@ impl<D: Declaration> Machine<D> {
         if let Some(reply) = D::written_reply(&mut self.slot.event)
             && self.slot.header.is_call()
         {
-            encode_reply(&mut self.buffer, reply, true)?;
+            let is_checked = true;
+            encode_reply(&mut self.buffer, reply, is_checked)?;
         }
         Ok(())
     }
@@ -267,7 +275,8 @@ impl<D: Declaration> Machine<D> {
         if let Some(reply) = D::written_reply(&mut self.slot.event)
             && self.slot.header.is_call()
         {
-            results.reply = encode_reply(&mut self.buffer, reply, false).ok().map(<[u8]>::to_vec);
+            let is_checked = false;
+            results.reply = encode_reply(&mut self.buffer, reply, is_checked).ok().map(<[u8]>::to_vec);
         }
         self.collect_outputs(&mut results);
         Ok(results)
@@ -293,7 +302,8 @@ impl<D: Declaration> Machine<D> {
                 Recipient::Stream(_) => {}
                 Recipient::Session(session) => sessions.push(session, header.stamp(), payload),
                 Recipient::Service(target) => {
-                    _ = self.ports.channels.send(target, header.time, payload, usize::MAX)
+                    let max_backlog = usize::MAX;
+                    self.ports.channels.send(target, header.time, payload, max_backlog);
                 }
                 Recipient::Schedule => {
                     self.schedule_changes.push(payload.to_vec());
@@ -305,10 +315,13 @@ impl<D: Declaration> Machine<D> {
         sessions.release(header.sequence + 1);
     }
 
+    /// Runs the slot through all stages. An error is the failure that a wrapper has recorded, if there is
+    /// one, because that names the stage and the sequence.
     fn run_slot(&mut self) -> Result<(), Failure> {
         (self.inline.handle)(&mut self.slot).map_err(|error| {
-            let effect = || self.ports.effects.iter().find_map(|effect| lock(&effect.error).take());
-            self.ports.failure().or_else(effect).unwrap_or_else(|| Failure::new(FailureKind::Input, error))
+            let effect_error = || self.ports.effects.iter().find_map(|effect| lock(&effect.error).take());
+            let recorded = self.ports.failure().or_else(effect_error);
+            recorded.unwrap_or_else(|| Failure::new(FailureKind::Input, error))
         })
     }
 
@@ -351,21 +364,20 @@ impl<D: Declaration> Machine<D> {
         let (sender, states) = channel();
         for port in self.ports.workers.iter().filter(|port| port.stage == stage) {
             let sender = sender.clone();
-            port.desk.push(Box::new(move |state, _| {
+            let send_clone: Query = Box::new(move |state, _sequence| {
                 let state: &S = state.downcast_ref().expect("the declaration names this type");
                 drop(sender.send(state.clone()));
-            }));
-            port.desk.serve();
+            });
+            run_query(port, send_clone);
         }
         states.try_iter().collect()
     }
 
-    /// Shows `read` the state of each worker of all stages.
+    /// Calls `read` with the current state of each worker of each stateful stage.
     pub(crate) fn read_states(&self, read: &ReadState) {
         for port in &self.ports.workers {
             let read = Arc::clone(read);
-            port.desk.push(Box::new(move |state, _| read(state)));
-            port.desk.serve();
+            run_query(port, Box::new(move |state, _sequence| read(state)));
         }
     }
 
@@ -373,6 +385,13 @@ impl<D: Declaration> Machine<D> {
     pub(crate) fn name_of<'a>(&'a self, id: &'a str) -> &'a str {
         self.manifest.stages.iter().find(|stage| stage.id == id).map_or(id, |stage| &stage.name)
     }
+}
+
+/// Runs a query on a worker's state, on this thread. A machine's workers leave their states to the queries
+/// after each entry, so the query doesn't have to wait.
+fn run_query(port: &Port, query: Query) {
+    port.desk.push(query);
+    port.desk.serve();
 }
 
 /// Shows bytes as text if they are text, and otherwise in hexadecimal with the prefix `0x`.

@@ -30,6 +30,7 @@ impl Places {
         let only = config.only_stages.as_ref();
         let is_selected =
             |stage: usize| only.is_none_or(|only| only.iter().any(|name| name == stages[stage].name));
+        // Finds a stage on the same thread that this process doesn't run, which may be the stage itself.
         let obstacle = |stage: usize| {
             let mut thread = (0..stages.len())
                 .filter(move |other| self.stages[*other].thread == self.stages[stage].thread);

@@ -68,7 +68,7 @@ impl<S: State> Stateful<S> {
         let mut state = self.state.take().unwrap_or_else(|| self.unpark());
         self.context.header = *header;
         let is_due = header.time >= self.context.timers.first().first();
-        if is_due && header.has(Header::ENTRY) || header.has(Header::SCHEDULED) {
+        if (is_due && header.has(Header::ENTRY)) || header.has(Header::SCHEDULED) {
             self.fire_timers(&mut state)?;
         }
         if header.is_call() && header.sequence >= self.first {
@@ -89,7 +89,7 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Passes a call that belongs to another worker.
+    /// Passes a call that belongs to another worker. If this worker has scheduled that call, its timer ends.
     #[inline(always)]
     pub fn pass(&mut self, header: &Header, end_of_batch: bool) -> HandlerResult {
         if header.has(Header::SCHEDULED) {
@@ -103,7 +103,8 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Leaves the state to the queries. It includes the entry with this sequence.
+    /// Ends a batch: leaves the state to the queries until the next one. The state includes the entry with
+    /// this sequence.
     #[inline(never)]
     pub(crate) fn park(&mut self, sequence: Sequence) {
         let state = self.state.take().unwrap_or_else(|| self.unpark());
@@ -116,8 +117,9 @@ impl<S: State> Stateful<S> {
         }
     }
 
-    /// A replay would change the live state if their clones share data. That shows as a change of the initial
-    /// state, which later calls may undo, so the check at a snapshot isn't enough.
+    /// Forbids snapshots by replay if the state shares data with its clones, because a replay would then
+    /// change the live state. Shared data shows as a change of the initial state. Later calls may undo that
+    /// change, so the check at a snapshot isn't enough.
     fn watch_initial_state(&mut self) {
         let Some(batches) = &mut self.watched_batches else { return };
         *batches += 1;
@@ -126,11 +128,13 @@ impl<S: State> Stateful<S> {
         }
         // A snapshot holds the lock while it loads a state, and makes this check itself.
         let Ok(initial) = self.initial.try_lock() else { return };
-        if self.guard.save(|| check_unshared(&*initial, self.pristine)).flatten().is_err() {
+        let checked = self.guard.save(|| check_unshared(&*initial, self.pristine)).flatten();
+        if checked.is_err() {
             lock(&self.ports.clone_cost).forbid_replays();
         }
     }
 
+    /// Begins a batch: takes the state back from the queries.
     #[inline(never)]
     fn unpark(&mut self) -> Box<S> {
         let state = self.ports.workers[self.port].desk.unpark().and_then(|state| state.downcast().ok());
@@ -138,17 +142,21 @@ impl<S: State> Stateful<S> {
         state.expect("a worker gets no slot after its run has ended or it has failed")
     }
 
-    /// Ends the timer of the current entry, if this worker has scheduled the entry, and returns when it
-    /// fired. In a replay, a changed build may have set it for later, but the call must not arrive twice.
+    /// If the current entry is a call that this worker has scheduled, removes that call's timer, and returns
+    /// when the timer fired. In a replay, a changed build may have set the timer for later, but the call must
+    /// not arrive twice.
     fn arrive(&mut self) -> Option<u64> {
         let Context { header, timers, seed, .. } = &mut self.context;
         if !header.has(Header::SCHEDULED) {
             return None;
         }
+        // The log names a timer by its id mixed with the worker's seed, because workers may use the same ids.
         let due = timers.arrive(header.timer ^ *seed)?;
         Some(due.min(header.time))
     }
 
+    /// Moves the worker's time to the current entry, and calls `on_timer` for each plain timer that is due
+    /// before that entry is handled.
     #[inline(never)]
     fn fire_timers(&mut self, state: &mut S) -> HandlerResult {
         let arrived = self.arrive();
@@ -216,6 +224,8 @@ impl<S: State> Stateful<S> {
         self.ports.signals.supervisor.wake();
     }
 
+    /// Stops the run because a handler has used its context wrongly. Only in an older service, a timer
+    /// without a handler is at most a warning.
     #[cold]
     fn report(&self, kind: FailureKind, fault: Fault) -> Result<(), BoxError> {
         let header = &self.context.header;
@@ -254,6 +264,8 @@ impl<S: State> Stateful<S> {
         Err(stop(&self.ports, failure))
     }
 
+    /// Handles a slot that has no call for the handler: the event of a session, a request for the scheduled
+    /// calls, a snapshot, or a call from before the stage's first sequence.
     #[inline(never)]
     fn handle_other(&mut self, state: &mut S) -> HandlerResult {
         let Header { sequence, flags, .. } = self.context.header;
@@ -289,7 +301,8 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Returns a check that further clones of the initial state can't change the live one.
+    /// Returns this worker's part of a snapshot whose states a replay computes. It has no bytes, and only
+    /// checks that the replay's clone of the initial state shares no data with the live state.
     fn check_for_replay(&self) -> Frozen {
         let name = self.name;
         let guard = self.guard.clone();
@@ -302,7 +315,8 @@ impl<S: State> Stateful<S> {
         })
     }
 
-    /// Copies the state, for the thread that writes snapshots.
+    /// Copies the state. Returns the function with which the snapshots' thread encodes that copy, and checks
+    /// that it loads. The bytes are empty if the stage hasn't started yet.
     fn freeze(&self, state: &mut S) -> Frozen {
         let name = self.name;
         let ids = self.context.ids;

@@ -77,7 +77,7 @@ where
     Producer<(MemoryOf<D::Event, N, COUNT>, S::Gates, W, S::First)>: Send + 'static,
 {
     let unpinned = layout.unpinned.iter().copied().map(workers_of::<D>).sum();
-    let Placed { host, host_sender, cores } = place(&wiring.placement, layout, unpinned, D::NAME);
+    let Placed { host, host_sender, cores } = assign_threads(&wiring.placement, layout, unpinned, D::NAME);
     let pipeline = if cores.is_empty() { pipeline } else { pipeline.cores(cores) };
     let launched = Launched::new(pipeline.spawn_hosted(host))?;
     Ok(Launched { host: host_sender, replicate: layout.replicate, ..launched })
@@ -91,7 +91,9 @@ struct Placed {
     cores: Vec<usize>,
 }
 
-fn place(placement: &Placement, layout: Layout, unpinned: usize, name: &str) -> Placed {
+/// Decides which stages the feeder runs itself, and which cores the other threads get. `unpinned` is the
+/// number of threads without a `core` option. The first listed core is the feeder's.
+fn assign_threads(placement: &Placement, layout: Layout, unpinned: usize, name: &str) -> Placed {
     let machine_cores = thread::available_parallelism().map_or(1, usize::from);
     let fused = if placement.has_cores_for(unpinned, machine_cores) { &[] } else { layout.fusable };
     let others = placement.cores.get(1..).unwrap_or_default();

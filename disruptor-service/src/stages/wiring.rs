@@ -120,6 +120,7 @@ impl<D: Declaration> Wiring<D> {
         };
         let guard = self.ports.signals.guard(name);
         let saved = guard.save(|| save_unchecked(&state)).flatten().ok();
+        // Only a run with a collector writes snapshots, so only its workers need to look for shared data.
         let is_watched =
             self.collector.is_some() && saved.as_ref().is_some_and(|it| it.len() <= MAX_WATCHED_BYTES);
         let pristine = saved.map(|saved| fingerprint(&saved));
@@ -186,6 +187,7 @@ impl<D: Declaration> Wiring<D> {
             stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
             ports: Arc::clone(&self.ports),
             port: port.expect("the declaration lists this effect"),
+            // If a side run has the effects, this effect treats every call as handled.
             next: if self.ports.has_side_run.get() { Sequence::MAX } else { *first },
             released: *first,
             works_in_batches: takes_end_of_batch,

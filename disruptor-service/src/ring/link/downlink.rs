@@ -129,10 +129,12 @@ impl Link {
     /// Sends a message. After an error the frame may be incomplete, so the connection is closed.
     pub(crate) fn send(&self, message: &Down, payload: &[u8]) -> io::Result<()> {
         let _writing = lock(&self.writing);
-        message::write(&self.stream, message, payload).inspect_err(|_| {
+        let written = message::write(&self.stream, message, payload);
+        if written.is_err() {
             self.is_broken.set(true);
             drop(self.stream.shutdown(Shutdown::Both));
-        })
+        }
+        written
     }
 
     /// Sends a query. If the link closes first, `complete` is dropped.
@@ -161,7 +163,9 @@ impl Link {
                 drop(self.send(&Down::Status(now.clone()), &[]));
                 sent = now;
             }
-            is_readable(&self.stream, if sent.is_live { None } else { Some(STATUS_INTERVAL) });
+            // This call only waits, for a message or for the next check of the status.
+            let timeout = if sent.is_live { None } else { Some(STATUS_INTERVAL) };
+            is_readable(&self.stream, timeout);
             let mut inbox = lock(&self.inbox);
             // Poll again under the lock, because another thread may have read the bytes in the meantime. A
             // socket that is still readable but returns no bytes has been closed.
@@ -183,6 +187,7 @@ impl Link {
         }
     }
 
+    /// Fails the run because this process is gone, unless the run is ending anyway.
     fn fail(&self, ports: &Ports, reason: &dyn Display) {
         if !ports.is_stopping.get() {
             ports.fail(lost(self, reason));
@@ -201,7 +206,10 @@ impl Link {
         let start = bytes.len();
         let available = rustix::io::ioctl_fionread(&self.stream)? as usize;
         bytes.resize(start + available, 0);
-        (&self.stream).read_exact(&mut bytes[start..]).inspect_err(|_| bytes.truncate(start))?;
+        if let Err(error) = (&self.stream).read_exact(&mut bytes[start..]) {
+            bytes.truncate(start);
+            return Err(error);
+        }
         let mut rest = &bytes[..];
         let mut handled = Ok(available);
         while let Some((message, payload)) = message::take(&mut rest) {
@@ -215,6 +223,7 @@ impl Link {
         handled
     }
 
+    /// Applies a stage process's message to the ports. `states` collects the chunks of each worker's state.
     fn handle(&self, message: Up, payload: &[u8], states: &mut HashMap<usize, Vec<u8>>, ports: &Ports) {
         match message {
             Up::Ready => {

@@ -168,6 +168,7 @@ struct FailureFields {
 /// Appends a frame.
 pub(crate) fn put(into: &mut Vec<u8>, message: &impl Serialize, payload: &[u8]) {
     let start = into.len();
+    // The length of the JSON is filled in below, once it is known.
     into.extend([0; 8]);
     into.extend((payload.len() as u64).to_le_bytes());
     serde_json::to_writer(&mut *into, message).expect("a message has no map and no float");

@@ -63,6 +63,7 @@ impl Peers for Uplink {
 }
 
 impl Writer {
+    /// Buffers a frame for everything that the stages have added to the ports or changed since the last call.
     fn put_changes(&mut self, ports: &Ports) {
         for (worker, (port, sent)) in ports.workers.iter().zip(&mut self.timers).enumerate() {
             let mut outputs = lock(&port.outputs);
@@ -83,7 +84,7 @@ impl Writer {
         }
         for (effect, (port, sent)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
             // The position never passes the cause of a follow-up that is still in the outbox.
-            let follow_ups = Vec::from(port.update_outbox(0, |outbox| std::mem::take(&mut outbox.calls)));
+            let follow_ups = Vec::from(port.change_outbox(|outbox| std::mem::take(&mut outbox.calls)));
             let next = port.next();
             if next > *sent || !follow_ups.is_empty() {
                 *sent = next;

@@ -70,8 +70,11 @@ struct Courier<'a, D: Declaration> {
 }
 
 impl<D: Declaration> Courier<'_, D> {
+    /// Delivers batches until the run ends or the channel is no longer in use. It retries after an error, and
+    /// reports the channel as halted while the receiver's position doesn't fit the outbox.
     fn run(&self) {
         let mut backoff = RETRY_BACKOFF;
+        // The receiver's position, while it is known and fits the outbox.
         let mut receiver = None;
         // The position at which the channel has halted.
         let mut halted_at = None;
@@ -111,6 +114,7 @@ impl<D: Declaration> Courier<'_, D> {
         }
     }
 
+    /// Describes why the channel has halted, and what a resume would do.
     fn explain(&self, mismatch: Mismatch, receiver: Position) -> String {
         match self.outbox(|outbox| outbox.resume_at(receiver).next - outbox.start().next) {
             0 => mismatch.to_string(),
@@ -118,7 +122,8 @@ impl<D: Declaration> Courier<'_, D> {
         }
     }
 
-    /// Sends the next batch, or only asks for the receiver's position if that isn't known.
+    /// Sends the messages that follow the receiver's position, and returns its new position. If the position
+    /// isn't known, it asks for that first.
     fn deliver(&self, receiver: Option<Position>) -> Answer {
         let start = match receiver {
             Some(position) => position,
@@ -131,7 +136,7 @@ impl<D: Declaration> Courier<'_, D> {
         self.ask(Action::Deliver(Batch::new(start, &messages)))
     }
 
-    /// Returns the receiver's position, at a moment at which both ends have led.
+    /// Returns the receiver's position, after both ends have proved by a commit that they still lead.
     fn confirm(&self) -> Answer {
         let position = self.ask(Action::Confirm)?;
         let confirmed = Writer::new(self.shared).and_then(|writer| writer.confirm_lead());
@@ -174,13 +179,15 @@ impl<D: Declaration> Courier<'_, D> {
         self.wake_if_full();
     }
 
-    /// Clients depend on what the supervisor then does.
+    /// Wakes the supervisor if the channel is full, because that logs the deliveries which make room, and
+    /// decides whether clients wait or fail.
     fn wake_if_full(&self) {
         if self.outbox(|outbox| is_full(outbox, self.shared.config.max_backlog)) {
             self.ports.signals.supervisor.wake();
         }
     }
 
+    /// Waits for at most `limit`, until `has_work` is true or the run ends.
     fn sleep(&self, limit: Duration, has_work: impl Fn() -> bool) {
         let deadline = Instant::now() + limit;
         loop {

@@ -36,11 +36,13 @@ pub(crate) fn receive<D: Declaration>(shared: &Shared<D>, request: &[u8]) -> Vec
     encode(&answer)
 }
 
+/// Logs the entries for a request, waits until the stages have handled them, and returns the sender's inbox.
 fn answer<D: Declaration>(shared: &Shared<D>, Request { sender, action }: &Request<'_>) -> Answer {
     let unavailable = |error: CallError| format!("the receiver takes no messages: {error}");
     let writer = Writer::new(shared).map_err(unavailable)?;
     let channels = &writer.ports.channels;
-    // Otherwise each attempt of a courier would log its batch again while the stages are stuck.
+    // First wait for this sender's earlier entries. Otherwise each attempt of its courier would log the batch
+    // again while the stages are stuck.
     let earlier = lock(&channels.received).get(*sender).cloned();
     if let Some(earlier) = earlier
         && !earlier.is_lost()
@@ -101,6 +103,7 @@ impl<'a, D: Declaration> Writer<'a, D> {
         })
     }
 
+    /// Waits until the receipt's entry has passed the collector.
     fn wait_for(&self, receipt: &Receipt) -> Result<(), CallError> {
         self.poll(|| {
             if receipt.is_lost() {
@@ -110,7 +113,8 @@ impl<'a, D: Declaration> Writer<'a, D> {
         })
     }
 
-    /// `attempt` runs under no lock of the service.
+    /// Repeats `attempt` until it returns a result, the request times out, or the run ends. `attempt` runs
+    /// under no lock of the service.
     fn poll<T>(&self, mut attempt: impl FnMut() -> Option<Result<T, CallError>>) -> Result<T, CallError> {
         while !self.ports.is_stopping.get() {
             if let Some(result) = self.shared.wait(Some(Instant::now() + POLL_INTERVAL), &mut attempt) {

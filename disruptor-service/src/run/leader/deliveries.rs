@@ -20,6 +20,8 @@ pub(crate) struct DeliveryWriter {
 }
 
 impl DeliveryWriter {
+    /// Makes the gate refuse clients while a channel is full, and logs the confirmed deliveries. It does that
+    /// at intervals, or at once if a channel is full, but never while the last entries are in flight.
     pub(crate) fn write<R>(&mut self, gate: &Gate<R>, ports: &Ports, max_backlog: usize) {
         let refusal = ports.channels.refusal(max_backlog);
         let is_due = refusal.is_some() || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);
@@ -30,7 +32,8 @@ impl DeliveryWriter {
         }
     }
 
-    /// Returns the end of the entries, if there were any. If the log has no room, the next round tries again.
+    /// Logs the confirmed deliveries, and returns the sequence after those entries. Returns `None` if there
+    /// are none, or if the log refuses them. The next round then tries again.
     pub(crate) fn write_now<R>(&mut self, gate: &Gate<R>, ports: &Ports) -> Option<Sequence> {
         let confirmations = ports.channels.confirmations();
         if confirmations.is_empty() {

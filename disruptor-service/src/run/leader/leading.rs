@@ -34,7 +34,8 @@ impl<'a, D: Declaration> Leading<'a, D> {
     }
 }
 
-/// Returns when to try a rejected write again. A full disk recovers by itself, but a smaller limit doesn't.
+/// Returns how long to wait before a rejected write is tried again. It fails if the entry is too large,
+/// because waiting helps with a full disk, but not with a limit that was lowered.
 pub(super) fn retry_after(error: CallError, max_sleep: Duration) -> Result<Duration, Failure> {
     match error {
         CallError::Busy => Ok(RETRY_INTERVAL),

@@ -70,9 +70,11 @@ impl OwnCalls {
     ) -> Result<Duration, Failure> {
         leading.handle.ports.wake_at_sequence.set(Sequence::MAX);
         let sleep = self.fire_timers(leading, max_sleep)?;
-        Ok(self.write_follow_ups(leading)?.map_or(sleep, |retry| retry.min(sleep)))
+        let retry = self.write_follow_ups(leading)?;
+        Ok(retry.map_or(sleep, |retry| retry.min(sleep)))
     }
 
+    /// Writes a tick or the scheduled calls, if the first timer is due. Returns how long to sleep.
     fn fire_timers<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -104,6 +106,7 @@ impl OwnCalls {
                 }
             }
         }
+        // Look at the timers again as soon as the entries in flight, if there are any, have been processed.
         let written_end = gate.changes_end();
         if is_settled && written_end <= end {
             return Ok(max_sleep);
@@ -137,7 +140,8 @@ impl OwnCalls {
         Some(calls)
     }
 
-    /// Writes one batch for each effect at a time, so that a lost batch leaves no gap.
+    /// Writes the effects' follow-up calls. Each effect has only one batch in flight, so that a lost batch
+    /// leaves no gap. Returns how long to sleep, or `None` if the follow-ups set no limit.
     pub(crate) fn write_follow_ups<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -171,14 +175,14 @@ impl OwnCalls {
     }
 }
 
-/// Drops the follow-ups that the log has from an effect's outbox, among them the first `committed` ones.
-/// Returns the next batch.
+/// Returns the next batch of an effect's follow-up calls. It first removes those that the log has from the
+/// outbox: the first `committed` ones, and those that a repeated effect has made again.
 fn next_follow_ups<D: Declaration>(
     leading: &Leading<'_, D>,
     port: &EffectPort,
     committed: usize,
 ) -> Result<Vec<OwnCall>, Failure> {
-    let calls: Vec<_> = port.update_outbox(0, |outbox| {
+    let calls: Vec<_> = port.change_outbox(|outbox| {
         let repeated = outbox.calls.partition_point(|call| Some(call.cause) <= outbox.logged);
         outbox.calls.drain(..repeated.max(committed));
         outbox.calls.iter().take(MAX_FOLLOW_UPS.min(leading.log.ring_size())).cloned().collect()

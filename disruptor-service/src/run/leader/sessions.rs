@@ -52,8 +52,11 @@ impl SessionWriter {
 
     /// Extends the grace periods by the time since the last round, if no client could connect in it.
     fn make_up_for_pause(&mut self, ports: &Ports, now: u64) {
-        let pause = self.ran_at.replace(now).map_or(0, |last| now.wrapping_sub(last).cast_signed());
-        if !(0..MAX_PAUSE_NANOS).contains(&pause) || ports.signals.is_unreachable.get() {
+        let last_round = self.ran_at.replace(now);
+        // The pause is negative if the clock was set back.
+        let pause = last_round.map_or(0, |last| now.wrapping_sub(last).cast_signed());
+        let has_time_jumped = !(0..MAX_PAUSE_NANOS).contains(&pause);
+        if has_time_jumped || ports.signals.is_unreachable.get() {
             lock(&ports.sessions).postpone(pause);
         }
     }

@@ -63,7 +63,8 @@ impl<D: Declaration> Run<D> {
         Ok(POLL_INTERVAL)
     }
 
-    /// Ends a standby's run once it can start from the first snapshot of a new build's leader.
+    /// Ends a standby's run with [`RunError::Replan`] once the leader of a new build has stored a snapshot,
+    /// so that the next run starts from the leader's states.
     fn adopt_snapshot(&mut self) -> Result<(), RunError> {
         let config = &self.shared.config;
         let after = lock(&self.handle.watch).adopts_snapshot_after(config.version);
@@ -87,6 +88,7 @@ impl<D: Declaration> Run<D> {
         Err(RunError::Replan)
     }
 
+    /// Makes the run live, in the order that this module's documentation lists.
     fn go_live(&mut self) -> Result<(), RunError> {
         let end = self.log.next_sequence();
         self.check_history(end)?;
@@ -170,7 +172,8 @@ impl<D: Declaration> Run<D> {
         if version > 1 && self.log.next_sequence() == 0 {
             drop(gate.append(Entry::Version(version), SystemTime::now()));
         }
-        // A halted channel tells a restored sender's new messages by their times, so these can't be the due
+        // A halted channel recognizes a restored sender's new messages by their times. So a tick moves the
+        // log's time to the present, or the messages of overdue scheduled calls would get their old due
         // times.
         if !D::TARGETS.is_empty() && self.handle.ports.due().call <= nanos(SystemTime::now()) {
             drop(gate.append(Entry::Tick, SystemTime::now()));

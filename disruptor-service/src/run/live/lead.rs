@@ -35,6 +35,8 @@ impl<D: Declaration> Run<D> {
         self.sessions.write(&leading, sleep)
     }
 
+    /// Logs a request for a snapshot if one is due or was asked for, unless another is in progress. If none
+    /// is due, it makes the collector wake the supervisor after enough calls.
     fn request_snapshot(&mut self) {
         let shared = &self.shared;
         let ports = &self.handle.ports;
@@ -68,9 +70,10 @@ impl<D: Declaration> Run<D> {
         // too.
         let snapshot = lock(&self.shared.current).status.snapshot;
         let is_old = snapshot.is_none_or(|it| it.time.elapsed().is_ok_and(|elapsed| elapsed >= interval));
-        since_request >= interval || is_old && !self.has_requested_snapshot
+        since_request >= interval || (is_old && !self.has_requested_snapshot)
     }
 
+    /// Asks the collector to log the hashes of any new calls, and syncs the positions of the effects.
     fn make_checkpoint(&mut self) -> Result<(), Failure> {
         let ports = &self.handle.ports;
         let work = ports.work.get();
@@ -84,6 +87,7 @@ impl<D: Declaration> Run<D> {
 
     fn store_positions(&mut self) -> Result<(), Failure> {
         let positions = || self.handle.ports.effects.iter().filter_map(|effect| effect.position.as_ref());
+        // Positions only grow, so their sum changes whenever one of them does.
         let sum = positions().map(|position| position.get()).sum();
         if sum != self.stored_positions {
             for position in positions() {

@@ -112,10 +112,10 @@ impl<D: Declaration> Run<D> {
         threads: Threads,
         preconditions: Preconditions,
     ) -> Self {
-        let outputs = lock(&shared.current).streams.as_ref().and_then(|it| it.outputs.retention_age());
+        let outputs_age = lock(&shared.current).streams.as_ref().and_then(|it| it.outputs.retention_age());
         Self {
             has_requested_snapshot: false,
-            retention_age: log.retention_age().into_iter().chain(outputs).min(),
+            retention_age: log.retention_age().into_iter().chain(outputs_age).min(),
             target: Target { leads: false, end: log.committed() },
             preconditions,
             shared,
@@ -153,7 +153,8 @@ impl<D: Declaration> Run<D> {
         self.handle.ports.fail(error);
     }
 
-    /// Returns true if the run must end with an error.
+    /// Returns true if the run must end with an error. It first records the failures that no stage has
+    /// recorded in this run's ports: those of the side run, of the outputs' disk, and of the ring.
     pub(super) fn has_failed(&self) -> bool {
         let ports = &self.handle.ports;
         if let Some(side_run) = &self.side_run

@@ -82,11 +82,11 @@ impl<D: Declaration> Run<D> {
         let delivered = self.deliveries.write_now(&gate, &ports);
         self.wait(deadline, FollowUps::Write, &|| delivered.is_none_or(|end| gate.processed() >= end));
         ports.wants_hashes.set(ports.work.get() > self.checkpoint.work || ports.wants_hashes.get());
-        // A replay gives up at its next entry, but can't be interrupted while it loads. The last snapshot
-        // shouldn't pay for that.
-        let before_replay_ended = Instant::now();
+        // A snapshot's replay gives up at its next entry, but can't be interrupted while it loads. That wait
+        // doesn't count towards the deadline, so that the last snapshot still has its time.
+        let wait_began = Instant::now();
         self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
-        let deadline = deadline.and_then(|deadline| deadline.checked_add(before_replay_ended.elapsed()));
+        let deadline = deadline.and_then(|deadline| deadline.checked_add(wait_began.elapsed()));
         self.wait(deadline, FollowUps::Write, &|| !ports.is_snapshotting.get());
         if ports.work.get() > 0 {
             self.write_snapshot(deadline);

@@ -58,7 +58,8 @@ impl<D: Declaration> Run<D> {
         Self { side_run: Some(Box::new(side_run)), ..self }
     }
 
-    /// Returns true if the effects are less than one turn of the supervisor behind.
+    /// Returns true if this live run has a side run, whose effects have passed all that was processed when
+    /// this was last called. They are then less than one turn of the supervisor behind.
     pub(crate) fn has_side_run_caught_up(&mut self) -> bool {
         let ports = &self.handle.ports;
         if self.side_run.is_none() || !ports.is_live.get() {
@@ -68,6 +69,8 @@ impl<D: Declaration> Run<D> {
         target.is_some_and(|target| ports.effects.iter().all(|effect| effect.next() >= target))
     }
 
+    /// Stops this run gracefully, and ends its side run. It returns [`RunError::Replan`] unless the run has
+    /// failed, so that the supervisor starts a run that has its own effects.
     pub(crate) fn end_for_ordinary_run(mut self) -> Result<(), RunError> {
         let shared = Arc::clone(&self.shared);
         // New queries then wait for the next run, while this one answers those that it has.
