@@ -197,7 +197,7 @@ impl Shared {
         loop {
             let sleep = self.act(|inner, now| {
                 inner.node.run_timers(now);
-                (!inner.stopped).then(|| inner.node.next_deadline().saturating_sub(now))
+                if inner.stopped { None } else { Some(inner.node.next_deadline().saturating_sub(now)) }
             });
             let Some(sleep) = sleep else { return };
             let sleep = sleep.clamp(Duration::from_millis(1), MAX_SLEEP);
@@ -213,6 +213,7 @@ impl Shared {
         }
     }
 
+    /// Decrypts and handles a received datagram, and counts it as accepted or refused.
     fn take(&self, datagram: &[u8], source: SocketAddr) {
         self.act(|inner, now| {
             let packet = inner.seal.open(datagram);
@@ -234,8 +235,8 @@ pub(super) fn resolve(seed: &str) -> Result<Vec<SocketAddr>, Error> {
     if addresses.is_empty() { Err(wrong("it has no address".into())) } else { Ok(addresses) }
 }
 
-/// Keeps resolving the seeds while the node is searching for peers. This holds no reference to the node
-/// during a lookup, so slow DNS doesn't delay shutdown.
+/// Resolves the seeds once, and again after each `interval` while the node is searching for peers. This holds
+/// no reference to the node during a lookup, so slow DNS doesn't delay shutdown.
 pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: Duration) {
     let mut addresses = Vec::new();
     loop {
@@ -251,7 +252,8 @@ pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: 
             }
         }
         if addresses.is_empty() {
-            addresses = before; // while the name server is away
+            // The name server may be down, so keep the addresses that were found before.
+            addresses = before;
         }
         inner.node.set_seeds(addresses.clone(), problem);
         let begin = Instant::now();

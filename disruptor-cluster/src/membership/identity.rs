@@ -28,9 +28,15 @@ impl Identity {
         Self { session, generation, left, key: hasher.finish(), address, name: name.into() }
     }
 
-    /// Returns this node's next identity, with a generation above `generation`.
-    pub(super) fn after(&self, generation: u64, left: bool) -> Self {
-        Self { generation: self.generation.max(generation) + 1, left, ..self.clone() }
+    /// Returns the next identity of the same process. Its generation is above both its present one and
+    /// `generation`, so it replaces these identities on all nodes.
+    pub(super) fn after(&self, generation: u64) -> Self {
+        Self { generation: self.generation.max(generation) + 1, left: false, ..self.clone() }
+    }
+
+    /// Returns the next identity of the same process, which says that the node has left.
+    pub(super) fn leaving(&self) -> Self {
+        Self { left: true, ..self.after(self.generation) }
     }
 }
 

@@ -48,6 +48,7 @@ impl Default for Formats {
 }
 
 impl Formats {
+    /// Whether each of the two nodes can read what the other one writes.
     pub(super) fn fit(&self, other: &Self) -> bool {
         self.reads.contains(&other.writes) && other.reads.contains(&self.writes)
     }
@@ -108,7 +109,8 @@ impl Head {
             return Err(Refused::OtherFormat);
         }
         let kind = Kind::from_number(packet.try_get_u8()?)?;
-        if (format == GREETING) != matches!(kind, Kind::Hello | Kind::Welcome) {
+        let is_greeting = matches!(kind, Kind::Hello | Kind::Welcome);
+        if is_greeting != (format == GREETING) {
             return Err(Refused::Malformed);
         }
         let to = packet.try_get_u64()?;
@@ -141,8 +143,9 @@ const IPV6: u8 = 2;
 
 pub(super) fn put_identity(packet: &mut Vec<u8>, node: &Identity) {
     let mut record = Vec::with_capacity(140);
-    let flags = if node.left { LEFT } else { 0 } | if node.address.is_ipv6() { IPV6 } else { 0 };
-    record.push(flags);
+    let left_flag = if node.left { LEFT } else { 0 };
+    let ipv6_flag = if node.address.is_ipv6() { IPV6 } else { 0 };
+    record.push(left_flag | ipv6_flag);
     record.extend(node.session.to_be_bytes());
     record.extend(node.generation.to_be_bytes());
     match node.address.ip() {
@@ -167,6 +170,11 @@ pub(super) fn take_identity(packet: &mut &[u8]) -> Result<Identity, Refused> {
     let address = SocketAddr::new(ip, record.try_get_u16()?);
     Ok(Identity::new(take_text(&mut record)?, address, session, generation, flags & LEFT != 0))
 }
+
+/// The values of the byte that precedes a greeting's namesake.
+const NO_NAMESAKE: u8 = 0;
+const DOWN_NAMESAKE: u8 = 1;
+const ACTIVE_NAMESAKE: u8 = 2;
 
 /// The payload of a hello or a welcome. Its layout never changes, but new fields may be appended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -195,9 +203,9 @@ impl Greeting {
         content.extend(u16::try_from(self.packet_size).expect("it has a limit").to_be_bytes());
         put_identity(&mut content, &self.node);
         match &self.namesake {
-            None => content.push(0),
+            None => content.push(NO_NAMESAKE),
             Some(Namesake { node, is_active }) => {
-                content.push(if *is_active { 2 } else { 1 });
+                content.push(if *is_active { ACTIVE_NAMESAKE } else { DOWN_NAMESAKE });
                 put_identity(&mut content, node);
             }
         }
@@ -213,8 +221,8 @@ impl Greeting {
         let packet_size = content.try_get_u16()?.into();
         let node = take_identity(content)?;
         let namesake = match content.try_get_u8()? {
-            0 => None,
-            known => Some(Namesake { node: take_identity(content)?, is_active: known == 2 }),
+            NO_NAMESAKE => None,
+            known => Some(Namesake { node: take_identity(content)?, is_active: known == ACTIVE_NAMESAKE }),
         };
         Ok(Self { token, formats: Formats { writes, reads: oldest..=newest }, packet_size, node, namesake })
     }

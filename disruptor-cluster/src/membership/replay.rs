@@ -17,8 +17,8 @@ struct Window {
 pub(super) struct Windows(HashMap<u64, Window>);
 
 impl Windows {
-    /// Returns whether this packet is new. A packet counts as old if more than 127 later packets have
-    /// overtaken it.
+    /// Records a packet's counter, and returns whether the packet is new. A packet counts as old if more than
+    /// 127 later packets have overtaken it.
     pub(super) fn is_new(&mut self, session: u64, counter: u64) -> bool {
         let window = self.0.entry(session).or_insert(Window { newest: counter, seen: 0 });
         if counter > window.newest {
@@ -26,10 +26,11 @@ impl Windows {
             window.seen = window.seen.checked_shl(ahead).unwrap_or(0);
             window.newest = counter;
         }
-        let Some(bit) = (window.newest - counter).try_into().ok().and_then(|back| 1u128.checked_shl(back))
-        else {
+        let behind = window.newest - counter;
+        if behind >= u64::from(u128::BITS) {
             return false;
-        };
+        }
+        let bit = 1_u128 << behind;
         let new = window.seen & bit == 0;
         window.seen |= bit;
         new

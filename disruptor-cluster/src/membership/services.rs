@@ -22,6 +22,10 @@ const PART_HEAD_BYTES: usize = 32;
 const ABOUT: u8 = 1;
 const PIPELINE: u8 = 2;
 
+/// The values of the byte with a node's role in a pipeline.
+const LEADER: u8 = 1;
+const STANDBY: u8 = 2;
+
 /// A bit in the optional byte of flags that follows a pipeline's name.
 const MOVABLE: u8 = 1;
 
@@ -123,6 +127,7 @@ impl Services {
 
     /// Returns the next part of the changes, with as many as fit into `room` bytes.
     pub(super) fn part(&self, ask: Ask, room: usize) -> Vec<u8> {
+        // A copy that has missed a removal must begin again, with the whole list.
         let since = if ask.removed == self.removed { ask.have.min(self.last) } else { 0 };
         let mut records = Vec::new();
         if since == 0 {
@@ -135,7 +140,7 @@ impl Services {
         let mut whole = true;
         for (&change, name) in self.changes.range(since + 1..) {
             let pipeline = &self.pipelines[name];
-            let mut record = vec![PIPELINE, if pipeline.role == Role::Leader { 1 } else { 2 }];
+            let mut record = vec![PIPELINE, if pipeline.role == Role::Leader { LEADER } else { STANDBY }];
             record.extend(pipeline.epoch.to_be_bytes());
             record.extend(pipeline.lag.to_be_bytes());
             put_record(&mut record, name.as_bytes());
@@ -195,7 +200,8 @@ impl Copied {
         let removed = part.try_get_u64()?;
         let until = part.try_get_u64()?;
         let last = part.try_get_u64()?;
-        if since == 0 && (self.have == 0 || removed != self.removed) {
+        let begins_new_list = since == 0 && (self.have == 0 || removed != self.removed);
+        if begins_new_list {
             self.coming = Some(BTreeMap::new());
         } else if (since, removed) != (self.have, self.removed) {
             return Ok(None);
@@ -210,7 +216,7 @@ impl Copied {
                     self.about = Arc::new(About { http, version });
                 }
                 PIPELINE => {
-                    let role = if record.try_get_u8()? == 1 { Role::Leader } else { Role::Standby };
+                    let role = if record.try_get_u8()? == LEADER { Role::Leader } else { Role::Standby };
                     let epoch = record.try_get_u64()?;
                     let lag = record.try_get_u64()?;
                     let name = take_text(&mut record)?.to_owned();

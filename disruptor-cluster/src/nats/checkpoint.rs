@@ -23,6 +23,8 @@ impl NatsCheckpoint {
         self.term.as_ref().map_or(0, |term| term.id)
     }
 
+    /// Records that the last term is established, and that this replica has caught up with it. Elections then
+    /// rank the replica by that term.
     pub(super) fn set_ranked(&mut self) {
         self.rank = self.ballot();
     }
@@ -40,11 +42,12 @@ impl NatsCheckpoint {
 
     /// Keeps a divergence, unless it is resolved or one is known already. Returns whether it was kept.
     pub(super) fn remember(&mut self, divergence: Option<&Divergence>) -> bool {
-        let new = divergence.filter(|it| self.divergence.is_none() && !it.is_resolved_by(self.ballot()));
-        if new.is_some() {
-            self.divergence = new.cloned();
+        let Some(divergence) = divergence else { return false };
+        if self.divergence.is_some() || divergence.is_resolved_by(self.ballot()) {
+            return false;
         }
-        new.is_some()
+        self.divergence = Some(divergence.clone());
+        true
     }
 
     /// Returns the voters of the last term. For a leader of an earlier version, that is only the leader
@@ -67,9 +70,10 @@ impl NatsCheckpoint {
         stamp.link.zip(self.checksum).is_none_or(|(link, checksum)| link.previous == checksum)
     }
 
-    /// Accepts a new leader and its term.
+    /// Accepts a new leader and its term. The replica keeps its earlier rank until it has caught up with that
+    /// term.
     pub(super) fn accept(&mut self, leader: Option<Leader>, term: Option<Term>) {
-        // The record depends on the rank, so it is read first.
+        // `record` and `rank` depend on the term, so their results are kept before the term changes.
         self.ranked_log = self.record();
         self.rank = self.rank();
         self.had_quorum |= self.voters().len() >= MIN_QUORUM_VOTERS;
@@ -111,7 +115,8 @@ impl NatsCheckpoint {
         self.checksum = stamp.checksum();
     }
 
-    /// Records that the log has this state of a consumer.
+    /// Records that the log has this state of a consumer, so that a new leader needn't resend it if it is
+    /// large.
     fn set_state(&mut self, consumer: &str, next: Sequence, bytes: usize) {
         if bytes >= LARGE_STATE_BYTES {
             self.large_states.insert(consumer.to_owned(), next);

@@ -72,7 +72,8 @@ impl<'a> StreamCopy<'a> {
         })
     }
 
-    /// Whether the term's leader had everything that this replica has.
+    /// Whether this replica may accept a term before a majority has. With three or more voters, the term's
+    /// leader must have had everything that this replica has.
     pub(super) fn is_admitted_by(&self, term: &Term) -> bool {
         let history = History { ballot: self.checkpoint.rank(), end: self.replica.next_sequence() };
         term.admits(history, self.checkpoint.record())
@@ -85,6 +86,7 @@ impl<'a> StreamCopy<'a> {
 
     /// Applies the next record, which must [count](NatsCheckpoint::counts).
     pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
+        // An empty record of events stands for the large record whose chunks came just before it.
         let ends_large = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
         let large = self.large_events.take();
         let record = match &large {
@@ -97,8 +99,8 @@ impl<'a> StreamCopy<'a> {
         };
         // The log can have gaps. The leader skips events that retention removed before they were sent, and
         // this replica may have missed a chunk of a large record.
-        let has_gap =
-            record.needs() > if is_own { self.replica.next_sequence() } else { self.checkpoint.next };
+        let available = if is_own { self.replica.next_sequence() } else { self.checkpoint.next };
+        let has_gap = record.needs() > available;
         // After a restart, this replica lacks the first chunks of a note. It must not confirm that note.
         let lacks_chunk = matches!(record, Record::State(part)
             if !is_own && is_awaited(&part.consumer) && part.offset > 0 && !continues(&self.parts, part));
@@ -108,7 +110,10 @@ impl<'a> StreamCopy<'a> {
         let taken = match record {
             Record::Events { first, lengths, bytes } => self.take_events(*first, lengths, bytes)?,
             Record::Leader(leader) => self.check_leader(leader, stamp, is_own),
-            other => self.take_consumers(other).map(|()| Taken::Yes)?,
+            other => {
+                self.take_consumers(other)?;
+                Taken::Yes
+            }
         };
         if taken == Taken::Yes {
             self.checkpoint.advance_past(record, stamp);
@@ -116,19 +121,18 @@ impl<'a> StreamCopy<'a> {
         Ok(taken)
     }
 
-    /// Checks whether this replica has events that a new leader lacks.
+    /// Decides whether this replica can follow the leader of a new epoch, and whether it must first truncate
+    /// events that this leader lacks. `is_own` says that this replica wrote the record.
     fn check_leader(&self, leader: &Leader, stamp: &Stamp, is_own: bool) -> Taken {
+        let is_same_leader = self.checkpoint.leader.as_ref().is_some_and(|it| it.instance == leader.instance);
         let end = match stamp.term() {
             Some(term) if term.id == self.checkpoint.term_id() => return Taken::Yes,
             Some(term) if term.is_rebuild || self.is_quorum && !self.is_admitted_by(&term) => {
                 return Taken::Foreign;
             }
             Some(term) => term.basis.end,
-            None if is_own
-                || self.checkpoint.leader.as_ref().is_some_and(|it| it.instance == leader.instance) =>
-            {
-                return Taken::Yes;
-            }
+            // A leader of an earlier version sends no term.
+            None if is_own || is_same_leader => return Taken::Yes,
             None => leader.next,
         };
         // Never truncate acknowledged events. This replica may be rereading an old leader record, and have
@@ -176,8 +180,9 @@ impl<'a> StreamCopy<'a> {
         })
     }
 
-    /// Whether this replica rereads its own records, and may be alone in having later acknowledged changes.
-    /// With a quorum it isn't, and its disk may have been rolled back, so the log decides.
+    /// Whether the consumers on this disk take precedence over the log. They do for a former leader that
+    /// rereads its own records, because it may be the only replica with later acknowledged changes. With a
+    /// quorum, others have those changes too, and this disk may have been rolled back, so the log decides.
     fn trusts_own_disk(&self) -> bool {
         self.checkpoint.is_leader()
             && !(self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS)
@@ -193,6 +198,8 @@ impl<'a> StreamCopy<'a> {
                 .is_some_and(|own| own > next || own == next && self.trusts_own_disk())
     }
 
+    /// Applies a record about the consumers or the dead letters, or collects a chunk of a large record of
+    /// events.
     fn take_consumers(&mut self, record: &Record) -> Result<(), Error> {
         match record {
             Record::Progress(consumers) => {
@@ -229,6 +236,7 @@ impl<'a> StreamCopy<'a> {
         Ok(())
     }
 
+    /// Stores a dead letter that the leader has sent.
     pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
         // Advance the count only while the log's dead letters match this replica's, without a gap. If this
         // replica becomes the leader, it resends all dead letters beyond the count.
@@ -239,6 +247,7 @@ impl<'a> StreamCopy<'a> {
     }
 }
 
+/// Whether `part` is the next chunk of the value that `parts` collects.
 fn continues(parts: &SavedState, part: &StatePart) -> bool {
     (&parts.consumer, parts.next, parts.bytes.len()) == (&part.consumer, part.next, part.offset)
 }

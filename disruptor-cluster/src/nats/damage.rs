@@ -18,6 +18,7 @@ pub(super) struct Healing {
     stream: Option<Stream>,
     /// What was found while the stream was last open, or what kept it from opening.
     damage: Option<Damage>,
+    /// Whether the last attempt to open the stream has succeeded.
     pub(super) opens: bool,
     pub(super) attempted: Option<Instant>,
     /// Why the last attempt has failed, as it was logged.
@@ -40,6 +41,8 @@ impl Healing {
         }
     }
 
+    /// Starts to watch a stream that has just opened for damage. The stream is told of unrepaired damage from
+    /// its previous opening, because opening alone doesn't find that again.
     pub(super) fn watch(&mut self, stream: &Stream) {
         if let Some(damage) = self.damage.take()
             && self.opens
@@ -60,18 +63,21 @@ impl Healing {
         self.failure = None;
     }
 
+    /// Whether a damaged leader without a successor may close its stream for another attempt to repair it.
     pub(super) fn is_due_on_leader(&self) -> bool {
         self.attempted.is_none_or(|at| at.elapsed() >= LEADER_ATTEMPT_INTERVAL)
     }
 
+    /// Lets go of the stream before it is closed, and remembers its damage.
     pub(super) fn release(&mut self) {
         self.damage = self.damage();
         self.stream = None;
     }
 
+    /// Returns the damage that needs a repair.
     pub(super) fn damage(&self) -> Option<Damage> {
         let damage = self.stream.as_ref().map_or_else(|| self.damage.clone(), Stream::damage);
-        // A new leader sends all states again.
+        // A state that may only be torn needs no repair, because a new leader sends all states again.
         damage.filter(|damage| !damage.may_be_torn)
     }
 }

@@ -17,6 +17,7 @@ impl Node {
         Ok(options.open(&self.directory)?)
     }
 
+    /// Removes the events from `to` on. They are kept in `.cut` files.
     pub(super) fn cut(&mut self, to: Sequence) -> Result<(), Error> {
         match replica::cut(&self.directory, &self.options, to) {
             // Retention has already removed every event below the truncation point.
@@ -36,6 +37,7 @@ impl Node {
         Ok(())
     }
 
+    /// Returns the error for a failed operation on the stream's directory.
     pub(super) fn failed(&self, error: &std::io::Error) -> Error {
         Error::Place { path: self.directory.clone(), reason: error.to_string() }
     }
@@ -59,7 +61,8 @@ impl Node {
         let journal = self.directory.join("journal");
         let is_cut = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "cut");
         let has_cut_events = std::fs::read_dir(&journal).into_iter().flatten().flatten().any(is_cut);
-        if !has_cut_events && self.open().is_ok_and(|stream| is_blank(&stream)) {
+        let has_nothing_to_keep = !has_cut_events && self.open().is_ok_and(|stream| is_blank(&stream));
+        if has_nothing_to_keep {
             self.clear().map_err(|error| self.failed(&error))?;
         } else {
             self.set_aside("the leader's events don't follow on from this replica's events")?;

@@ -50,6 +50,7 @@ impl Standing {
         self.history.end
     }
 
+    /// Whether the replica has no events, and has never had a leader.
     fn is_blank(&self) -> bool {
         self.epoch == 0 && self.history == History::default()
     }
@@ -103,6 +104,8 @@ impl Candidate {
         responses
     }
 
+    /// Whether the poll can end early: every voter has responded or exited, or a majority already lets the
+    /// candidate stand.
     fn is_decided(&self, responses: &[Standing]) -> bool {
         let is_settled = |node: &String| {
             *node == self.own.node
@@ -117,21 +120,21 @@ impl Candidate {
                 || self.has_quorum() && self.judge(responses) == Verdict::Stand)
     }
 
+    /// Decides from the responses to a poll whether the candidate may stand for election.
     pub(super) fn judge(&self, responses: &[Standing]) -> Verdict {
         let own = &self.own;
         let is_better = |it: &Standing| self.compare(it).then(it.is_attached.cmp(&own.is_attached)).is_gt();
         let has_better = responses.iter().any(|it| it.can_lead && is_better(it));
         let is_overruled = responses.iter().any(|it| it.ballot.generation > own.ballot.generation);
-        if is_overruled
-            || has_better && self.is_patient
-            || own.is_blank() && responses.iter().any(|it| it.end() > 0)
-        {
+        let would_begin_second_history = own.is_blank() && responses.iter().any(|it| it.end() > 0);
+        if is_overruled || has_better && self.is_patient || would_begin_second_history {
             return Verdict::Defer;
         }
         let needed = match (self.has_quorum(), own.is_attached) {
             (true, _) => majority(self.voters.len()),
             // A candidate that becomes the third voter needs one of the others to establish its term.
             (false, true) if self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS => 1,
+            // Without a quorum, the log alone decides, provided that it continues the candidate's history.
             (false, true) => 0,
             (false, false) => self.voters.len(),
         };

@@ -33,7 +33,8 @@ enum Cure {
 }
 
 impl Node {
-    /// Repairs the closed stream. Returns true if it has emptied the stream instead, to fetch it again.
+    /// Repairs the closed stream, if it is damaged. Returns true if the repair has reset the stream, to fetch
+    /// it again, so that a pending truncation or reset is obsolete.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let damaged_checkpoint = NatsCheckpoint::find_damaged(self.directory());
         let damage = if damaged_checkpoint.is_none() { self.healing.damage() } else { None };
@@ -55,8 +56,14 @@ impl Node {
                 self.give_up_part(part)?;
                 "keeps its events, and fetches the rest again"
             }
-            Cure::Refetch if damage.is_some() => self.reset(0).map(|()| "is fetched again")?,
-            Cure::Refetch => self.set_aside("its checkpoint is damaged").map(|()| "is fetched again")?,
+            Cure::Refetch => {
+                if damage.is_some() {
+                    self.reset(0)?;
+                } else {
+                    self.set_aside("its checkpoint is damaged")?;
+                }
+                "is fetched again"
+            }
         };
         let repair = format!("{} was damaged, so this replica {done}", path.display());
         self.host.log(&repair);
@@ -96,7 +103,10 @@ impl Node {
                 return Err(io::Error::other("a command has interrupted the attempt"));
             }
             let batch = fetch_events(&self.rpc, leader.term, next..leader.committed).await;
-            next = batch.map(|it| it.end()).filter(|end| *end > next).ok_or_else(|| unsent(next))?;
+            match batch {
+                Some(batch) if batch.end() > next => next = batch.end(),
+                _ => return Err(unsent(next)),
+            }
         }
         Ok(())
     }
@@ -123,7 +133,8 @@ impl Node {
         }
     }
 
-    /// Returns false if no other replica's events can repair the damage.
+    /// Fills the gap in the journal with events from other replicas. Returns whether the journal is whole
+    /// again. If not, their events can't repair it. An error means that a later attempt may succeed.
     async fn patch(&self, damage: &Damage, leader: Option<TermBeat>) -> io::Result<bool> {
         let journal = self.directory().join("journal");
         let gap = match repair::find_gap(&journal, damage) {
@@ -163,7 +174,8 @@ impl Node {
             };
             repair::add_events(&mut patch, &batch, lost.end)?;
         }
-        patch.finish().map(|()| true).map_err(io::Error::other)
+        patch.finish().map_err(io::Error::other)?;
+        Ok(true)
     }
 }
 
@@ -171,17 +183,21 @@ fn unsent(sequence: Sequence) -> io::Error {
     io::Error::other(format!("no other server has sent event {sequence}"))
 }
 
-/// Returns the first page that begins with the first of these events.
+/// Asks one replica after the other for these events, and returns the first batch that has the event
+/// `events.start`. That batch may end before `events.end`.
 async fn fetch_from_any(donors: &[Rpc], term: u64, events: Range<Sequence>) -> Option<Batch> {
     for donor in donors {
-        let batch = fetch_events(donor, term, events.clone()).await;
-        if let Some(batch) = batch.filter(|it| it.get(events.start).is_some()) {
+        let Some(batch) = fetch_events(donor, term, events.clone()).await else { continue };
+        let has_first_event = batch.get(events.start).is_some();
+        if has_first_event {
             return Some(batch);
         }
     }
     None
 }
 
+/// Asks one replica for these events. The batch begins later if retention has removed some of them, and may
+/// end earlier. Returns `None` without a valid response.
 async fn fetch_events(rpc: &Rpc, term: u64, events: Range<Sequence>) -> Option<Batch> {
     let response = download(rpc, &Ask::Stored { term, from: events.start, to: events.end }).await?;
     let Ok(Record::Events { first, lengths, bytes }) = Record::decode(&response) else { return None };

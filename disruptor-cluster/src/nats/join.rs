@@ -45,11 +45,13 @@ struct Page {
 }
 
 impl StreamCopy<'_> {
+    /// Returns the error for a catch-up that can't go on now. The standby retries after a later heartbeat.
     fn gap(&self) -> Error {
         Error::Gap { next: self.checkpoint.next }
     }
 
-    /// Takes one step of catching up with the leader.
+    /// Takes one step of catching up with the leader. The steps fetch a snapshot, then the events up to that
+    /// snapshot, then the remaining pages of dead letters, and finally apply the snapshot.
     pub(super) async fn join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let Some(mut snapshot) = self.snapshot.take() else { return self.begin_join(rpc, own_name).await };
         let from = self.checkpoint.next;
@@ -69,6 +71,7 @@ impl StreamCopy<'_> {
             return self.finish_join(snapshot).map(|()| Step::Joined);
         }
         let Page { first, lengths, bytes } = self.fetch(rpc, &snapshot, from..snapshot.next).await?;
+        // The leader's retention has removed the events that would continue this replica.
         if first > from && first <= snapshot.next {
             return Ok(Step::After(Next::Reset(first)));
         }
@@ -84,14 +87,16 @@ impl StreamCopy<'_> {
         Ok(Step::More)
     }
 
+    /// Fetches a snapshot, and finds out which of this replica's events the leader has too. If it has all of
+    /// them, the replica accepts the leader's term. Otherwise, the result says what happens to the others.
     async fn begin_join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let snapshot =
             Snapshot::fetch(rpc).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
         let end = self.replica.next_sequence();
         let term = snapshot.term.as_ref().map(|it| &it.term);
         let common = self.common_end(rpc, &snapshot).await?;
-        let is_adopted = self.checkpoint.leader.is_none() && end > 0;
-        if common < end && is_adopted {
+        let was_local_stream = self.checkpoint.leader.is_none() && end > 0;
+        if common < end && was_local_stream {
             return Ok(Step::After(Next::Reset(0)));
         }
         if common < self.promised() {
@@ -139,6 +144,7 @@ impl StreamCopy<'_> {
         let theirs = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
         let mut high = self.replica.next_sequence().min(theirs);
         let mut low = self.stream.first_sequence()?.min(high);
+        // This is a binary search that compares a few events below `end` at each step.
         // Invariant: the events below `low` match, and the event at `high` differs or is missing.
         let mut end = high;
         let mut batch = Batch::default();

@@ -116,7 +116,8 @@ impl Log {
         sent.map_err(|error| Error::nats("listen to the leader", error))
     }
 
-    /// Sends a record. It must follow the one with the number `after`.
+    /// Sends a record, which JetStream accepts only if its last record has the number `after`. Returns the
+    /// future of JetStream's response.
     pub(crate) async fn append(&self, record: Bytes, stamp: &Stamp, after: u64) -> Result<PendingAck, Error> {
         let message =
             PublishMessage::build().payload(record).headers(stamp.headers()).expected_last_sequence(after);
@@ -131,7 +132,7 @@ impl Log {
         }))
     }
 
-    /// Returns the record with this number, which is known to be written.
+    /// Returns the record with this number, which is known to be written. Any NATS server may supply it.
     pub(crate) async fn get(&self, number: u64) -> Result<Entry, Error> {
         for _ in 0..MAX_MISSES {
             match self.ask("read the log", ATTEMPT_TIMEOUT, self.stream.direct_get(number)).await {
@@ -147,7 +148,8 @@ impl Log {
         self.get_surely(number).await
     }
 
-    /// Returns the record with this number from the log's leader. The previous record must be known to exist.
+    /// Returns the record with this number from the log's leader, which never lags. The previous record must
+    /// be known to exist. [`Error::Log`] means that the log has lost that record.
     pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
         let state = self.state().await?.ok_or_else(leaderless)?;
         if state.last_sequence + 1 < number {
@@ -186,18 +188,18 @@ impl Log {
     /// seconds, and no setting of nats-server shortens that.
     pub(crate) async fn keep_away_from(&self, server: &str) -> Result<(), Error> {
         let Some(cluster) = self.info().await?.cluster else { return Ok(()) };
-        let is_there =
+        let is_up_to_date =
             |replica: &&PeerInfo| replica.current && !replica.offline && replica.active < MAX_SILENCE;
         if cluster.leader.as_deref() != Some(server) {
             return Ok(());
         }
-        let Some(other) = cluster.replicas.iter().find(is_there) else { return Ok(()) };
+        let Some(other) = cluster.replicas.iter().find(is_up_to_date) else { return Ok(()) };
         let subject = format!("STREAM.LEADER.STEPDOWN.{}", self.stream.cached_info().config.name);
-        let wish = serde_json::json!({"placement": {"preferred": other.name}});
-        let answer: Result<serde_json::Value, _> = self.cluster.context().request(subject, &wish).await;
+        let request = serde_json::json!({"placement": {"preferred": other.name}});
+        let answer: Result<serde_json::Value, _> = self.cluster.context().request(subject, &request).await;
         answer.map_err(|error| Error::nats("move the log's leader", error))?;
         // Wait for the new leader's election, because records sent before then would be lost.
-        while self.info().await.ok().and_then(|info| info.cluster?.leader).is_none_or(|now| now == server) {
+        while self.leader().await.ok().flatten().is_none_or(|leader| leader == server) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         Ok(())
@@ -237,6 +239,7 @@ impl Log {
         Ok(is_led.then_some(info.state))
     }
 
+    /// Returns what JetStream reports about the log. If JetStream has lost the log, this creates it again.
     async fn info(&self) -> Result<stream::Info, Error> {
         let ask_again = async {
             let mut requests = FuturesUnordered::new();

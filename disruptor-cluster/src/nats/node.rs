@@ -148,7 +148,9 @@ impl Node {
         }
     }
 
-    /// Publishes this replica's history to other replicas, and the voters to operators.
+    /// Publishes this replica's history to other replicas, and the voters to operators. `end` is the sequence
+    /// after its last event, and `is_attached` says whether the log continues its history. Returns the
+    /// response that polls get from now on.
     pub(super) fn show(&mut self, checkpoint: &NatsCheckpoint, end: Sequence, is_attached: bool) -> Standing {
         let standing = Standing {
             node: self.own_name().to_owned(),
@@ -186,6 +188,7 @@ impl Node {
         standing
     }
 
+    /// Returns the host's readiness. A damaged replica is never ready.
     pub(super) fn readiness(&self) -> Readiness {
         match (self.host.readiness(), self.healing.damage()) {
             (Readiness::Ready, Some(damage)) => Readiness::NotReady(damage.message),
@@ -198,6 +201,7 @@ impl Node {
         self.room.check(&self.directory)
     }
 
+    /// Whether this node has had no recent failure, isn't leaving, and has a host without a problem.
     fn is_fit(&self) -> bool {
         Instant::now() >= self.unfit_until && self.leaves_until.is_none() && self.host.problem().is_none()
     }
@@ -244,12 +248,17 @@ impl Node {
         Instant::now() < self.asks_until && self.is_ready()
     }
 
-    /// Whether an operator has asked to make this replica's history authoritative.
+    /// Whether an operator has asked to make this replica's history authoritative. This also ends a request
+    /// that has timed out.
     pub(super) fn resolves(&mut self) -> bool {
+        self.expire_resolving();
+        self.resolves_until.is_some()
+    }
+
+    fn expire_resolving(&mut self) {
         if self.resolves_until.is_some_and(|until| Instant::now() >= until) {
             self.end_resolving();
         }
-        self.resolves_until.is_some()
     }
 
     pub(super) fn end_resolving(&mut self) {
@@ -261,10 +270,10 @@ impl Node {
     /// Reports a problem, and waits before the retry. Returns whether the node should stop.
     pub(super) async fn pause(&mut self, problem: &Error) -> bool {
         self.publish_status(false, |status| status.problem = Some(problem.to_string()));
-        self.resolves();
+        self.expire_resolving();
         let command = tokio::time::timeout(RETRY_DELAY, self.commands.recv()).await;
-        command.is_ok_and(|command| self.handle_command(command))
-            || self.leaves_until.is_some_and(|until| Instant::now() >= until)
+        let is_told_to_stop = command.is_ok_and(|command| self.handle_command(command));
+        is_told_to_stop || self.leaves_until.is_some_and(|until| Instant::now() >= until)
     }
 }
 

@@ -59,13 +59,14 @@ impl Recent {
         Ok(Self { cache, _listener: Task(listener) })
     }
 
-    /// Removes the `count` records between the two checksums, if all of them are cached. The leader announces
-    /// only checksums of records that JetStream has accepted, and each checksum also covers all earlier
-    /// records.
+    /// Takes the records after the one with the checksum `from`, up to the one with the checksum `to`.
+    /// Returns `None` unless all `count` of them are cached. The leader announces only checksums of records
+    /// that JetStream has accepted, and each checksum also covers all earlier records.
     pub(super) fn take(&self, from: u32, to: u32, count: u64) -> Option<Vec<Stored>> {
         let mut cache = lock(&self.cache);
         let last = cache.records.iter().rposition(|it| it.stamp.checksum() == Some(to))?;
         let mut chain = Vec::new();
+        // Follow the links backwards, which skips the records that JetStream has rejected.
         let mut wanted = to;
         for record in cache.records.drain(..=last).rev() {
             if let Some(link) = record.stamp.link.filter(|link| link.own == wanted && wanted != from) {

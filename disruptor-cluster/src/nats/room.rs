@@ -60,6 +60,7 @@ impl Room {
     /// Decides how to open the stream after its journal has failed. The stream must still be open, so that
     /// its retention runs meanwhile.
     pub(super) async fn seek(&mut self, rpc: &Rpc, lease: Duration) {
+        // The sleep sets a minimum duration, which gives retention time to run.
         let (serving, ()) = tokio::join!(rpc.serving_term(lease), tokio::time::sleep(RETRY_DELAY));
         match serving {
             Ok(Some(TermBeat { term, .. })) => {
@@ -69,8 +70,9 @@ impl Room {
                     self.released = first;
                 }
             }
+            // NATS has failed, so it is unknown whether a leader serves.
             Ok(None) => {}
-            Err(_) => self.uses_reserve = true,
+            Err(_no_leader_serves) => self.uses_reserve = true,
         }
     }
 

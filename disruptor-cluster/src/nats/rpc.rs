@@ -137,6 +137,7 @@ impl Rpc {
         Self { node: Some(node.to_owned()), ..self.clone() }
     }
 
+    /// Returns the subject for requests, which go to the chosen node, or else to the leader.
     fn requests(&self) -> String {
         match &self.node {
             Some(node) => format!("{}.{node}", self.own("salvage")),
@@ -149,6 +150,7 @@ impl Rpc {
         format!("{}.{kind}", self.prefix)
     }
 
+    /// Returns a subject that names the log, so that no other pipeline with the same name uses it.
     fn own(&self, kind: &str) -> String {
         format!("{}.{kind}.{}", self.prefix, self.id)
     }
@@ -204,11 +206,17 @@ impl Rpc {
             return None;
         }
         let (beat, rest) = postcard::take_from_bytes(&message.payload).ok()?;
-        let (term, divergence) = decode_both(rest).unzip();
-        Some(Heartbeat { beat, term, divergence: divergence.flatten().flatten() })
+        // Earlier versions send no divergence, or not even a term.
+        Some(match decode_both::<TermBeat, Option<Divergence>>(rest) {
+            Some((term, divergence)) => {
+                Heartbeat { beat, term: Some(term), divergence: divergence.flatten() }
+            }
+            None => Heartbeat { beat, term: None, divergence: None },
+        })
     }
 
-    /// Waits for the heartbeat of a leader that serves. Returns `None` if NATS fails.
+    /// Waits up to half of `lease` for the heartbeat of a leader that serves. Returns an error if none
+    /// arrives, and `None` if NATS fails.
     pub(super) async fn serving_term(&self, lease: Duration) -> Result<Option<TermBeat>, Elapsed> {
         let serving = async {
             let mut beats = self.subscribe_beats().await.ok()?;

@@ -37,33 +37,34 @@ impl Node {
         }
     }
 
-    /// Repairs the closed stream, and truncates or resets it if `first` says so.
-    async fn prepare(&mut self, first: &mut Next) -> Result<(), Error> {
+    /// Repairs the closed stream, and carries out a `pending` truncation or reset.
+    async fn prepare(&mut self, pending: &mut Next) -> Result<(), Error> {
         if self.heal().await? {
-            *first = Next::Open;
+            *pending = Next::Open;
         }
         if NatsCheckpoint::read(&self.directory, self.id)?.id != self.id {
             self.set_aside("it belongs to another pipeline with the same name")?;
         }
-        let prepared = match *first {
+        let prepared = match *pending {
             Next::Cut(to) => self.cut(to),
             Next::Reset(from) => self.reset(from),
             Next::Open | Next::Lead | Next::Stop => Ok(()),
         };
         prepared.inspect_err(|error| self.healing.fail(error))?;
         // Mark the truncation or reset as done, so that a retry after a later error doesn't repeat it.
-        *first = Next::Open;
+        *pending = Next::Open;
         Ok(())
     }
 
-    /// Opens the stream, and uses it until its files must be changed.
-    async fn serve(&mut self, first: &mut Next) -> Result<Next, Error> {
+    /// Carries out the `pending` change of the stream's files, opens the stream, and follows or leads until
+    /// the stream must be closed. Returns what must happen next.
+    async fn serve(&mut self, pending: &mut Next) -> Result<Next, Error> {
         if self.directory.join(RAFT_DIRECTORY).exists() {
             let reason = "its replica belongs to a cluster on Raft; start the server with `peers`".to_owned();
             return Err(Error::Unfit { reason });
         }
         let log = Log::open(&self.cluster, &self.name, self.id).await?;
-        self.prepare(first).await?;
+        self.prepare(pending).await?;
         let mut checkpoint = NatsCheckpoint::read(&self.directory, self.id)?;
         let stream = self.open().inspect_err(|error| self.healing.fail(error))?;
         let source = Source::new(&stream, REPLICATE).map_err(Error::from);
@@ -92,7 +93,9 @@ impl Node {
             status.role = Role::Standby;
             status.problem = problem;
         });
-        if matches!(result, Err(Error::Write(_) | Error::Unfit { .. })) && self.host.problem().is_none() {
+        let has_journal_failed =
+            matches!(result, Err(Error::Write(_) | Error::Unfit { .. })) && self.host.problem().is_none();
+        if has_journal_failed {
             self.set_unfit();
             let lease = self.lease();
             self.room.seek(&self.rpc, lease).await;

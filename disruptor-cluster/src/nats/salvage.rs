@@ -17,7 +17,7 @@ use crate::replication::repair::salvage_events;
 /// How long the nodes get to respond to a roll call. One that is late is asked at the next attempt.
 const ROLL_CALL_TIME: Duration = Duration::from_millis(300);
 
-/// Returns the subjects of the other nodes that have a replica. It needn't vote.
+/// Returns an [`Rpc`] for each other node that has a replica, whether or not that replica is a voter.
 pub(super) async fn find_others(rpc: &Rpc, own_name: &str) -> Vec<Rpc> {
     let Some(responses) = rpc.call_roll().await else { return Vec::new() };
     let responses: Vec<_> = responses.take_until(tokio::time::sleep(ROLL_CALL_TIME)).collect().await;

@@ -104,6 +104,7 @@ impl Snapshot {
     pub(super) async fn fetch(rpc: &Rpc) -> Option<Self> {
         let bytes = download(rpc, &(Ask::Snapshot, WANTS_PAGES)).await?;
         let (snapshot, rest) = postcard::take_from_bytes(&bytes).ok()?;
+        // Leaders of earlier versions append fewer values, or none.
         let Ok((mut term, rest)) = postcard::take_from_bytes::<TermSnapshot>(rest) else {
             return Some(snapshot);
         };
@@ -149,7 +150,8 @@ impl Downloads {
         self.part(id, 0, size)
     }
 
-    /// Returns a message with up to `size` bytes of a response, if this node has it.
+    /// Returns the message with up to `size` bytes of a download, from `offset` on, or `None` if this node
+    /// doesn't have these bytes. The download is forgotten after its last part.
     pub(super) fn part(&mut self, id: u64, offset: usize, size: usize) -> Option<Vec<u8>> {
         let Download { bytes, asked } = self.0.get_mut(&id)?;
         *asked = Instant::now();

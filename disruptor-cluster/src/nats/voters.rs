@@ -74,7 +74,8 @@ impl Voters {
         self.peers.get(node).filter(|peer| node != self.own && voters.has(node, peer.ack.instance))
     }
 
-    /// Returns the greatest value that a majority of the voters has reached in this term.
+    /// Returns the greatest value that a majority of the voters has reached in this term. `own` is the
+    /// leader's value, and `of` returns a standby's value, if it has one yet.
     fn reached<T: Ord>(&self, voters: &Roster, own: T, of: impl Fn(&Ack) -> Option<T>) -> Option<T> {
         let peers = voters.names.iter().filter_map(|node| self.holder(voters, node));
         let acks = peers.map(|peer| &peer.ack).filter(|ack| ack.term == self.term);
@@ -87,6 +88,7 @@ impl Voters {
     /// Whether a majority has accepted this term. After that, leaders of earlier terms can't acknowledge any
     /// more events.
     pub(super) fn is_established(&self, voters: &Roster) -> bool {
+        // Any ack of this term counts, so there is no value to compare.
         self.reached(voters, (), |_| Some(())).is_some()
     }
 
@@ -119,17 +121,17 @@ impl Voters {
     }
 
     /// Returns the voters that use their disk's reserve, if the other voters that keep up don't form a
-    /// majority. `own` says whether the leader uses its reserve.
+    /// majority.
     pub(super) fn needed_full(
         &self,
         voters: &Roster,
-        own: bool,
+        is_leader_full: bool,
         timeout: Duration,
         now: Instant,
     ) -> Vec<String> {
         let is_full = |node: &&String| match self.holder(voters, node) {
             Some(peer) => peer.ack.uses_reserve,
-            None => own && **node == self.own,
+            None => is_leader_full && **node == self.own,
         };
         let able =
             voters.names.iter().filter(|it| !is_full(it) && !self.has_lapsed(voters, it, timeout, now));
@@ -137,6 +139,7 @@ impl Voters {
         voters.names.iter().filter(|node| is_needed && is_full(node)).cloned().collect()
     }
 
+    /// Returns the last ack of each other replica that was heard within `timeout`.
     fn present(&self, timeout: Duration, now: Instant) -> impl Iterator<Item = &Ack> {
         let is_present = move |peer: &&Peer| peer.ack.node != self.own && now - peer.heard <= timeout;
         self.peers.values().filter(is_present).map(|peer| &peer.ack)
@@ -163,6 +166,7 @@ impl Voters {
         now: Instant,
     ) -> Option<Roster> {
         let is_leaving = |node: &str| self.present(lease, now).any(|ack| ack.node == node && ack.is_leaving);
+        // One of exactly three voters is never removed for lagging, because that would end the quorum.
         let timeout = match voters.len() {
             ..MIN_QUORUM_VOTERS => Some(lease),
             MIN_QUORUM_VOTERS => None,

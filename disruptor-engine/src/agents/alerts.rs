@@ -77,6 +77,7 @@ impl Probe {
         let statuses = self.lags.statuses(&self.agents);
         let lags: Vec<_> = statuses.iter().map(|status| status.lag).collect();
         let read = |(index, status): (usize, AgentStatus)| {
+            // Messages that an upstream agent hasn't handled yet don't wait for this agent.
             let held_back = self.upstream[index].iter().map(|upstream| lags[*upstream]).max().unwrap_or(0);
             let waiting = status.lag.saturating_sub(held_back);
             let latency = self.agents[index].recent_latency(&status.histogram);
@@ -107,12 +108,13 @@ impl Probe {
 }
 
 impl<M: MessageType> Engine<M> {
+    /// Returns a probe for all workers, which can read their status without borrowing the engine.
     pub(super) fn probe(&self) -> Probe {
         let upstream = |worker: &Arc<Shared>| {
-            let after =
-                self.order.iter().filter(|(name, _)| *name == worker.agent).flat_map(|(_, after)| after);
-            let after: Vec<_> = after.collect();
-            (0..self.agents.len()).filter(|other| after.contains(&&self.agents[*other].agent)).collect()
+            let own_entry = self.order.iter().filter(|(name, _)| *name == worker.agent);
+            let upstream_agents: Vec<_> = own_entry.flat_map(|(_, upstream)| upstream).collect();
+            let is_upstream = |other: &usize| upstream_agents.contains(&&self.agents[*other].agent);
+            (0..self.agents.len()).filter(is_upstream).collect()
         };
         let upstream = self.agents.iter().map(upstream).collect();
         Probe { lags: self.backend.lags(), agents: self.agents.clone(), upstream }

@@ -56,7 +56,7 @@ impl<M: MessageType> EngineBuilder<M> {
     }
 }
 
-/// Finds cores that the machine doesn't have.
+/// Fails if the configuration names a core that the machine doesn't have.
 fn check_cores(config: &EngineConfig) -> Result<(), Error> {
     let mut lists = vec![("/defaults/cores".to_owned(), config.defaults.cores.as_ref())];
     if let Some(config::Cores::List(cores)) = &config.cores {
@@ -65,10 +65,10 @@ fn check_cores(config: &EngineConfig) -> Result<(), Error> {
     lists.extend(
         config.agents.iter().map(|(name, agent)| (format!("/agents/{name}/cores"), agent.cores.as_ref())),
     );
-    for (place, cores) in lists {
+    for (pointer, cores) in lists {
         for core in cores.into_iter().flat_map(|cores| &cores.0) {
             if let Err(error) = ThreadPlace::default().core(*core) {
-                return Err(config.refuse(&place, error.to_string()).into());
+                return Err(config.refuse(&pointer, error.to_string()).into());
             }
         }
     }
@@ -88,6 +88,7 @@ fn apply_to_agent<M>(settings: &mut Settings<M>, config: &AgentConfig) {
     settings.when_full = config.when_full.unwrap_or(settings.when_full);
 }
 
+/// Returns the limits, overridden by those that the configuration sets.
 fn alerts(mut limits: AlertLimits, config: &AlertConfig) -> AlertLimits {
     if let Some(busy_for) = config.busy_for {
         limits = limits.busy_for(busy_for.0);
@@ -107,6 +108,7 @@ fn alerts(mut limits: AlertLimits, config: &AlertConfig) -> AlertLimits {
     limits
 }
 
+/// Returns the options, overridden by those that the configuration sets.
 fn stream(options: Options, config: &StreamConfig) -> Options {
     let size = |size: Option<config::ByteSize>, old: usize| size.map_or(old, |size| size.0 as usize);
     Options {

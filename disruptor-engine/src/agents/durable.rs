@@ -79,6 +79,8 @@ fn control_for(event: &Event<'_>, agent: &str) -> Option<Control> {
 }
 
 impl<M: MessageType> Durable<M> {
+    /// Carries out a control message, if it is for this agent. A pause is deferred until it has been resumed,
+    /// which keeps the position before it.
     fn obey(&mut self, event: &Event<'_>) -> Taken {
         match control_for(event, &self.setup.settings.name) {
             Some(Control::Pause) if self.resumed != Some(event.sequence) => {
@@ -120,6 +122,7 @@ impl<M: MessageType> Task for Durable<M> {
     #[inline]
     fn begin(&mut self) -> Result<Plan, Failure> {
         self.setup.output.flush().map_err(|error| Failure::Wait(error.to_string()))?;
+        // While the agent is paused, scan the later events for the message that resumes it.
         while let Some((pause, later)) = &mut self.pause {
             match later.try_next().map_err(|error| Failure::Wait(error.to_string()))? {
                 Some(event) if control_for(&event, &self.setup.settings.name) != Some(Control::Resume) => {}
@@ -180,6 +183,7 @@ impl<M: MessageType> Task for Durable<M> {
             return Err(failure);
         }
         if is_replay {
+            // The supervisor counts only new messages as handled.
             shared.progress.add(1, 0);
         }
         Ok(Taken::Passed)

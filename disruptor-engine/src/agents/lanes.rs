@@ -39,6 +39,7 @@ impl Lanes {
         self.are_used.load(Ordering::Relaxed)
     }
 
+    /// Notes that the engine has an urgent publisher, so that all publishers must use the lanes.
     pub(super) fn add_urgent(&self) {
         self.are_used.store(true, Ordering::Relaxed);
     }
@@ -86,6 +87,8 @@ impl Lanes {
         done
     }
 
+    /// Whether a publisher of this lane may try now. Urgent publishers go first, until a normal one has been
+    /// overtaken too often.
     fn is_turn_of(&self, lane: Lane) -> bool {
         let [normal, urgent] = &self.waiting;
         let is_turn_of_normal =
@@ -96,6 +99,7 @@ impl Lanes {
         }
     }
 
+    /// Counts a published message towards the limit of urgent messages in a row.
     fn count(&self, lane: Lane) {
         if lane == Lane::Normal {
             self.in_a_row.store(0, Ordering::Relaxed);

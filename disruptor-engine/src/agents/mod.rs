@@ -168,6 +168,7 @@ impl<M: MessageType> Engine<M> {
         match &self.backend {
             Backend::Memory(ring) => ring.is_idle(&self.agents),
             Backend::Durable(stream, _) => {
+                // An agent may publish while the others are checked, so the end must be the same afterwards.
                 let next = stream.next_sequence();
                 let is_done = |agent: Status| agent.lag == 0 && agent.message.is_none() && agent.outbox == 0;
                 stream.committed() == next
@@ -249,6 +250,7 @@ impl<M: MessageType> Engine<M> {
         Ok(())
     }
 
+    /// Returns the error of a stop that has timed out, with the agents that still have work.
     fn busy(&self) -> StopError {
         let busy = self.agents().into_iter().filter(|agent| {
             agent.state != AgentState::Stopped
@@ -276,6 +278,7 @@ impl<M: MessageType> fmt::Debug for Engine<M> {
 /// Tells the agents to stop, but doesn't wait for them, because an agent may be stuck.
 impl<M: MessageType> Drop for Engine<M> {
     fn drop(&mut self) {
+        // An agent that is still busy after `stop` must not write once the engine is gone.
         let has_outlived_stop =
             |agent: &Arc<Shared>| agent.stops() && agent.progress.state() != AgentState::Stopped;
         if let Backend::Durable(stream, _) = &self.backend

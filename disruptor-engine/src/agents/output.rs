@@ -133,7 +133,8 @@ impl<M: MessageType> Output<M> {
         }
         let index = self.index;
         let is_in_log = self.in_log.as_ref().is_some_and(|outputs| outputs.contains(&(cause, index)));
-        if is_in_log || (self.failed == cause && index < self.failed_outputs) {
+        let is_from_failed_attempt = self.failed == cause && index < self.failed_outputs;
+        if is_in_log || is_from_failed_attempt {
             self.index += 1;
             return Ok(());
         }
@@ -256,7 +257,8 @@ impl<M: MessageType> Output<M> {
         Ok(())
     }
 
-    /// An output always follows its cause, so the log before `position` contains no relevant outputs.
+    /// Returns the cause and the index of this agent's outputs in the log, for the causes from `position` on.
+    /// An output always follows its cause, so the log is read only from there.
     fn read_log(
         &self,
         stream: &StreamCore,
@@ -266,7 +268,9 @@ impl<M: MessageType> Output<M> {
         let prefix = format!("agent/{}/", self.agent);
         let output = |event: Event<'_>| {
             let (cause, index) = event.id()?.strip_prefix(&prefix)?.split_once('/')?;
-            Some((cause.parse().ok().filter(|cause| *cause >= position)?, index.parse().ok()?))
+            let cause: Sequence = cause.parse().ok()?;
+            let index: usize = index.parse().ok()?;
+            if cause >= position { Some((cause, index)) } else { None }
         };
         let mut events = journal.follow(position.max(journal.first_sequence()?))?;
         let mut found = BTreeSet::new();

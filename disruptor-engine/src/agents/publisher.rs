@@ -73,6 +73,7 @@ impl<M: MessageType> TypedPublisher<M> {
         }
     }
 
+    /// The slow path of `publish`, which leaves its result in `self.result`.
     #[inline(never)]
     fn publish_slowly(&mut self, message: M) {
         self.result = Some(self.publish_in_lane(message, Message::default()));
@@ -187,6 +188,8 @@ impl<M: MessageType> TypedPublisher<M> {
         matches!(self.target, Target::Memory(_))
     }
 
+    /// Publishes a message from outside the engine, and blocks until a slot is free and it is this lane's
+    /// turn.
     fn publish_in_lane(&mut self, message: M, envelope: Message<'_>) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
         if !lanes.are_used()
@@ -232,7 +235,7 @@ impl<M: MessageType> Target<M> {
         })
     }
 
-    /// Consumes the message only if it is published.
+    /// Publishes without waiting. Consumes the message only if it is published.
     fn try_publish(
         &mut self,
         lane: Lane,

@@ -13,6 +13,7 @@ pub(super) type Workers = BTreeMap<String, Vec<String>>;
 /// needed because any message may now belong to a different worker.
 pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(), Error> {
     let names = &workers[agent];
+    // The former workers are the consumers `AGENT_0`, `AGENT_1` and so on, unless another agent has the name.
     let is_of_other =
         |name: &String| workers.iter().any(|(other, names)| other != agent && names.contains(name));
     let old: Vec<_> = (0..)
@@ -27,7 +28,9 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     // The number of stateful workers can't change. The exception is if no worker has handled a message yet,
     // as after a first start that was interrupted while it created the workers.
     let has_state = old.iter().any(|worker| worker.snapshot().is_some());
-    if has_state && old.iter().filter_map(|worker| worker.counts()).any(|(_, it)| it.total() > it.expired) {
+    let has_handled =
+        || old.iter().filter_map(|worker| worker.counts()).any(|(_, counts)| counts.total() > counts.expired);
+    if has_state && has_handled() {
         let problem = format!(
             "its state is divided among {} workers: keep that number, or rename the agent to rebuild its \
              state from the log",

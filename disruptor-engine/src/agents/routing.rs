@@ -69,6 +69,7 @@ impl<M: MessageType> Route<M> {
         self.count == 1 || self.takes_share(sequence, message)
     }
 
+    /// Whether a message belongs to this worker rather than to another worker of the agent.
     fn takes_share(&mut self, sequence: Sequence, message: &M) -> bool {
         let number = match &self.settings.share {
             Share::InTurns => sequence as u64,

@@ -172,6 +172,7 @@ impl<M: MessageType> EngineBuilder<M> {
         found
     }
 
+    /// Checks the agents' names and options, and returns the names of each agent's workers.
     fn workers(&self) -> Result<Workers, Error> {
         let wrong = |agent: &str, problem: &str| Error::Agent {
             agent: agent.to_owned(),
@@ -215,7 +216,7 @@ impl<M: MessageType> EngineBuilder<M> {
         Ok(workers)
     }
 
-    /// Returns the order of all workers as chains.
+    /// Returns the order of all workers as chains, such as `< check > < check -> (save_0, save_1) >`.
     fn order(&self, workers: &Workers) -> String {
         let group = |names: Vec<&str>| match &names[..] {
             [name] => (*name).to_owned(),

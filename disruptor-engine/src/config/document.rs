@@ -151,6 +151,8 @@ impl Document {
         problems.into_iter().map(|problem| self.place(problem)).collect()
     }
 
+    /// Adds the file, line and column of the value at the problem's pointer. A table or a list is located at
+    /// its key, and a missing value at its closest ancestor.
     fn place(&self, problem: api::Problem) -> api::Problem {
         let found = self.root.find(problem.pointer.as_deref().unwrap_or_default());
         let node = found.node;

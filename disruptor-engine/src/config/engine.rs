@@ -192,9 +192,9 @@ impl EngineConfig {
     /// Checks for values that are invalid on any machine.
     fn check(&self) -> Result<(), ConfigError> {
         let mut problems = Vec::new();
-        let mut check = |is_wrong: bool, place: &str, text: String, help: &str| {
+        let mut check = |is_wrong: bool, pointer: &str, text: String, help: &str| {
             if is_wrong {
-                problems.push(Problem::new(text).at(place).help(help));
+                problems.push(Problem::new(text).at(pointer).help(help));
             }
         };
         if let Some(ring) = self.ring {
@@ -202,23 +202,22 @@ impl EngineConfig {
                 format!("choose a power of two, such as {}", ring.clamp(1, 1 << 40).next_power_of_two());
             check(!ring.is_power_of_two(), "/ring", format!("a ring can't have {ring} slots"), &help);
         }
-        let priorities = self.agents.iter().map(|(name, agent)| (format!("/agents/{name}"), agent));
-        let agents: Vec<_> =
-            [("/defaults".to_owned(), &self.defaults)].into_iter().chain(priorities).collect();
-        let own = agents.iter().map(|(place, agent)| (place.as_str(), agent.priority));
-        for (place, priority) in [("", self.priority)].into_iter().chain(own) {
+        let named = self.agents.iter().map(|(name, agent)| (format!("/agents/{name}"), agent));
+        let agents: Vec<_> = [("/defaults".to_owned(), &self.defaults)].into_iter().chain(named).collect();
+        let priorities = agents.iter().map(|(pointer, agent)| (pointer.as_str(), agent.priority));
+        for (pointer, priority) in [("", self.priority)].into_iter().chain(priorities) {
             let text = format!("there is no real-time priority {}", priority.unwrap_or_default());
             let is_wrong = priority.is_some_and(|priority| !(1..=99).contains(&priority));
-            check(is_wrong, &format!("{place}/priority"), text, "choose 1 to 99");
+            check(is_wrong, &format!("{pointer}/priority"), text, "choose 1 to 99");
         }
-        for (place, agent) in &agents {
+        for (pointer, agent) in &agents {
             let attempts = "a message needs at least one attempt".to_owned();
-            check(agent.attempts == Some(0), &format!("{place}/attempts"), attempts, "choose 1 or more");
+            check(agent.attempts == Some(0), &format!("{pointer}/attempts"), attempts, "choose 1 or more");
             if let Some(shortest) = agent.shortest_pause
                 && let Some(longest) = agent.longest_pause
             {
                 let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
-                check(longest < shortest, &format!("{place}/max_backoff"), text, "swap them");
+                check(longest < shortest, &format!("{pointer}/max_backoff"), text, "swap them");
             }
         }
         if let Some(ByteSize(size)) = self.stream.segment_size {
@@ -246,7 +245,7 @@ impl EngineConfig {
     }
 
     /// Returns an error about a value that this machine doesn't allow.
-    pub(crate) fn refuse(&self, place: &str, text: String) -> ConfigError {
-        self.located(vec![Problem::new(text).at(place)]).expect_err("there is a problem")
+    pub(crate) fn refuse(&self, pointer: &str, text: String) -> ConfigError {
+        self.located(vec![Problem::new(text).at(pointer)]).expect_err("there is a problem")
     }
 }

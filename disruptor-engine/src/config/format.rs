@@ -50,9 +50,8 @@ impl Format {
     /// Guesses the format from the first line that is neither blank nor a comment.
     #[must_use]
     pub fn of_text(text: &str) -> Self {
-        let says_something =
-            |line: &&str| !line.is_empty() && !line.starts_with('#') && !line.starts_with("//");
-        let Some(line) = text.lines().map(str::trim).find(says_something) else { return Self::Yaml };
+        let has_content = |line: &&str| !line.is_empty() && !line.starts_with('#') && !line.starts_with("//");
+        let Some(line) = text.lines().map(str::trim).find(has_content) else { return Self::Yaml };
         let is_key = |key: &str| {
             let key = key.trim_matches(['[', ']', ' ']);
             !key.is_empty()
@@ -175,6 +174,7 @@ fn json_node(text: &str, node: ast::Value<'_>, problems: &mut Vec<Problem>) -> N
     Node { range, value }
 }
 
+/// Parses a JSON number, which may also be hexadecimal or begin with `+`. It is an integer if possible.
 fn number(text: &str) -> Value {
     let digits = text.trim_start_matches('+');
     let hexadecimal = digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X"));
@@ -210,6 +210,7 @@ fn parse_yaml(text: &str) -> Result<Node, Vec<Problem>> {
     Ok(node)
 }
 
+/// Returns the byte range of a location, whose column and length count characters.
 fn yaml_range(text: &str, location: Location) -> Range<usize> {
     let start = offset(text, location.line() as usize, location.column() as usize);
     let length = location.span().len() as usize;

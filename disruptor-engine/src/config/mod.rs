@@ -51,12 +51,16 @@ pub fn closest<'a>(written: &str, candidates: impl IntoIterator<Item = &'a str>)
     // `waitStrategy` and `wait-strategy` mean `wait_strategy`.
     let plain = |text: &str| text.to_lowercase().replace(['-', '_', ' '], "");
     let wanted = plain(written);
-    let most = match wanted.chars().count() {
+    // About one edit is allowed for every three characters.
+    let max_distance = match wanted.chars().count() {
         0..=2 => 0,
         length => (length / 3).max(1),
     };
     let distances = candidates.into_iter().map(|it| (strsim::osa_distance(&wanted, &plain(it)), it));
-    distances.filter(|(distance, _)| *distance <= most).min_by_key(|(distance, _)| *distance).map(|it| it.1)
+    distances
+        .filter(|(distance, _)| *distance <= max_distance)
+        .min_by_key(|(distance, _)| *distance)
+        .map(|(_, name)| name)
 }
 
 /// Formats names as a list in backticks, with "and" before the last one.

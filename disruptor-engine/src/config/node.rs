@@ -58,7 +58,8 @@ impl Node {
         found
     }
 
-    /// Removes the node at a JSON pointer. Returns false if there is none, or if it is the root.
+    /// Marks the node at a JSON pointer as removed. Returns false if there is no such node, if it is the
+    /// root, or if it was removed before.
     pub(super) fn remove(&mut self, pointer: &str) -> bool {
         let mut node = self;
         for segment in segments(pointer) {
@@ -74,7 +75,11 @@ impl Node {
                 None => return false,
             }
         }
-        !pointer.is_empty() && !matches!(std::mem::replace(&mut node.value, Value::Removed), Value::Removed)
+        if pointer.is_empty() || matches!(node.value, Value::Removed) {
+            return false;
+        }
+        node.value = Value::Removed;
+        true
     }
 
     /// Returns the node at a JSON pointer that leads only through tables.
@@ -90,7 +95,8 @@ impl Node {
         let (parent, _) = pointer.rsplit_once('/')?;
         let key = segments(pointer).last()?;
         let Value::Table(entries) = &mut self.get_mut(parent)?.value else { return None };
-        Some(entries.remove(entries.iter().position(|entry| entry.key == key)?))
+        let index = entries.iter().position(|entry| entry.key == key)?;
+        Some(entries.remove(index))
     }
 
     /// Adds an entry at a JSON pointer, together with any missing tables on the way. Returns false if the

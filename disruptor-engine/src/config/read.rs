@@ -88,7 +88,9 @@ impl Fault {
         self.0.range.take()
     }
 
-    /// `absent` lists the keys that are deliberately unsupported, with the reasons.
+    /// Converts the error, and adds a hint if it is about an unknown key. `absent` lists the keys that are
+    /// deliberately unsupported, each with the reason. That reason is the hint if the key resembles such a
+    /// key and no known one.
     pub(super) fn into_problem(self, absent: &[(&str, &str)]) -> Problem {
         let Details { code, text, help, pointer, unknown_key, .. } = *self.0;
         let help = match &unknown_key {
@@ -105,6 +107,7 @@ impl Fault {
     }
 }
 
+/// Returns a hint for an unknown key or variant: the closest known name, or else all of them.
 fn suggest(written: &str, known: &[&str]) -> Option<String> {
     match closest(written, known.iter().copied()) {
         Some(closest) => Some(format!("write `{}`", newer(closest, known).unwrap_or(closest))),
@@ -417,6 +420,7 @@ impl<'de, 'a> EnumAccess<'de> for Variant<'a> {
 }
 
 impl Variant<'_> {
+    /// Reads the variant's value. A variant that is written as a bare name has none, which is an error.
     fn content<T>(&self, read: impl FnOnce(Reader<'_>) -> Result<T, Fault>) -> Result<T, Fault> {
         match self.content {
             Some(entry) => read(self.reader.at(&entry.value)).map_err(|fault| fault.within(&entry.key)),

@@ -7,19 +7,20 @@ use super::{ConfigError, Problem};
 
 /// Decodes the bytes, and normalizes line endings to `\n`.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, ConfigError> {
-    let (encoding, bom) = match bytes {
+    let (encoding, bom_bytes) = match bytes {
         // A configuration begins with an ASCII character, so a zero byte next to it means UTF-16.
         [1..=255, 0, ..] => (UTF_16LE, 0),
         [0, 1..=255, ..] => (UTF_16BE, 0),
         _ => Encoding::for_bom(bytes).unwrap_or((UTF_8, 0)),
     };
-    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[bom..]);
+    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[bom_bytes..]);
     let text = text
-        .ok_or_else(|| invalid(&bytes[bom..], encoding).help("save the file with the encoding UTF-8"))?
+        .ok_or_else(|| invalid(&bytes[bom_bytes..], encoding).help("save the file with the encoding UTF-8"))?
         .into_owned();
     Ok(if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n") } else { text })
 }
 
+/// Returns the problem of a text that can't be decoded. For UTF-8, it locates the first invalid byte.
 fn invalid(bytes: &[u8], encoding: &Encoding) -> Problem {
     let chunk = if encoding == UTF_8 { bytes.utf8_chunks().next() } else { None };
     let Some(chunk) = chunk else {
@@ -55,8 +56,8 @@ pub(super) fn offset(text: &str, line: usize, column: usize) -> usize {
     column.map_or(text.len(), |(at, _)| start + at)
 }
 
-/// Finds a byte of a value in the source, where the value may be quoted, escaped or indented. Falls back to
-/// the start of the value.
+/// Returns the offset in `source` of the byte at the offset `byte` in `value`. In `source`, the value may be
+/// quoted, escaped or indented. Returns 0 if the value isn't found.
 pub(super) fn find_byte(source: &str, value: &str, byte: usize) -> usize {
     let start = byte.min(value.len());
     if let Some(at) = source.find(value) {
@@ -64,21 +65,22 @@ pub(super) fn find_byte(source: &str, value: &str, byte: usize) -> usize {
     }
     // The parser may have folded lines and stripped indentation, but it has kept all other characters. So
     // search again, ignoring whitespace.
-    let (dense, places) = without_spaces(source);
-    let before = without_spaces(&value[..boundary(value, start)]).0.len();
-    let found = dense.find(&without_spaces(value).0).and_then(|at| places.get(at + before));
+    let (dense, offsets) = without_spaces(source);
+    let (dense_before, _) = without_spaces(&value[..boundary(value, start)]);
+    let (dense_value, _) = without_spaces(value);
+    let found = dense.find(&dense_value).and_then(|at| offsets.get(at + dense_before.len()));
     found.copied().unwrap_or(0)
 }
 
 /// Removes the whitespace from a string, and returns the original offset of each remaining byte.
 fn without_spaces(text: &str) -> (String, Vec<usize>) {
     let mut dense = String::new();
-    let mut places = Vec::new();
+    let mut offsets = Vec::new();
     for (at, letter) in text.char_indices().filter(|(_, letter)| !letter.is_whitespace()) {
         dense.push(letter);
-        places.extend(at..at + letter.len_utf8());
+        offsets.extend(at..at + letter.len_utf8());
     }
-    (dense, places)
+    (dense, offsets)
 }
 
 /// Returns a hint if the character that a parser rejected resembles a valid character.

@@ -36,7 +36,8 @@ impl Deadlines {
         list.push(sequence);
     }
 
-    /// Notes that one event no longer has this deadline.
+    /// Notes that one event no longer has the deadline `until`. The event stays in that deadline's list until
+    /// the list is mostly stale. `current` returns an event's present deadline.
     pub(super) fn remove(&mut self, until: Millis, current: impl Fn(Sequence) -> Option<Millis>) {
         let Entry::Occupied(mut entry) = self.0.entry(until) else { panic!("no event is due at {until}") };
         let Due { count, list } = entry.get_mut();
@@ -51,7 +52,7 @@ impl Deadlines {
         }
     }
 
-    /// Returns the events whose time is up, in order.
+    /// Returns the events whose time is up, in order. `current` returns an event's present deadline.
     pub(super) fn due(&self, now: Millis, current: impl Fn(Sequence) -> Option<Millis>) -> Vec<Sequence> {
         let mut due = Vec::new();
         for (until, Due { list, .. }) in self.0.range(..=now) {

@@ -249,7 +249,9 @@ impl Dispatcher {
         self.update_indexes(sequence, key, old, new.map(|state| state.phase));
     }
 
-    /// Every change of `open` ends with this method, which keeps the indexes consistent.
+    /// Updates the tally, the deadlines, the tracked changes, the keys and `ready` after an event has changed
+    /// its phase. `new` is `None` if the event is finished. Every change of a phase in `open` ends with this
+    /// method.
     #[inline(always)]
     fn update_indexes(&mut self, sequence: Sequence, key: Option<u64>, old: Phase, new: Option<Phase>) {
         if let Some(count) = self.tally.of(old) {
@@ -318,16 +320,17 @@ impl Dispatcher {
         let next = *key.queue.get(key.leased)?;
         // Most keys' events are neighbours, so one search finds both.
         let mut later = self.open.range(last..);
-        let is_next = matches!(later.next()?.1.state.phase, Phase::Leased { .. });
+        // If the key's first `leased` events aren't the leased ones, an earlier event is still waiting.
+        let is_last_leased = matches!(later.next()?.1.state.phase, Phase::Leased { .. });
         let entry = match later.next() {
             Some((sequence, entry)) if *sequence == next => entry,
             _ => &self.open[&next],
         };
-        if is_next && entry.state.phase == Phase::Waiting { Some(next) } else { None }
+        if is_last_leased && entry.state.phase == Phase::Waiting { Some(next) } else { None }
     }
 
-    /// Undoes [`lease`](Self::lease) for an event that no worker has received. With `is_filtered`, the event
-    /// is finished.
+    /// Undoes [`lease`](Self::lease) for an event that no worker has received, if the event still has the
+    /// lease `own`. With `is_filtered`, the event is finished.
     pub(super) fn take_back(&mut self, sequence: Sequence, own: u64, is_filtered: bool) {
         let Some(state) = self.state(sequence) else { return };
         let Phase::Leased { lease, is_acked, .. } = state.phase else { return };
@@ -361,8 +364,8 @@ impl Dispatcher {
         }
     }
 
-    /// Applies a worker's report, and returns whether it was accepted. Without a lease, the report is assumed
-    /// to come from the worker that has the event.
+    /// Applies a worker's report, and returns whether it was accepted. `own` is that worker's lease. Without
+    /// a lease, the report is assumed to come from the worker that has the event.
     pub(super) fn report(&mut self, sequence: Sequence, own: Option<u64>, report: Report<'_>) -> bool {
         let Some(&Entry { key, state }) = self.open.get(&sequence) else { return false };
         if state.deliveries == 0 || state.phase == Phase::Failed {
@@ -379,12 +382,14 @@ impl Dispatcher {
         };
         let leased =
             |until, is_acked| Some(State { phase: Phase::Leased { lease, until, is_acked }, ..state });
-        match (report, own.is_none_or(|own| own == lease)) {
+        let has_event = own.is_none_or(|own| own == lease);
+        match (report, has_event) {
             (Report::Extend { until }, true) => self.set(sequence, leased(until, is_acked)),
             (_, true) if is_acked => self.set(sequence, None),
             (Report::Ack, true) => self.acknowledge(sequence),
             (Report::Nack { now, delay, reason }, true) => self.fail(sequence, state, now, delay, reason),
             (Report::Reject { reason }, true) => self.give_up(sequence, state, reason.to_owned()),
+            // A late ack counts, although another worker has the event. That worker keeps the event's key.
             (Report::Ack, false) if key.is_none() => self.acknowledge(sequence),
             (Report::Ack, false) if !is_acked => {
                 self.counts.acknowledged += 1;
@@ -400,6 +405,8 @@ impl Dispatcher {
         self.set(sequence, None);
     }
 
+    /// Handles a failed attempt: the event waits for another one, or becomes a dead letter after its last.
+    /// The attempt counts only if no earlier event with the same key is open.
     fn fail(&mut self, sequence: Sequence, state: State, now: Millis, delay: Option<Millis>, reason: &str) {
         let is_first = self.open[&sequence].key.is_none_or(|key| self.keys[&key].queue[0] == sequence);
         let failures = state.failures.saturating_add(is_first.into());

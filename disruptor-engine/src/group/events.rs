@@ -66,7 +66,8 @@ impl Letters {
     }
 }
 
-/// Loads the batch that contains an event.
+/// Makes `consumer.batch` the batch that contains an event. For an event that is read again and lies a little
+/// ahead, the consumer reads on instead of searching the journal.
 fn load(consumer: &mut Consumer, sequence: Sequence, is_new: bool) -> Result<(), ConsumeError> {
     while consumer.batch.get(sequence).is_none() {
         let end = consumer.batch.end();
@@ -98,10 +99,24 @@ impl Events {
         }
     }
 
-    /// Returns a batch that contains this committed event. `is_new` says whether the group reads the event
-    /// for the first time.
+    /// Returns a batch that contains the committed event which the group reads for the first time.
     #[inline]
-    pub(super) fn batch(&mut self, sequence: Sequence, is_new: bool) -> Result<&Arc<Batch>, ConsumeError> {
+    pub(super) fn new_batch(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
+        let is_new = true;
+        self.find(sequence, is_new)
+    }
+
+    /// Returns a batch that contains a committed event which the group reads again.
+    #[inline]
+    pub(super) fn batch(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
+        let is_new = false;
+        self.find(sequence, is_new)
+    }
+
+    /// Returns a batch that contains this committed event, from memory if possible. `is_new` says whether the
+    /// group reads the event for the first time.
+    #[inline]
+    fn find(&mut self, sequence: Sequence, is_new: bool) -> Result<&Arc<Batch>, ConsumeError> {
         if self.ahead.batch.get(sequence).is_some() {
             return Ok(&self.ahead.batch);
         }
@@ -115,6 +130,7 @@ impl Events {
         }
         let consumer = if is_new { &mut self.ahead } else { &mut self.behind };
         match load(consumer, sequence, is_new) {
+            // Retention may have removed a retried event, whose dead letter still has a copy.
             Err(ConsumeError::Gone { .. }) if !is_new && self.letters.load(&consumer.core, sequence)? => {
                 return Ok(&self.letters.batch);
             }
@@ -132,11 +148,12 @@ impl Events {
     fn read_ahead(&mut self) {
         let wanted_batch = Arc::clone(&self.ahead.batch);
         let wanted_next = self.ahead.next;
+        let is_new = true;
         let mut bytes = 0;
         while bytes < READ_AHEAD_BYTES && self.ahead.reads_files() && self.is_cached(&self.ahead.batch) {
             let next = self.ahead.batch.end();
             // An error is met again when the group reaches that event.
-            if next >= self.ahead.limit() || load(&mut self.ahead, next, true).is_err() {
+            if next >= self.ahead.limit() || load(&mut self.ahead, next, is_new).is_err() {
                 break;
             }
             bytes += self.ahead.batch.held_bytes();
@@ -162,6 +179,7 @@ impl Events {
         }
     }
 
+    /// Adjusts the reservation to the cached bytes. Returns false if the memory budget has no room for them.
     fn reserve(&mut self) -> bool {
         self.memory.try_resize(self.cached_bytes.next_multiple_of(RESERVATION_STEP_BYTES))
     }

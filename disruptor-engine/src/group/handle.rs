@@ -190,7 +190,8 @@ impl Group {
             self.0.take_back(lease.unwrap_or(0), &returned);
             let offered = offered.and(self.0.fail(lease, &failed));
             let has_time = || began.elapsed() < MAX_PULL_TIME;
-            if offered.is_err() || !(wants_more && taken.len() < max && self.is_ready() && has_time()) {
+            let goes_on = offered.is_ok() && wants_more && taken.len() < max && self.is_ready() && has_time();
+            if !goes_on {
                 // The next pull reports the error, after the events before it have been delivered.
                 break if taken.is_empty() { offered } else { Ok(()) };
             }
@@ -199,9 +200,11 @@ impl Group {
         let counted = lease.unwrap_or(0);
         let range = self.0.lease_range(counted, &taken);
         let pulled = Pulled { lease: range.unwrap_or(counted), offers: taken };
-        // Only the saved state shows what any other lease has delivered, and which worker has a key.
-        if range.is_none() && !pulled.is_empty() {
-            self.0.commit().inspect_err(|_| self.undo(&pulled))?;
+        // Without a range lease, only the saved state shows what was delivered, and which worker has a key.
+        let must_save = range.is_none() && !pulled.is_empty();
+        if must_save && let Err(error) = self.0.commit() {
+            self.undo(&pulled);
+            return Err(error);
         }
         Ok(pulled)
     }
@@ -284,6 +287,7 @@ impl Group {
         self.give_back(sequences, lease, None, reason)
     }
 
+    /// Returns events after a failed attempt. Without a `delay`, each event waits for its backoff.
     fn give_back(
         &self,
         sequences: &[Sequence],

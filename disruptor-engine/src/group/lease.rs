@@ -21,15 +21,19 @@ const RUN_SHIFT: u32 = FIRST_BITS + LENGTH_BITS + 1;
 
 const _: () = assert!(RUN_BITS + RUN_SHIFT == f64::MANTISSA_DIGITS);
 
+/// Returns the lease that consists of a run's id and a counter.
 pub(super) fn counted(run: u64, counter: u64) -> u64 {
     run << RUN_SHIFT | (counter % IS_RANGE)
 }
 
 /// Returns the range lease for these events, unless they are too many.
 pub(super) fn of_range(run: u64, events: Range<Sequence>) -> Option<u64> {
-    let extra = u64::try_from(events.end - events.start - 1).ok().filter(|it| *it < 1 << LENGTH_BITS)?;
+    let last_offset = u64::try_from(events.end - events.start - 1).ok()?;
+    if last_offset >= 1 << LENGTH_BITS {
+        return None;
+    }
     let first = events.start.cast_unsigned() % (1 << FIRST_BITS);
-    Some(run << RUN_SHIFT | IS_RANGE | first << LENGTH_BITS | extra)
+    Some(run << RUN_SHIFT | IS_RANGE | first << LENGTH_BITS | last_offset)
 }
 
 pub(super) fn run_of(lease: u64) -> u64 {
@@ -38,8 +42,11 @@ pub(super) fn run_of(lease: u64) -> u64 {
 
 /// Whether this is a range lease that includes the event.
 pub(super) fn covers(lease: u64, sequence: Sequence) -> bool {
-    let offset = sequence.cast_unsigned().wrapping_sub(lease >> LENGTH_BITS) % (1 << FIRST_BITS);
-    lease & IS_RANGE != 0 && offset <= lease % (1 << LENGTH_BITS)
+    let first = (lease >> LENGTH_BITS) % (1 << FIRST_BITS);
+    let last_offset = lease % (1 << LENGTH_BITS);
+    // The lease has only the low bits of the first sequence, so the offset wraps around.
+    let offset = sequence.cast_unsigned().wrapping_sub(first) % (1 << FIRST_BITS);
+    lease & IS_RANGE != 0 && offset <= last_offset
 }
 
 #[cfg(test)]

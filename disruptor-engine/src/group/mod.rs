@@ -89,6 +89,8 @@ fn wait_for_replicas(core: &StreamCore) -> Result<(), GroupError> {
     if core.wait_for_notes(REPLICATION_TIMEOUT) { Ok(()) } else { Err(GroupError::Unconfirmed) }
 }
 
+/// Returns the sequence at which a group begins for `start`. Fails if that is neither a retained event nor
+/// the end of the stream.
 fn resolve(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
     let first = core.first_sequence()?;
     let end = core.signal.committed();

@@ -26,8 +26,8 @@ impl Save {
     }
 }
 
-/// Like [`Named::load_snapshot`], but a group's state includes its changes, and the changes on their own
-/// count as no state.
+/// Like [`Named::load_snapshot`], but for a group, this returns the state merged with its saved changes. For
+/// the note that holds such changes, it returns `None`.
 pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
     if named.is_changes() {
         return Ok(None);

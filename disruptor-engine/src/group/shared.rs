@@ -101,6 +101,7 @@ impl Shared {
         shared
     }
 
+    /// Fails if the group was removed, or if the stream is closed or is a standby.
     fn check(&self) -> Result<(), GroupError> {
         let summary = lock(&self.summary);
         if summary.is_removed {
@@ -235,6 +236,7 @@ impl Shared {
         info
     }
 
+    /// Whether a pull may return an event or an error now. A missing upstream consumer is such an error.
     pub(super) fn is_ready(&self) -> bool {
         let summary = lock(&self.summary);
         summary.has_ready
@@ -257,6 +259,7 @@ impl Shared {
         self.is_ready() || next_due.is_some_and(|new| due.is_none_or(|old| new < old))
     }
 
+    /// Blocks until the group may be ready, or until the deadline.
     pub(super) fn wait(&self, deadline: Option<Instant>) {
         let (_waiting, due) = self.begin_waiting();
         self.core.signal.wait_until(deadline.into_iter().chain(due).min(), || self.has_news(due));
@@ -313,8 +316,11 @@ impl Shared {
         }
         saving.is_busy = true;
         drop(saving);
-        // After a failure, the disk may have either state, so the next save can't build on one.
-        let written = self.write().inspect_err(|_| lock(&self.state).dispatcher.changes = None);
+        let written = self.write();
+        if written.is_err() {
+            // The disk may have the old or the new state, so the next save must write the whole state.
+            lock(&self.state).dispatcher.changes = None;
+        }
         let mut saving = lock(&self.saving);
         saving.is_busy = false;
         if let Ok(version) = written {
@@ -366,18 +372,25 @@ impl Shared {
         let Some(position) = self.named.position() else { return Ok(()) };
         let before = lock(&self.saving).position.replace((position, Instant::now()));
         if before.is_none_or(|(stored, _)| stored != position) {
-            self.named.store().inspect_err(|_| lock(&self.saving).position = None)?;
+            if let Err(error) = self.named.store() {
+                // Forget the position, so that the next call stores it again.
+                lock(&self.saving).position = None;
+                return Err(error);
+            }
             self.core.update_retention();
         }
         Ok(())
     }
 
-    /// Does the work that can't wait for the next worker.
+    /// Does the work that can't wait for the next worker: ends expired leases, saves the state and the
+    /// position, and frees the buffers of a group that is no longer used.
     pub(super) fn maintain(&self) -> Result<(), GroupError> {
         let summary = lock(&self.summary);
+        // The leases of a group that was just loaded have no deadlines until it is refreshed.
+        let has_unresolved_leases = summary.info.pending > 0 && summary.next_due.is_none();
         let is_due = summary.next_due.is_some_and(|due| due <= Instant::now())
             || summary.info.problem.is_some()
-            || summary.info.pending > 0 && summary.next_due.is_none();
+            || has_unresolved_leases;
         let changed = summary.changed;
         drop(summary);
         if is_due {

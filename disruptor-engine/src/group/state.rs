@@ -168,16 +168,21 @@ impl GroupState {
         }
     }
 
+    /// Returns the sequence below which the leases of a sealed run still count, or `None` if the run isn't
+    /// sealed.
     fn sealed_end(&self, run: u64) -> Option<Sequence> {
         self.sealed.iter().find(|sealed| sealed.id == run).map(|sealed| sealed.end)
     }
 
-    /// Seals the run of a [mirrored](crate::replica::Mirror) group. All machines compute the same events, so
-    /// its leases count for all of them. Every other group was sealed when its stream began to lead.
+    /// Seals an inherited run that isn't sealed yet, without limiting its leases. This is for a
+    /// [mirrored](crate::replica::Mirror) group, whose events are the same on all machines. Every other group
+    /// was sealed when its stream began to lead.
     fn seal_mirrored(&mut self) {
         self.seal(Sequence::MAX);
     }
 
+    /// Returns the lease for a new pull. A group that was loaded from its files first begins a new run, with
+    /// an id that no sealed run has.
     pub(super) fn new_lease(&mut self) -> u64 {
         if self.is_inherited {
             self.seal_mirrored();
@@ -245,7 +250,7 @@ impl GroupState {
         self.seal_mirrored();
         self.reading(|this| {
             while let Some(&(sequence, state)) = this.unresolved.last() {
-                let event = decode(this.events.batch(sequence, false)?, sequence)?;
+                let event = decode(this.events.batch(sequence)?, sequence)?;
                 this.dispatcher.add(sequence, event.key().map(|key| this.hasher.hash_one(key)), state);
                 this.unresolved.pop();
             }
@@ -283,7 +288,7 @@ impl GroupState {
         let mut letters = Vec::new();
         let mut bytes = 0;
         for (sequence, reason) in &self.dispatcher.failed {
-            let batch = self.events.batch(*sequence, false)?;
+            let batch = self.events.batch(*sequence)?;
             let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
             bytes += stored.len() + reason.len();
             // Equal dead letters are stored only once, but a failure in a retry or a rerun is new.
@@ -301,12 +306,17 @@ impl GroupState {
         Ok(letters)
     }
 
-    /// Reads the event at the frontier into the dispatcher.
+    /// Reads the event at the frontier, and moves the frontier past it. The event is opened in the
+    /// dispatcher, unless the group must not deliver it. It then counts as filtered.
     fn read_next(&mut self, upstream: Option<&Named>) -> Result<NewEvent, GroupError> {
         let sequence = self.dispatcher.frontier;
-        let batch = self.events.batch(sequence, true)?;
-        let is_withheld = batch.get(sequence).is_some_and(Event::is_timer)
-            || upstream.is_some_and(|it| it.has_exception(sequence) || it.withheld_by(sequence).is_some());
+        let batch = self.events.new_batch(sequence)?;
+        // A timer's event is published again when it is due.
+        let is_timer = batch.get(sequence).is_some_and(Event::is_timer);
+        // The upstream consumer, or one before it, may have rejected or dead-lettered the event.
+        let withholds =
+            |named: &Named| named.has_exception(sequence) || named.withheld_by(sequence).is_some();
+        let is_withheld = is_timer || upstream.is_some_and(withholds);
         let event = decode(batch, sequence)?;
         let key = event.key().map(|key| self.hasher.hash_one(key));
         if is_withheld {
@@ -340,7 +350,7 @@ impl GroupState {
             while offers.len() < max && offered_bytes < MAX_ROUND_BYTES {
                 let follower = key.and_then(|key| this.dispatcher.follower(key, lease));
                 if let Some(sequence) = follower.or_else(|| this.dispatcher.first_ready()) {
-                    let batch = Arc::clone(this.events.batch(sequence, false)?);
+                    let batch = Arc::clone(this.events.batch(sequence)?);
                     let is_same = offers.last().is_some_and(|last| Arc::ptr_eq(&last.batch, &batch));
                     // An offer keeps its whole batch allocated, and the budget counts only cached batches.
                     offered_bytes += if is_same || this.events.is_cached(&batch) {
@@ -384,11 +394,15 @@ impl GroupState {
         report: Report<'_>,
     ) -> Result<Vec<Sequence>, GroupError> {
         self.refresh()?;
-        // A lease says which history its sequences belong to. It counts only where that history is this one.
+        // A lease counts only for the events below `end`, which are still the ones that its run had.
         let run = lease.map(lease::run_of);
         let sealed_end = run.and_then(|run| self.sealed_end(run));
-        let end =
-            sealed_end.unwrap_or(if run.is_none_or(|run| run == self.run.id) { Sequence::MAX } else { 0 });
+        let is_current_run = run.is_none_or(|run| run == self.run.id);
+        let end = match sealed_end {
+            Some(end) => end,
+            None if is_current_run => Sequence::MAX,
+            None => 0,
+        };
         let mut ignored = Vec::new();
         for &sequence in sequences {
             if let Some(lease) = lease
@@ -408,7 +422,8 @@ impl GroupState {
         Ok(ignored)
     }
 
-    /// Records a delivery of a sealed run, if the dispatcher has missed it: see [`MAX_UNRECORDED_EVENTS`].
+    /// Leases an event to a worker whose range lease from a sealed run proves that it has the event. A crash
+    /// may have made the group forget that delivery: see [`MAX_UNRECORDED_EVENTS`].
     fn record_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
         let end = self.core.signal.committed().min(self.dispatcher.frontier + MAX_UNRECORDED_EVENTS);
         if self.options.after.is_some() || sequence >= end || !lease::covers(lease, sequence) {
@@ -436,7 +451,7 @@ impl GroupState {
         }
         self.refresh()?;
         if sequence >= self.core.signal.committed()
-            || decode(self.events.batch(sequence, false)?, sequence)? != letter.event
+            || decode(self.events.batch(sequence)?, sequence)? != letter.event
         {
             return refuse("has an event that a truncation or a failover has removed: resend it instead");
         }
@@ -490,7 +505,8 @@ impl GroupState {
         self.memory.resize(open * OPEN_EVENT_BYTES);
     }
 
-    /// Encodes the state, or only its changes. If the result isn't written, clear [`Dispatcher::changes`].
+    /// Encodes the state, or only its changes. If the result isn't written, the caller must clear
+    /// [`Dispatcher::changes`].
     pub(super) fn encode(&mut self) -> Save {
         let dispatcher = &self.dispatcher;
         let now = self.now();

@@ -65,7 +65,9 @@ pub(super) fn seal(sealed: &mut Vec<SealedRun>, run: Run, end: Sequence) {
     }
 }
 
-/// Encodes a state. The dispatcher's clock shows `now`, and the system clock shows `time`.
+/// Encodes a state. The dispatcher's clock shows `now`, and the system clock shows `time`. Consecutive open
+/// events with equal states are written as one range: its gap to the previous range, its length, and the
+/// index of its state. A state is written only once, after the first range that has it.
 pub(super) fn encode(
     head: &Head,
     open: impl Iterator<Item = (Sequence, State)>,
@@ -85,7 +87,7 @@ pub(super) fn encode(
     let mut end = 0;
     let mut states = 0;
     for SealedRun { id, end } in &head.sealed {
-        put(&mut bytes, [0, 0, states, 0, *id, end.unsigned_abs(), SEALED_RUN, 0]);
+        put_extension(&mut bytes, states, SEALED_RUN, [*id, end.unsigned_abs()]);
         states += 1;
     }
     let mut known = HashMap::new();
@@ -99,7 +101,7 @@ pub(super) fn encode(
             Some((last, index)) if last == state => index,
             _ => *known.entry(state).or_insert_with(|| {
                 if let Some(letter) = state.retry_of {
-                    put(&mut bytes, [0, 0, states, 0, letter.into(), 0, RETRY, 0]);
+                    put_extension(&mut bytes, states, RETRY, [letter.into(), 0]);
                     states += 1;
                 }
                 states
@@ -122,6 +124,12 @@ pub(super) fn encode(
         last = Some((state, index));
     }
     bytes
+}
+
+/// Appends an extension: an empty range with the new state `index`. That state has the extension's `values`
+/// in place of the lease and its time left, and the `kind` in place of the deliveries.
+fn put_extension(bytes: &mut Vec<u8>, index: u64, kind: u64, values: [u64; 2]) {
+    put(bytes, [0, 0, index, 0, values[0], values[1], kind, 0]);
 }
 
 /// Decodes a state for a dispatcher whose clock shows 0 while the system clock shows `time`. Events from
@@ -155,6 +163,7 @@ pub(super) fn decode(
         let [gap, length, index] = take(rest)?;
         if index == known.len() as u64 {
             let [phase, lease, left, deliveries, failures] = take(rest)?;
+            // An empty range is an extension, whose fields `put_extension` describes.
             if length == 0 {
                 match deliveries {
                     SEALED_RUN => head.sealed.push(SealedRun { id: lease, end: left.try_into().ok()? }),
@@ -272,6 +281,7 @@ fn put<const N: usize>(bytes: &mut Vec<u8>, numbers: [u64; N]) {
     }
 }
 
+/// Reads numbers in LEB128. Returns `None` if one of them is cut off or too long.
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
     let mut numbers = [0; N];
     for number in &mut numbers {

@@ -96,6 +96,8 @@ pub(crate) fn remove_before(directory: &Path, first: Sequence) {
     }
 }
 
+/// Returns the journal's checksum of the frame with the run's last event, or `None` if that frame can't be
+/// read.
 fn frame_checksum(tail: &Tail, run: &Run) -> Result<Option<u32>, Error> {
     Ok(tail.open_segment(run.segment)?.and_then(|segment| segment.frame_checksum(run.last_frame).ok()))
 }
@@ -159,6 +161,7 @@ impl Index {
 
     /// Whether retention has removed events since the index was loaded.
     pub(crate) fn is_outdated(&self, tail: &Tail) -> Result<bool, Error> {
+        // An empty index knows no segment whose removal it could check.
         if self.end() == self.first {
             return Ok(tail.first_sequence()? != self.first);
         }
@@ -179,7 +182,7 @@ impl Index {
             let Some((event, location)) = events.next_located()? else { break };
             if location.segment != self.buffer.segment && self.end() > self.first {
                 ends_segment = true;
-                let written = self.flush(tail).and_then(|()| self.merge(true));
+                let written = self.flush(tail).and_then(|()| self.merge(ends_segment));
                 if written.is_err() {
                     return Ok(written);
                 }
@@ -199,6 +202,7 @@ impl Index {
         self.entries.len() + self.blocks.len() >= MAX_BUFFERED_RECORDS
     }
 
+    /// Adds the next event to the buffer.
     #[inline]
     fn add(&mut self, event: &[u8], location: EventLocation) {
         let EventLocation { segment, frame, offset, .. } = location;
@@ -224,7 +228,7 @@ impl Index {
         }
     }
 
-    /// Writes the buffer as a run.
+    /// Writes the buffer as a run, and merges the newest runs if there are enough of them.
     fn flush(&mut self, tail: &Tail) -> io::Result<()> {
         if !self.blocks.is_empty() {
             let checksum = frame_checksum(tail, &self.buffer).map_err(io::Error::other)?;
@@ -247,14 +251,17 @@ impl Index {
             self.push(run);
         }
         self.adopt_later_runs();
-        self.merge(false)
+        let ends_segment = false;
+        self.merge(ends_segment)
     }
 
+    /// Appends a run, and begins an empty buffer after it.
     fn push(&mut self, run: Run) {
         self.buffer = Run { first: run.end, max_time: 0, ..run };
         self.runs.push(run);
     }
 
+    /// Appends the runs after a gap that the indexed events have reached.
     fn adopt_later_runs(&mut self) {
         while let Some(run) = self.later.pop_if(|run| run.first == self.buffer.end) {
             self.push(run);

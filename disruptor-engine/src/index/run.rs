@@ -36,6 +36,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    /// Returns the sort key.
     pub(super) fn order(&self) -> u64 {
         u64::from(self.hash) << 32 | u64::from(self.number)
     }
@@ -140,6 +141,7 @@ impl Run {
             entries: short(12),
             blocks: short(13),
         };
+        // Encoding the head again checks its magic and its checksum.
         Ok((run.to_bytes() == bytes).then_some(run))
     }
 
@@ -170,7 +172,7 @@ impl Run {
             writer.file.flush()?;
             fs::rename(&unfinished, self.path(directory))
         };
-        // The disk may be full, and then the journal needs the space.
+        // Remove the file after a failure, because the disk may be full, and the journal needs the space.
         write().inspect_err(|_| _ = fs::remove_file(&unfinished))
     }
 
@@ -272,10 +274,11 @@ pub(super) struct RunReader {
 }
 
 impl RunReader {
+    /// Returns the record with this index. If its page can't be read, this removes the run's file, so that
+    /// the index rebuilds the run from the journal.
     #[inline]
     fn record(&mut self, index: u32) -> io::Result<Record> {
         if self.page != Some(index / PAGE_RECORDS) {
-            // Once the file is removed, the index rebuilds the run from the journal.
             self.load(index / PAGE_RECORDS).inspect_err(|_| _ = fs::remove_file(&self.path))?;
         }
         let numbers = self.bytes[(index % PAGE_RECORDS) as usize * RECORD_BYTES..].as_chunks().0;

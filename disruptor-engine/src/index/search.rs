@@ -45,6 +45,7 @@ impl Index {
         let hash = hash(key.as_bytes()) as u32;
         let mut hits = Vec::new();
         let is_reversed = direction == Direction::NewestFirst;
+        // The buffer has the newest events, so it counts as one more run, for which `stored` is `None`.
         for step in 0..=self.runs.len() {
             let stored = self.runs.get(if is_reversed { self.runs.len() - step } else { step });
             let run: &Run = stored.unwrap_or(&self.buffer);

@@ -129,7 +129,8 @@ impl<T: Task> Supervisor<T> {
     #[inline]
     fn offer_rejected(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<bool, Failure> {
         if self.has_state == Some(true) {
-            match self.take(sequence, true)? {
+            let is_replay = true;
+            match self.take(sequence, is_replay)? {
                 Taken::Skipped => {}
                 Taken::Deferred => return Ok(true),
                 _ => self.batch.taken += 1,
@@ -174,7 +175,8 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Moves the position past events that are finished. The task itself has withheld so many of them.
+    /// Moves the position past events that are finished. `withheld` is how many of them the task itself has
+    /// filtered out or rejected.
     #[inline]
     pub(super) fn pass_to(&mut self, mark: Mark, withheld: u64) {
         // Updated before the position, so that a reader that sees the position also sees these counters.

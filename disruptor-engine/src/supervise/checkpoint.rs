@@ -47,9 +47,9 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Returns the first event that the task's state doesn't include, or `None` if the task is stateless. A
-    /// task may report no state while its state is empty. It still counts as stateful if it can load a
-    /// snapshot.
+    /// Loads the task's snapshot. Returns the first event that the task's state doesn't include, or `None` if
+    /// the task is stateless. `has_state` is what the task has reported. A task may report no state while its
+    /// state is empty, and still counts as stateful if it can load a snapshot.
     fn restore(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
         let Mark { position, counts } = self.handled;
         let snapshot = self.named.load_snapshot().map_err(|error| match error {
@@ -75,11 +75,12 @@ impl<T: Task> Supervisor<T> {
         let is_unsupported = |error: &BoxError| {
             error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::Unsupported)
         };
-        let is_loaded = catch(|| match self.task.load(&state) {
+        let loaded = catch(|| match self.task.load(&state) {
             Err(error) if !has_state && is_unsupported(&error) => Ok(false),
             loaded => loaded.map(|()| true),
         });
-        if !is_loaded.map_err(|reason| self.snapshot_error(&reason, has_state))? {
+        let is_loaded = loaded.map_err(|reason| self.snapshot_error(&reason, has_state))?;
+        if !is_loaded {
             self.progress.set_replaying(0);
             return Ok(None);
         }
@@ -91,7 +92,7 @@ impl<T: Task> Supervisor<T> {
         Ok(Some(next))
     }
 
-    /// Returns the first event that the task ever received.
+    /// Returns the first event that the task ever received. The events before it count as expired.
     fn origin(&self) -> Sequence {
         self.handled.counts.expired.cast_signed()
     }
@@ -100,6 +101,8 @@ impl<T: Task> Supervisor<T> {
         self.consumer.core.first_sequence().map_err(wait)
     }
 
+    /// Returns the halt for a snapshot that can't be loaded, with a remedy. `replays` says whether the task
+    /// would rebuild its state from the log if it had no snapshot.
     fn snapshot_error(&self, reason: &str, replays: bool) -> Failure {
         let path = self.named.snapshot_path();
         let next = self.named.snapshot().unwrap_or(0);
@@ -114,6 +117,7 @@ impl<T: Task> Supervisor<T> {
         ))
     }
 
+    /// Returns the halt for a state that needs the event `wanted`, although the stream begins at `first`.
     pub(super) fn gap_error(&self, wanted: Sequence, first: Sequence) -> Failure {
         Failure::Halt(format!(
             "the state needs events {wanted} to {}, which retention has removed; restore {} from a \
@@ -132,6 +136,7 @@ impl<T: Task> Supervisor<T> {
         )
     }
 
+    /// Returns the remedy that gives up the task's state.
     fn start_over(&self) -> String {
         format!("rename `{}` to start over with an empty state at the oldest event", self.named.name)
     }

@@ -53,11 +53,12 @@ impl<T: Task> Supervisor<T> {
             if !is_backoff {
                 self.go_live();
             }
-            let is_over = || if is_backoff { self.stopper.is_stopped() } else { self.has_work() };
+            let must_step = || if is_backoff { self.stopper.is_stopped() } else { self.has_work() };
             let is_due = || deadline.is_some_and(|deadline| deadline <= Instant::now());
             let core = &self.consumer.core;
+            // Wait on this thread until there is work, or the stream is idle.
             let may_park = core.signal.wait(deadline, || {
-                if is_over() {
+                if must_step() {
                     Some(false)
                 } else if core.is_idle() {
                     Some(true)
@@ -69,11 +70,11 @@ impl<T: Task> Supervisor<T> {
                 continue;
             }
             let parks_at = self.parks_at(parking, &policy).max(earliest);
-            core.signal.wait_until(Some(deadline.map_or(parks_at, |it| it.min(parks_at))), is_over);
+            core.signal.wait_until(Some(deadline.map_or(parks_at, |it| it.min(parks_at))), must_step);
             let mut listener = core.signal.listen();
             // Check again after registering the listener, so that a change that happened just before isn't
             // missed.
-            if is_over() || is_due() {
+            if must_step() || is_due() {
                 continue;
             }
             parking.step = Some(step);

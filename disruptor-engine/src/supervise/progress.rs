@@ -181,6 +181,7 @@ impl Progress {
         life.last_error = Some(reason);
     }
 
+    /// Ends the batch with a failure. `halts` says whether an operator must intervene.
     pub(crate) fn fail(&self, reason: String, halts: bool) {
         self.end_batch();
         let mut life = lock(&self.life);
@@ -210,6 +211,7 @@ impl Progress {
 
     /// Makes [`wait`](Self::wait) check again.
     pub(crate) fn wake(&self) {
+        // Taking the lock ensures that no waiter is between its check and its sleep.
         drop(lock(&self.life));
         self.changed.notify_all();
     }
@@ -217,7 +219,8 @@ impl Progress {
     /// Waits until `is_over` returns true. Returns false on a timeout.
     pub(crate) fn wait(&self, limit: Duration, is_over: impl Fn(AgentState) -> bool) -> bool {
         let waited = self.changed.wait_timeout_while(lock(&self.life), limit, |life| !is_over(life.state));
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        let (_life, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
+        !timeout.timed_out()
     }
 
     /// Returns the status, with the position and the counts that the consumer has in this stream.

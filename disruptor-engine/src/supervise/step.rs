@@ -87,6 +87,7 @@ impl<T: Task> Supervisor<T> {
         if stops || self.has_ended() { Step::Done } else { step }
     }
 
+    /// Starts the task if necessary, stores what is due, and carries out the task's next plan.
     fn work(&mut self) -> Result<Step, Failure> {
         if std::mem::take(&mut self.is_retrying) && self.halted_at.is_none() {
             self.progress.restart();
@@ -95,7 +96,8 @@ impl<T: Task> Supervisor<T> {
             self.start()?;
             self.batch = Batch::at(self.consumer.next);
         }
-        if self.halted_at.take_if(|sequence| self.consumer.next > *sequence).is_some() {
+        if self.halted_at.is_some_and(|sequence| self.consumer.next > sequence) {
+            self.halted_at = None;
             self.progress.restart();
         }
         let now = Instant::now();
@@ -144,6 +146,7 @@ impl<T: Task> Supervisor<T> {
     /// Decides how to handle a failure, and rewinds to the start of the batch.
     fn recover(&mut self, failure: &Failure) -> Step {
         let batch = std::mem::take(&mut self.batch);
+        // A halt lasts until the task is past this event. With -1, the next start ends it.
         let failed_at = match self.consumer.next {
             next if next > batch.begin => next - 1,
             next if self.has_state.is_some() => next,

@@ -34,6 +34,7 @@ impl<T: Task> Supervisor<T> {
         Ok(has_reports || must_retry || has_moved)
     }
 
+    /// Applies the task's new reports, and any that are left from before. Returns whether there were any.
     fn poll_task(&mut self) -> Result<bool, Failure> {
         self.window.reports.extend(self.task.poll());
         let has_reports = !self.window.reports.is_empty();
@@ -41,9 +42,12 @@ impl<T: Task> Supervisor<T> {
         Ok(has_reports)
     }
 
-    /// Returns true if the task has deferred an event.
+    /// Passes new events to the task, until the window has `max_events`. Returns true if the task has
+    /// deferred an event.
     fn fill_window(&mut self, max_events: usize) -> Result<bool, Failure> {
         let end = (self.handled.position + max_events as Sequence).min(self.consumer.next + MAX_READ_EVENTS);
+        // A task with a window has no state to rebuild.
+        let is_replay = false;
         let mut is_deferred = false;
         while self.consumer.next < end && !is_deferred {
             // After a failure, only this event is read again.
@@ -54,7 +58,7 @@ impl<T: Task> Supervisor<T> {
                 Ok(Some(Found::Withheld)) => Slot::Skipped,
                 Ok(Some(Found::Rejected)) => Slot::Rejected,
                 Ok(Some(Found::Dead)) => Slot::Dead,
-                Ok(Some(Found::Event)) => match self.take(sequence, false)? {
+                Ok(Some(Found::Event)) => match self.take(sequence, is_replay)? {
                     Taken::Passed => Slot::Unfinished,
                     Taken::Skipped => Slot::Skipped,
                     Taken::Filtered => Slot::Filtered,

@@ -123,6 +123,7 @@ impl Copies {
     pub(super) fn begin(&mut self, session: u64) {
         self.copies.entry(session).or_default();
         self.news.with(|latest| *latest.changes.entry(session).or_insert(0));
+        // Every list has change 1, the node's details, so this schedules the first request for a new session.
         self.record_change(session, 1);
     }
 
@@ -165,7 +166,8 @@ impl Node {
         }
         for session in self.copies.news.with(|latest| std::mem::take(&mut latest.grown)) {
             if session != self.identity().session {
-                self.copies.open.entry(session).or_insert(Open { next: self.now, tries: 0 }).tries = 0;
+                let request = self.copies.open.entry(session).or_insert(Open { next: self.now, tries: 0 });
+                request.tries = 0;
             }
         }
         self.copies.left = MAX_PARTS_PER_ROUND;
@@ -183,6 +185,8 @@ impl Node {
         }
     }
 
+    /// Requests the next part of a node's pipeline list. If this round has no requests left, the next round
+    /// sends it.
     fn ask_services(&mut self, session: u64, address: SocketAddr) {
         let (Some(copy), Some(open)) = (self.copies.copies.get(&session), self.copies.open.get_mut(&session))
         else {
@@ -210,6 +214,7 @@ impl Node {
         Ok(())
     }
 
+    /// Applies a part of another node's pipeline list, and requests the next part if there is one.
     pub(super) fn take_services(
         &mut self,
         head: &Head,
@@ -217,9 +222,9 @@ impl Node {
         content: &[u8],
     ) -> Result<(), Refused> {
         let Some(copy) = self.copies.copies.get_mut(&head.from) else { return Ok(()) };
-        let Some(whole) = copy.apply(content)? else { return Ok(()) };
+        let Some(is_up_to_date) = copy.apply(content)? else { return Ok(()) };
         self.copies.revision += 1;
-        if whole {
+        if is_up_to_date {
             self.copies.open.remove(&head.from);
         } else if let Some(open) = self.copies.open.get_mut(&head.from) {
             open.tries = 0;

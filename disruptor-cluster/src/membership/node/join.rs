@@ -79,14 +79,14 @@ impl Node {
         }
     }
 
-    /// Begins to join the cluster of the node at this address. Returns the number of the attempt.
+    /// Begins to join the cluster of the node at this address. Returns the attempt's token. Without the
+    /// deadline `until`, the caller must take the attempt's result or abandon it.
     pub(in crate::membership) fn begin(&mut self, address: SocketAddr, until: Option<Duration>) -> u64 {
         self.attempt(address, Step::Greet, until)
     }
 
     fn attempt(&mut self, address: SocketAddr, step: Step, until: Option<Duration>) -> u64 {
         let token = self.rng.random();
-
         self.attempts.insert(token, Attempt { address, step, next: self.now, began: self.now, until });
         self.continue_attempt(token);
         token
@@ -108,6 +108,7 @@ impl Node {
         self.results.remove(&token);
     }
 
+    /// Ends an attempt, updates the node's problem, and keeps the result if a caller waits for it.
     fn end(&mut self, token: u64, result: Result<(), Error>) {
         let Some(attempt) = self.attempts.remove(&token) else { return };
         match &result {
@@ -122,7 +123,8 @@ impl Node {
         }
     }
 
-    /// Searches for other nodes if needed, and retries unanswered requests.
+    /// Retries unanswered requests, and does the periodic work that is due: it searches for other nodes,
+    /// greets a node that is down, and copies the member list of a random node.
     pub(super) fn join_round(&mut self) {
         let due: Vec<u64> =
             self.attempts.iter().filter(|(_, it)| it.next <= self.now).map(|(token, _)| *token).collect();
@@ -170,6 +172,8 @@ impl Node {
         self.known().filter(|member| fits(member)).nth(chosen).map(|member| member.id().address)
     }
 
+    /// Begins an attempt to join each of these addresses, except this node's own and those that already have
+    /// one.
     fn greet(&mut self, mut addresses: Vec<SocketAddr>) {
         addresses.sort_unstable();
         addresses.dedup();
@@ -193,7 +197,7 @@ impl Node {
         match &mut attempt.step {
             Step::Greet => {
                 let address = attempt.address;
-                self.say_hello(token, address);
+                self.send_hello(token, address);
             }
             Step::Check { seed, namesake, checks } => {
                 if *checks == NAME_CHECKS {
@@ -203,7 +207,7 @@ impl Node {
                 }
                 *checks += 1;
                 let address = namesake.address;
-                self.say_hello(token, address);
+                self.send_hello(token, address);
             }
             Step::Learn { seed, cursor } => {
                 let to = seed.session;
@@ -220,11 +224,12 @@ impl Node {
         Greeting { token, formats: formats.clone(), packet_size: *packet_size, node, namesake }.write()
     }
 
-    fn say_hello(&mut self, token: u64, address: SocketAddr) {
+    fn send_hello(&mut self, token: u64, address: SocketAddr) {
         let greeting = self.greeting(token, None);
         self.send(Kind::Hello, 0, address, &greeting);
     }
 
+    /// Responds to a hello with a welcome, which names any known node that has the sender's name.
     pub(super) fn take_hello(&mut self, head: &Head, content: &[u8]) -> Result<(), Refused> {
         let hello = Greeting::read(content)?;
         let own = self.identity();
@@ -233,11 +238,11 @@ impl Node {
             self.end(hello.token, Ok(()));
             return Ok(());
         }
-        let has_name = hello.node.key == own.key;
+        let has_same_name = hello.node.key == own.key;
         // Don't respond if this node has left, or hasn't established its right to its name. A response would
         // tell the sender that the name is taken.
         if matches!(self.standing, Standing::Refused | Standing::Left)
-            || (self.standing == Standing::Dropped && has_name)
+            || (self.standing == Standing::Dropped && has_same_name)
         {
             return Ok(());
         }
@@ -252,6 +257,8 @@ impl Node {
         Ok(())
     }
 
+    /// Handles the response to a hello. The attempt fails if the two nodes are incompatible or have the same
+    /// name. Otherwise this node enters the cluster, after checking on any other node with its name.
     pub(super) fn take_welcome(&mut self, content: &[u8]) -> Result<(), Refused> {
         let welcome = Greeting::read(content)?;
         let Some(attempt) = self.attempts.get(&welcome.token) else { return Ok(()) };
@@ -273,8 +280,8 @@ impl Node {
         if let Some(error) = refusal {
             // If neither node has any peers, the node that started first keeps the name.
             let is_first = own.generation < welcome.node.generation && self.swim.num_members() == 0;
-            let is_safe = self.standing == Standing::Member && (is_first || self.swim.num_members() > 0);
-            if matches!(error, Error::NameTaken { .. }) && !is_safe {
+            let keeps_name = self.standing == Standing::Member && (is_first || self.swim.num_members() > 0);
+            if matches!(error, Error::NameTaken { .. }) && !keeps_name {
                 self.standing = Standing::Refused;
             }
             self.end(welcome.token, Err(error));
@@ -296,20 +303,20 @@ impl Node {
         Ok(())
     }
 
-    /// Announces this node to a member. This node's identity must be newer than any identity that the cluster
-    /// has recorded for its name.
+    /// Announces this node to a member. `known` is the generation that the cluster has recorded for this
+    /// node's name, if any. This node's identity must be newer than that.
     fn enter(&mut self, token: u64, seed: Identity, known: Option<u64>) {
         let known = known.filter(|known| *known >= self.identity().generation);
         if known.is_some() || self.standing != Standing::Member {
-            let identity = self.identity().after(known.unwrap_or(0), false);
+            let identity = self.identity().after(known.unwrap_or(0));
             let _ = self.swim.change_identity(identity, &mut self.effects);
             self.standing = Standing::Member;
         }
+        // Two seeds that have just started may not know each other, so a further seed is broadcast.
+        let broadcast = self.swim.num_members() > 0;
         // These calls fail only if a packet can't hold two identities, which the minimum packet size rules
         // out.
-        // Two seeds that have just started may not know each other, so a further seed is news.
-        let is_news = self.swim.num_members() > 0;
-        let _ = self.swim.apply_many([Member::alive(seed.clone())].into_iter(), is_news, &mut self.effects);
+        let _ = self.swim.apply_many([Member::alive(seed.clone())].into_iter(), broadcast, &mut self.effects);
         let _ = self.swim.announce(seed.clone(), &mut self.effects);
         self.settle();
         self.attempts.get_mut(&token).expect("only living attempts enter").step =
@@ -317,7 +324,8 @@ impl Node {
         self.continue_attempt(token);
     }
 
-    /// Sends the next part of the list of nodes, in the order of their keys.
+    /// Sends the next part of the list of nodes, in the order of their keys. The part begins with the token
+    /// and the cursor for the following part, which is 0 if there is none.
     pub(super) fn take_ask_members(
         &mut self,
         head: &Head,
@@ -350,6 +358,7 @@ impl Node {
         Ok(())
     }
 
+    /// Applies a part of another node's member list, and requests the next part, or ends the attempt.
     pub(super) fn take_members(&mut self, mut content: &[u8]) -> Result<(), Refused> {
         let token = content.try_get_u64()?;
         let next = content.try_get_u64()?;
@@ -358,7 +367,8 @@ impl Node {
         };
         let is_last = next == 0;
         if !is_last && next <= *cursor {
-            return Ok(()); // a part that came late
+            // This part came late, and a copy of it has been applied already.
+            return Ok(());
         }
         *cursor = next;
         let mut members = Vec::new();
@@ -366,7 +376,8 @@ impl Node {
             members.push(take_member(&mut content)?);
         }
         // The other nodes already know these members, so don't broadcast them.
-        let _ = self.swim.apply_many(members.into_iter(), false, &mut self.effects);
+        let broadcast = false;
+        let _ = self.swim.apply_many(members.into_iter(), broadcast, &mut self.effects);
         self.settle();
         if is_last {
             self.end(token, Ok(()));

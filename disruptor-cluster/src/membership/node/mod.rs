@@ -152,7 +152,7 @@ impl Node {
         }
         self.standing = Standing::Left;
         self.attempts.clear();
-        let leaving = self.identity().after(0, true);
+        let leaving = self.identity().leaving();
         // These calls fail only if a packet can't hold the identity, which the minimum packet size rules out.
         let _ = self.swim.change_identity(leaving, &mut self.effects);
         let _ = self.swim.leave_cluster(&mut self.effects);
@@ -162,9 +162,10 @@ impl Node {
     /// Tells the cluster that another node has left, as that node would have.
     pub(super) fn dismiss(&mut self, name: &str) {
         let known = self.known().map(foca::Member::id).find(|node| *node.name == *name && !node.left);
-        let Some(left) = known.map(|node| node.after(0, true)) else { return };
+        let Some(left) = known.map(Identity::leaving) else { return };
+        let broadcast = true;
         // As in `leave`, this can't fail.
-        let _ = self.swim.apply_many(std::iter::once(foca::Member::down(left)), true, &mut self.effects);
+        let _ = self.swim.apply_many(std::iter::once(foca::Member::down(left)), broadcast, &mut self.effects);
         self.settle();
     }
 
@@ -227,6 +228,7 @@ impl Node {
         std::mem::take(&mut self.outgoing)
     }
 
+    /// Handles a SWIM packet, which follows the latest change number of the sender's pipeline list.
     fn take_gossip(&mut self, head: &Head, mut content: &[u8]) -> Result<(), Refused> {
         use bytes::Buf;
         let last = content.try_get_u64()?;
@@ -241,6 +243,7 @@ impl Node {
         Ok(())
     }
 
+    /// Queues a packet for the node with the session `to`, which is 0 in a hello.
     fn send(&mut self, kind: Kind, to: u64, address: SocketAddr, content: &[u8]) {
         self.counter += 1;
         let greets = matches!(kind, Kind::Hello | Kind::Welcome);
@@ -295,7 +298,7 @@ impl Node {
 
     /// Switches to a new identity, which invalidates all packets addressed to the old session.
     fn change_session(&mut self) {
-        let mut identity = self.identity().after(0, false);
+        let mut identity = self.identity().after(self.identity().generation);
         identity.session = self.rng.random();
         self.windows = Windows::default();
         self.copies.change_own(identity.session);

@@ -36,6 +36,8 @@ impl Echo {
     }
 }
 
+/// Keeps sending this node the current time, and stores each time that comes back in `sent_at`. Returns
+/// `None` once the client is closed.
 async fn exchange(client: Client, sent_at: Arc<Mutex<Instant>>) -> Option<()> {
     let start = Instant::now();
     let inbox = client.new_inbox();

@@ -34,6 +34,8 @@ const OPERATION: &str = "KV-Operation";
 const READ: &str = "read the list of pipelines";
 
 impl Nats {
+    /// Reads the list, and creates its bucket if that is missing. With `only`, the slots of other names may
+    /// be left out.
     pub(crate) fn list(&self, only: Option<&str>) -> Result<List, Error> {
         self.block_on(async || {
             let stream = list_name(self.settings());
@@ -76,6 +78,7 @@ impl Nats {
         })
     }
 
+    /// Stores a listing. Returns false if its key has changed since `slot` was read.
     pub(crate) fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
         let payload = serde_json::to_vec(listing).expect("it has only texts as keys");
         let message = PublishMessage::build().payload(payload.into());
@@ -83,6 +86,8 @@ impl Nats {
         self.block_on(async || self.write("declare the pipeline", name, message).await)
     }
 
+    /// Deletes the pipeline with this id: first writes its tombstone, then frees its name, then removes its
+    /// log.
     pub(crate) fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
         const ACTION: &str = "delete the pipeline";
         let marker = || PublishMessage::build().header(OPERATION, "DEL");
@@ -91,9 +96,11 @@ impl Nats {
             loop {
                 let slot = self.slot(name).await?;
                 let message = marker().payload(json!({"id": id}).to_string().into());
-                if slot.listing().is_none_or(|listing| listing.id != id)
-                    || self.write(ACTION, name, message.expected_last_subject_sequence(slot.revision)).await?
-                {
+                if slot.listing().is_none_or(|listing| listing.id != id) {
+                    break;
+                }
+                // If a concurrent write changes the key first, the slot is read again.
+                if self.write(ACTION, name, message.expected_last_subject_sequence(slot.revision)).await? {
                     break;
                 }
             }
@@ -121,6 +128,7 @@ impl Nats {
         Ok(has_list && self.slot(&tombstone_key(name, id)).await?.content != Content::Vacant)
     }
 
+    /// Returns all keys of the bucket, including those with a delete marker.
     async fn keys(&self) -> Result<Vec<String>, Error> {
         let subject = format!("STREAM.INFO.{}", list_name(self.settings()));
         let prefix = list_subject(self.settings(), "");
@@ -137,6 +145,7 @@ impl Nats {
         }
     }
 
+    /// Reads the last value of a key. A key that was never written has a vacant slot.
     async fn slot(&self, key: &str) -> Result<Slot, Error> {
         let stream = self.context().get_stream_no_info(list_name(self.settings())).await;
         let stream = stream.map_err(|error| Error::nats(READ, error))?;
@@ -155,6 +164,7 @@ impl Nats {
     async fn write(&self, action: &'static str, key: &str, message: PublishMessage) -> Result<bool, Error> {
         self.connected(action).await?;
         let subject = list_subject(self.settings(), key);
+        // The first `await` sends the message, and the second one waits for JetStream's response.
         let Err(error) = async { self.context().send_publish(subject, message).await?.await }.await else {
             self.announce().await;
             return Ok(true);

@@ -22,7 +22,8 @@ impl Access {
         for address in addresses {
             let wrong = |remedy| Error::Setting { setting: "nats", value: hide_login(address), remedy };
             let Address { scheme, login, host } = split(address.trim());
-            if login.is_some_and(|login| *first_login.get_or_insert(login) != login) {
+            first_login = first_login.or(login);
+            if login.is_some() && login != first_login {
                 return Err(wrong(
                     "put the same login in every address, or put it only in the first address",
                 ));
@@ -39,6 +40,8 @@ impl Access {
         Ok((servers, options))
     }
 
+    /// Returns options with the configured login. `in_address` is the `user:password` or the token from a
+    /// URL.
     fn login(&self, in_address: Option<&str>) -> Result<ConnectOptions, Error> {
         let options = ConnectOptions::new();
         let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
@@ -84,8 +87,8 @@ impl Access {
         }
     }
 
-    /// The client could read these files itself, but it fails on a BOM, and doesn't report which file is
-    /// wrong.
+    /// Builds the TLS configuration from the certificate files. The NATS client could read these files
+    /// itself, but it fails on a BOM, and doesn't report which file is wrong.
     fn tls(&self) -> Result<ClientConfig, Error> {
         const PEM: &str = "specify a file in PEM format";
         let mut roots = RootCertStore::empty();

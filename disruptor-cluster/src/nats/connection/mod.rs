@@ -147,7 +147,8 @@ impl Nats {
         Ok(())
     }
 
-    /// Returns the error for a request that got no response.
+    /// Returns the error for a request that got no response. NATS doesn't respond to a forbidden request, so
+    /// a recent permission violation counts as the cause.
     pub(crate) fn unanswered(&self, action: &'static str, error: impl std::fmt::Display) -> Error {
         match lock(&self.link).denial.clone().filter(|(_, time)| time.elapsed() < 2 * REQUEST_TIMEOUT) {
             Some((reason, _)) => {
@@ -176,6 +177,8 @@ impl Nats {
         lock(&self.link).nearest.clone()
     }
 
+    /// Waits up to `limit` until a node announces a change of the list of pipelines. Returns false on a
+    /// timeout.
     pub(crate) fn wait_for_declarations(&self, limit: Duration) -> bool {
         self.block_on(async || {
             let Ok(mut changes) = self.client().subscribe(self.changes()).await else {
@@ -186,10 +189,12 @@ impl Nats {
         })
     }
 
+    /// Returns the subject on which changes of the list of pipelines are announced.
     fn changes(&self) -> String {
         format!("disruptor.{}.declared", self.settings().cluster)
     }
 
+    /// Tells all nodes that the list of pipelines has changed.
     pub(crate) async fn announce(&self) {
         // The other nodes also poll, so a lost notification is harmless.
         let _ = self.client().publish(self.changes(), Default::default()).await;

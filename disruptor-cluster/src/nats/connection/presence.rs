@@ -78,6 +78,7 @@ impl Presence {
         format!("disruptor.{}.{node}.node-ping", self.cluster)
     }
 
+    /// Starts to ping a node, unless another stream already watches that node.
     pub(crate) fn watch(&self, node: &str) -> ExitWatch {
         let mut watches = lock(&self.watches);
         watches.retain(|_, watch| watch.strong_count() > 0);
@@ -91,6 +92,7 @@ impl Presence {
     }
 }
 
+/// Responds to the pings for this node. Returns `None` once the client is closed.
 async fn respond(client: Client, subject: String) -> Option<()> {
     let mut pings = client.subscribe(subject).await.ok()?;
     loop {
@@ -100,6 +102,7 @@ async fn respond(client: Client, subject: String) -> Option<()> {
     }
 }
 
+/// Pings a node, and tells `exited` whether that node has exited, until nobody watches any more.
 async fn ping(client: Client, subject: String, lease: Duration, exited: watch::Sender<bool>) -> Option<()> {
     let inbox = client.new_inbox();
     let statistics = client.statistics();

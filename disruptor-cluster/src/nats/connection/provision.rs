@@ -85,6 +85,8 @@ impl Nats {
         self.block_on(async || self.delete_log(pipeline, id).await)
     }
 
+    /// Repairs the settings of the list and of these pipelines' logs. Returns one warning for each problem
+    /// that remains, however many streams have it.
     pub(crate) fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         let settings = self.settings();
         let list =
@@ -109,7 +111,8 @@ impl Nats {
         causes.into_iter().map(warning).collect()
     }
 
-    /// Repairs a stream, and returns what is still wrong with it.
+    /// Raises a stream's replica count, or its size limit to `bytes`, if that is too low. Returns what is
+    /// still wrong with the stream, or `None` if nothing is known to be wrong.
     async fn check_stream(&self, name: &str, bytes: i64) -> Option<String> {
         // A missing or unresponsive stream is reported by the code that uses it.
         let mut info: Value = self.stream_info("check a stream", name).await.ok()??;
@@ -118,13 +121,13 @@ impl Nats {
         let config = &mut info["config"];
         if has < wanted {
             config["num_replicas"] = wanted.into();
-            let error = self.update_stream("add replicas", name, config).await.err()?;
+            let Err(error) = self.update_stream("add replicas", name, config).await else { return None };
             return Some(format!("NATS keeps {has} of {wanted} replicas; {error}"));
         }
         if config["max_bytes"].as_i64().is_some_and(|has| (0..bytes).contains(&has)) {
             config["max_bytes"] = bytes.into();
-            let error = self.update_stream("enlarge it to `keep`", name, config).await.err()?;
-            return Some(error.to_string());
+            let updated = self.update_stream("enlarge it to `keep`", name, config).await;
+            return updated.err().map(|error| error.to_string());
         }
         // This list excludes the replica that responded.
         let others = info["cluster"]["replicas"].as_array().map_or(&[][..], Vec::as_slice);
@@ -181,6 +184,7 @@ impl Nats {
         response.map_err(|error| explain(ACTION, &error))
     }
 
+    /// Creates a stream, unless it exists. The inner error is JetStream's error response.
     async fn add_stream(
         &self,
         action: &'static str,
@@ -194,7 +198,7 @@ impl Nats {
         })
     }
 
-    /// Takes the settings as JSON, to preserve fields that the client doesn't know.
+    /// Changes a stream's settings. They are passed as JSON, to preserve fields that the client doesn't know.
     async fn update_stream(&self, action: &'static str, name: &str, config: &Value) -> Result<(), Error> {
         let response = self.call_api::<IgnoredAny>(action, format!("STREAM.UPDATE.{name}"), config).await?;
         response.map(drop).map_err(|error| explain(action, &error))
@@ -226,7 +230,7 @@ pub(crate) fn log_name(settings: &Settings, pipeline: &str, id: u64) -> String {
     format!("disruptor-{}-{pipeline}-{id}", settings.cluster)
 }
 
-/// Returns the subject of its records.
+/// Returns the subject of the records in a pipeline's log.
 pub(crate) fn log_subject(settings: &Settings, pipeline: &str, id: u64) -> String {
     format!("disruptor.{}.{pipeline}.log.{id}", settings.cluster)
 }

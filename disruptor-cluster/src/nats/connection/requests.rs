@@ -10,6 +10,7 @@ use super::Nats;
 use crate::Error;
 
 impl Nats {
+    /// Responds to the requests for this node in the background. Each call of `respond` may block.
     pub(crate) fn serve(
         &self,
         respond: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static,
@@ -36,6 +37,7 @@ impl Nats {
         Ok(())
     }
 
+    /// Sends a request to a node, and waits for the response. Returns `None` if that node doesn't listen.
     pub(crate) fn request(
         &self,
         node: &str,

@@ -33,13 +33,13 @@ impl Leading<'_> {
 
     /// Handles a standby's ack. Returns false if the ack reveals a later term.
     pub(super) fn handle_ack(&mut self, ack: Ack) -> bool {
-        let is_current = ack.term == self.term.id || ack.ballot < self.term.ballot;
+        let is_latest_term = ack.term == self.term.id || ack.ballot < self.term.ballot;
         // Earlier versions report only the sequence of a divergence.
         let nodes = || [ack.node.clone(), self.node.own_name().to_owned()];
         let reported = ack.diverges_at.map(|from| Divergence { nodes: nodes(), from, ballot: ack.ballot });
         self.must_store |= self.checkpoint.remember(ack.divergence.as_ref().or(reported.as_ref()));
         self.voters.handle_ack(ack, self.checkpoint.next, self.checkpoint.log, Instant::now());
-        is_current
+        is_latest_term
     }
 
     /// Commits the events that are in the log and on a majority of the voters. The leader starts serving once
@@ -92,8 +92,8 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// Confirms the notes in the log, once every majority of the voters has a replica that would elect no
-    /// leader without them.
+    /// Confirms the notes in the log to those who wait for them. Under `quorum`, a majority of the voters
+    /// must have stored the notes first, so that no later leader lacks them.
     fn commit_notes(&mut self) {
         let Some(LoggedNotes { count, record: number }) = self.logged_notes else { return };
         let voters = &self.term.voters;
@@ -112,9 +112,9 @@ impl Leading<'_> {
     /// voter. Acks go on, so that retention can make room.
     pub(super) fn refuse_events_without_room(&mut self) {
         let voters = &self.term.voters;
-        let own = self.node.room.uses_reserve;
+        let is_leader_full = self.node.room.uses_reserve;
         let full = match self.node.is_quorum() && voters.len() >= MIN_QUORUM_VOTERS {
-            true => self.voters.needed_full(voters, own, self.isolation_timeout(), Instant::now()),
+            true => self.voters.needed_full(voters, is_leader_full, self.isolation_timeout(), Instant::now()),
             false => Vec::new(),
         };
         if full != self.full_voters {
@@ -123,6 +123,7 @@ impl Leading<'_> {
         }
     }
 
+    /// Returns the reason for refusing events, if full disks make the leader refuse them.
     fn full_disks(&self) -> Option<String> {
         (!self.full_voters.is_empty()).then(|| {
             format!(
@@ -185,7 +186,9 @@ impl Leading<'_> {
         let voters = &self.term.voters;
         let now = Instant::now();
         self.notes.save_whole_groups(self.voters.has_earlier_version(voters, self.node.lease(), now));
-        self.voters_record.take_if(|number| self.voters.has_record(voters, self.stored_log, *number));
+        if self.voters_record.is_some_and(|number| self.voters.has_record(voters, self.stored_log, number)) {
+            self.voters_record = None;
+        }
         // With two voters, don't wait for a majority. That would need the ack of the other voter, which could
         // then never be removed after it fails.
         let is_settled = voters.len() == 2 || self.voters_record.is_none();
@@ -243,7 +246,8 @@ impl Leading<'_> {
         let problem = obstacle.or_else(|| self.last_error.clone()).or(full).or(too_large);
         let leader = if self.is_serving { self.checkpoint.leader.as_ref() } else { None };
         let next = if self.node.is_quorum() { self.stream.committed() } else { self.checkpoint.next };
-        self.node.show(self.checkpoint, self.source.limit(), true);
+        let is_attached = true;
+        self.node.show(self.checkpoint, self.source.limit(), is_attached);
         self.node.publish_status(self.is_serving, |status| {
             status.role = if leader.is_some() { Role::Leader } else { Role::Standby };
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();

@@ -9,7 +9,9 @@ use crate::nats::node::Next;
 use crate::nats::record::Record;
 
 impl Leading<'_> {
-    /// Stops accepting events, and lets the pending ones reach the log.
+    /// Begins to step down: stops accepting events, and gives the pending ones up to `limit` to reach the
+    /// log. `to` names the next leader, and `then` is what this node does afterwards. During a step-down, a
+    /// further call can only change `then` to a stop.
     pub(super) fn begin_end(&mut self, to: Option<String>, limit: Duration, then: Next) {
         let end = self.end.get_or_insert(End { to, until: Instant::now() + limit, then });
         if then == Next::Stop {

@@ -238,7 +238,10 @@ impl Node {
         // node from stopping.
         match leading.end {
             Some(End { then: Next::Stop, .. }) => Ok(Next::Stop),
-            _ => result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) }),
+            _ => match result? {
+                Next::Stop => Ok(Next::Stop),
+                next => stored.map(|()| next),
+            },
         }
     }
 }
@@ -339,16 +342,16 @@ impl<'a> Leading<'a> {
             // Let the records in flight drain before moving the log's leadership to another NATS server, or
             // starting a new epoch.
             let has_parts = !self.event_parts.is_empty();
-            let drains =
+            let must_drain =
                 !has_parts && (Instant::now() >= self.next_leader_check || self.next_voters.is_some());
-            if drains && self.flights.is_empty() && !self.is_lost {
+            if must_drain && self.flights.is_empty() && !self.is_lost {
                 self.use_quiet_moment(self.beat_interval()).await;
                 continue;
             }
-            if !drains && !has_parts {
+            if !must_drain && !has_parts {
                 self.send_backlog().await?;
             }
-            let may_send = !drains
+            let may_send = !must_drain
                 && !has_parts
                 && self.has_room()
                 && !self.has_all
@@ -411,12 +414,14 @@ impl<'a> Leading<'a> {
         Ok(None)
     }
 
-    /// An idle leader has no other way than heartbeats to notice that another node has taken over.
+    /// Handles a leader's heartbeat, and returns what follows if it comes from a later term. An idle leader
+    /// has no other way to notice that another node has taken over.
     fn handle_beat(&mut self, message: &async_nats::Message) -> Option<Next> {
         let Heartbeat { beat, term, .. } = self.node.rpc.read_beat(message)?;
         match term {
             Some(term) if term.ballot > self.term.ballot => return Some(self.after_end()),
             Some(_) => {}
+            // A leader of an earlier version sends no term, so only the log can show who leads.
             None => self.is_lost |= beat.epoch > self.checkpoint.epoch(),
         }
         None
@@ -439,7 +444,8 @@ impl<'a> Leading<'a> {
         None
     }
 
-    /// Does the work that is only safe while no record is in flight.
+    /// Does the work that is only safe while no record is in flight. If it is time, this checks which NATS
+    /// server leads the log. Otherwise it begins the epoch that changes the voters.
     async fn use_quiet_moment(&mut self, timeout: Duration) {
         if Instant::now() < self.next_leader_check {
             return self.begin_epoch().await;
@@ -452,7 +458,8 @@ impl<'a> Leading<'a> {
         }
     }
 
-    /// Sends one backlog record per turn, so that events keep flowing while a large state is sent.
+    /// Sends one record of the backlog. Only one is sent per turn, so that events keep flowing while a large
+    /// state is sent. Once all gathered notes are in the log, this tries to confirm them.
     async fn send_backlog(&mut self) -> Result<(), Error> {
         self.backlog.refill(self.source, self.record_size())?;
         if self.has_room()
@@ -484,9 +491,10 @@ impl<'a> Leading<'a> {
     /// handover.
     fn has_room(&self) -> bool {
         let last = self.flights.back().map(|flight| &flight.content);
+        let max_records = if self.is_over_budget { 1 } else { MAX_IN_FLIGHT_RECORDS };
         !self.is_lost
             && self.bytes < MAX_IN_FLIGHT_BYTES
-            && self.flights.len() < if self.is_over_budget { 1 } else { MAX_IN_FLIGHT_RECORDS }
+            && self.flights.len() < max_records
             && !matches!(last, Some(Content::Epoch(_) | Content::Handover))
     }
 
@@ -495,6 +503,7 @@ impl<'a> Leading<'a> {
         MAX_RECORD_BYTES.min(self.max_message_bytes() / 2)
     }
 
+    /// Sends the next events as one record. If they are too large for that, this only queues their chunks.
     async fn send_events(&mut self) -> Result<(), Error> {
         let size = self.record_size();
         self.source.read_whole(&mut self.batch, size)?;

@@ -55,15 +55,14 @@ impl Leading<'_> {
             };
             let record = stored.decode()?;
             let stamp = &stored.stamp;
-            if stamp.epoch > Some(self.checkpoint.epoch())
-                && stamp.term().is_none_or(|it| it.id != self.term.id)
-            {
+            let begins_own_epoch = stamp.term().is_some_and(|it| it.id == self.term.id);
+            if stamp.epoch > Some(self.checkpoint.epoch()) && !begins_own_epoch {
                 return Ok(false);
             }
             match record {
                 _ if !self.checkpoint.counts(&record, stamp) => self.checkpoint.skip(),
                 Record::Handover { .. } => return Ok(false),
-                Record::Leader(_) if stamp.term().is_none_or(|it| it.id != self.term.id) => return Ok(false),
+                Record::Leader(_) if !begins_own_epoch => return Ok(false),
                 _ if !self.checkpoint.is_continued_by(stamp) => return Err(Error::Log),
                 _ => {
                     self.advance_past(&record, stamp);

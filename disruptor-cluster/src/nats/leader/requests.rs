@@ -13,8 +13,9 @@ use crate::nats::snapshot::Snapshot;
 use crate::replication::consumers::Letters;
 
 impl Leading<'_> {
-    /// If a request meets damage, the leader goes on until it has handed over. Without a successor, it closes
-    /// its stream now and then, because the replica that asks may be able to fill the gap.
+    /// Responds to a standby's request. If that meets damage, the leader goes on until it has handed over.
+    /// Without a successor, it returns the error now and then, which closes its stream for a repair. The
+    /// replica that asks may be able to fill the gap.
     pub(super) async fn respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
         let result = self.read_and_respond(request).await;
         let Some(damage) = result.as_ref().err().and_then(damage_of) else { return result };

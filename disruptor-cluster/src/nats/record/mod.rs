@@ -132,6 +132,7 @@ impl Record {
             _ => return Err(Error::Record { reason: "a newer version wrote it, so upgrade this node" }),
         };
         let (mut record, rest) = postcard::take_from_bytes::<Self>(&plain).map_err(|_| damaged())?;
+        // An extension follows an empty progress record. An unknown extension is ignored.
         if matches!(&record, Self::Progress(consumers) if consumers.is_empty()) {
             return Ok(postcard::from_bytes(rest).map_or(record, Self::Extension));
         }
@@ -158,7 +159,11 @@ impl Encoder {
     /// Returns the message with the events of a batch.
     pub(crate) fn events(&mut self, batch: &Batch) -> Bytes {
         let mut begin = 0;
-        let length = |end: &usize| (end - std::mem::replace(&mut begin, *end)) as u32;
+        let length = |&end: &usize| {
+            let length = end - begin;
+            begin = end;
+            length as u32
+        };
         let lengths = batch.ends().iter().map(length).collect();
         self.encode(&Record::Events { first: batch.first(), lengths, bytes: Bytes::new() }, batch.bytes())
     }
@@ -192,15 +197,15 @@ impl Encoder {
     }
 }
 
-/// Returns the records that carry the message of a [large record](Extension::Events) with the events below
-/// `end`.
+/// Splits the message of a [large record](Extension::Events) into records with chunks of `size` bytes,
+/// followed by the empty record that applies them. `end` is the sequence after the message's last event.
 pub(crate) fn split_events(message: Vec<u8>, end: Sequence, size: usize) -> VecDeque<Record> {
     let all = StatePart::whole(SavedState { consumer: String::new(), next: end, bytes: message });
     let last = Record::Events { first: end, lengths: Vec::new(), bytes: Default::default() };
     all.split(size).map(|part| Record::Extension(Extension::Events(part))).chain([last]).collect()
 }
 
-/// Copies a record's events into a batch, starting at sequence `from`.
+/// Replaces a batch's events with those of a record that begins at `first`. Events below `from` are left out.
 pub(crate) fn fill(batch: &mut Batch, first: Sequence, lengths: &[u32], bytes: &[u8], from: Sequence) {
     batch.begin(from.max(first));
     let mut begin = 0;

@@ -161,7 +161,10 @@ impl Node {
         let stored = standby.store();
         // When stopping, ignore a failure to store the checkpoint. Otherwise a full disk would prevent the
         // node from stopping.
-        result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) })
+        match result? {
+            Next::Stop => Ok(Next::Stop),
+            next => stored.map(|()| next),
+        }
     }
 }
 
@@ -172,8 +175,8 @@ impl Standby<'_> {
         loop {
             self.handle_beats(&mut beats).await;
             if self.is_behind() {
-                // The last status compared with the heartbeat from before its sync, and the next one is a
-                // sync away. On a slow disk, both would show no lag.
+                // Publish the lag before reading. The status after the next sync compares with the same
+                // heartbeat, and would show no lag however slow the disk is.
                 self.publish_status();
                 match self.read_next().await {
                     Ok(None) => {}
@@ -193,7 +196,7 @@ impl Standby<'_> {
             if let Some(next) = self.is_done()? {
                 return Ok(next);
             }
-            // Only reopening the stream makes it leave the reserve free again.
+            // The stream must be reopened before it leaves the reserve free again, and for a repair.
             let has_all = !self.is_behind() && self.term_beat().is_some_and(|beat| beat.is_serving);
             if has_all && (self.node.check_room() || self.node.healing.is_due_on_standby()) {
                 return Ok(Next::Open);
@@ -316,11 +319,13 @@ impl Standby<'_> {
         self.ask_to_lead().await;
     }
 
+    /// Whether there is work for `read_next`: a check of the log, records to read, or a step of catching up.
     fn is_behind(&self) -> bool {
         self.must_check_log
             || if self.is_detached { self.joins } else { self.announced.number > self.copy.checkpoint.log }
     }
 
+    /// Stops reading the log, because it doesn't continue this replica's history.
     fn detach(&mut self) {
         tracing::debug!(pipeline = self.node.name, "the log doesn't continue this replica's history");
         self.is_detached = true;
@@ -363,6 +368,8 @@ impl Standby<'_> {
         Ok(())
     }
 
+    /// Sends an ack if its content has changed. An unchanged ack is repeated only after a heartbeat, and at
+    /// most ten times in a lease.
     async fn acknowledge(&mut self, can_lead: bool) {
         let checkpoint = &self.copy.checkpoint;
         let ack = Ack {
@@ -447,7 +454,7 @@ impl Standby<'_> {
         let lag = (self.end - checkpoint.next).max(0) as u64;
         let unfit = self.node.host.problem().map(|reason| Error::Unfit { reason }.to_string());
         let diverged = || Some(checkpoint.divergence.as_ref()?.error(&self.node.name).to_string());
-        // A rolling restart must wait for this, or it could leave no majority.
+        // A rolling restart must wait until this replica votes, or it could leave no majority.
         let awaits_vote = self.copy.is_quorum
             && checkpoint
                 .term
@@ -460,8 +467,8 @@ impl Standby<'_> {
                 && term.is_none_or(|it| it.is_serving && it.term == checkpoint.term_id())
         });
         let is_late = is_served && self.node.cluster.echo.delay() > MAX_MESSAGE_DELAY.max(self.node.lease());
-        let late = "messages from NATS arrive late, so this replica may be further behind than its lag says; check \
-                    this server's link to NATS";
+        let late = "messages from NATS arrive late, so this replica may be further behind than its lag \
+                    says; check this server's link to NATS";
         let problem = problem.or_else(|| is_late.then(|| late.to_owned()));
         if is_served && let Some(heard) = self.beat {
             self.node
@@ -472,7 +479,7 @@ impl Standby<'_> {
         // After a former leader restarts, the log still names it as the leader. Don't report that while this
         // node is a standby.
         let leader = checkpoint.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
-        // It also goes on naming a leader that is gone, until another one is elected.
+        // The log also goes on naming a leader that is gone, until another one is elected.
         let leader = if self.is_leader_gone() { None } else { leader };
         let has_leader = leader.is_some() && self.exited_leader().is_none();
         self.node.publish_status(is_served && has_leader && problem.is_none(), |status| {

@@ -39,6 +39,7 @@ impl Standby<'_> {
         let is_forked = self.announced.number == checkpoint.log
             && self.announced.checksum.zip(checkpoint.checksum).is_some_and(|(theirs, own)| theirs != own);
         let known_end = checkpoint.term.as_ref().map_or(0, |term| term.basis.end).max(checkpoint.next);
+        // A log that ends before the acknowledged events has lost records.
         if is_forked || self.copy.promised() > known_end {
             return Err(Error::Log);
         }
@@ -70,6 +71,8 @@ impl Standby<'_> {
         Ok(())
     }
 
+    /// Applies the next records that the leader has announced. Returns what must happen to the stream's files
+    /// first, if a record requires that.
     async fn read_records(&mut self) -> Result<Option<Next>, Error> {
         let log = self.log;
         let last = self.copy.checkpoint.log;
@@ -106,6 +109,7 @@ impl Standby<'_> {
         Ok(None)
     }
 
+    /// Applies the log's next record, or skips it if it doesn't count.
     fn take(&mut self, stored: &Stored) -> Result<Taken, Error> {
         let record = stored.decode()?;
         self.is_unsaved = true;
@@ -126,6 +130,8 @@ impl Standby<'_> {
         Ok(taken)
     }
 
+    /// Takes one step of catching up with the leader. Returns what must happen to the stream's files first,
+    /// if the step requires that.
     async fn join(&mut self) -> Result<Option<Next>, Error> {
         self.is_unsaved = true;
         match self.copy.join(&self.node.rpc, self.node.own_name()).await {

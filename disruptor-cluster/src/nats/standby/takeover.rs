@@ -108,15 +108,16 @@ impl Standby<'_> {
     /// Returns when this node will stand for election, unless it hears from a leader first.
     pub(super) fn due(&mut self) -> Instant {
         let Takeover { is_due, heard, not_before, .. } = self.takeover;
-        let is_first = self.copy.checkpoint.leader.is_none();
+        let never_had_leader = self.copy.checkpoint.leader.is_none();
         // If the leader is known to be gone, stand immediately. The exception is a node that would have to
         // rebuild the log: it waits one lease period, so that the other replicas have time to start.
         let is_vacant = is_due || self.exited_leader().is_some();
-        let is_at_once = is_first || is_vacant && !self.is_detached || self.node.resolves();
+        let is_at_once = never_had_leader || is_vacant && !self.is_detached || self.node.resolves();
         not_before.max(if is_at_once { heard } else { heard + self.node.lease() })
     }
 
-    /// Whether an election has failed since the last heartbeat, or that was long ago.
+    /// Whether an election has failed since the leader's last heartbeat, or that heartbeat is several leases
+    /// old.
     pub(super) fn is_leader_gone(&self) -> bool {
         self.takeover.is_blocked || self.takeover.heard.elapsed() >= self.node.lease() * PATIENT_LEASES
     }
@@ -186,8 +187,9 @@ impl Standby<'_> {
         true
     }
 
-    /// Rereads the log before treating it as lost, because the response may have come from a NATS server that
-    /// was still catching up.
+    /// Whether this node rereads the log instead of standing for election. A detached replica does so once
+    /// before it treats the log as lost, because the response may have come from a NATS server that was still
+    /// catching up.
     fn rechecks(&mut self) -> bool {
         let rechecks =
             self.is_detached && !self.copy.checkpoint.needs_snapshot && !self.takeover.has_rechecked;
@@ -199,7 +201,8 @@ impl Standby<'_> {
         rechecks
     }
 
-    /// Whether this node's host isn't ready, and another node may still take over instead.
+    /// Whether this node postpones its bid, because its host isn't ready and another node may still take over
+    /// instead.
     fn waits_for_ready_node(&mut self) -> bool {
         let waits = self.copy.checkpoint.voters().len() > 1
             && self.takeover.heard.elapsed() < self.node.lease() * NOT_READY_LEASES
@@ -236,7 +239,9 @@ impl Standby<'_> {
         Ok((last, if let Entry::Record(stored) = entry { Some(stored.stamp) } else { None }))
     }
 
-    /// Decides from the poll whether to stand for election, and reports the reason if it can't.
+    /// Decides from the poll whether to stand for election, and reports the reason if this node can't.
+    /// `after` is the number of the record that the bid must follow. If the log is to be rebuilt, that is its
+    /// last record, and `last` has that record's headers.
     fn may_stand(
         &mut self,
         candidate: &Candidate,
@@ -248,7 +253,9 @@ impl Standby<'_> {
         let is_outrun = last.is_some_and(|last| {
             let is_own_bid = last.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
             let is_further = after > checkpoint.log && !checkpoint.is_leader();
-            let is_unread = !is_own_bid && (last.epoch, is_further) > (Some(checkpoint.epoch()), false);
+            let own_epoch = Some(checkpoint.epoch());
+            let is_later = last.epoch > own_epoch || last.epoch == own_epoch && is_further;
+            let is_unread = !is_own_bid && is_later;
             candidate.is_outrun(responses, last, is_unread)
         });
         let problem = match candidate.judge(responses) {
@@ -264,7 +271,7 @@ impl Standby<'_> {
     }
 
     /// Writes this node's claim to leadership, which succeeds only if the log still ends with the record
-    /// `after`.
+    /// `after`. Returns whether this node has won.
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
         let commit = self.copy.is_quorum.then(|| Commit { next: self.copy.promised(), has_majority: false });
         let settings = self.node.cluster.settings();

@@ -61,7 +61,7 @@ pub(crate) enum End {
     Reload,
 }
 
-/// Creates an agent, and feeds it messages until it fails or is told to stop.
+/// Restores the state of a new agent, and feeds it messages until it fails, or is told to stop or reload.
 pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
     place: &mut Place<M>,
     mut agent: A,
@@ -171,7 +171,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         let position = poller.next_sequence();
         while let Some(urgent) = self.place.next_urgent(position) {
             let handle = |message: &M| -> Result<(), BoxError> {
-                // Only now are the notes of all earlier messages visible.
+                // Check again, because the notes of all earlier messages are visible only once this message
+                // is. One of them may be urgent too, or may control this agent.
                 if self.place.next_urgent(position) == Some(urgent) {
                     let flow = self.handle_unusual(message, urgent)?;
                     assert!(flow.is_continue(), "a control message isn't urgent");
@@ -188,7 +189,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     /// Handles the message at the poller's position, and ends the batch if an urgent one waits.
     #[inline(never)]
     fn handle_in_order(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
-        if self.place.overtaking.as_mut().is_some_and(|overtaking| overtaking.arrive(sequence)) {
+        let is_done = self.place.overtaking.as_mut().is_some_and(|overtaking| overtaking.arrive(sequence));
+        if is_done {
             return Ok(ControlFlow::Continue(()));
         }
         let flow = self.handle_unusual(message, sequence)?;
@@ -227,7 +229,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         // Mark the message as in progress before routing it, because the filter and the key function are user
         // code too, and may hang or panic.
         self.handled.progress.begin_message(sequence);
-        if is_dead(dead, sequence, message, settings)
+        if finish_dead_letter(dead, sequence, message, settings)
             || before.iter().any(|before| before.gave_up_on(sequence))
             || !route.takes(sequence, message)
         {
@@ -245,8 +247,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     }
 }
 
-/// Whether the agent has dead-lettered this message. If so, this calls the user's hook.
-fn is_dead<M: MessageType>(
+/// Whether the agent has dead-lettered this message. If so, this clears `dead`, and calls the user's hook.
+fn finish_dead_letter<M: MessageType>(
     dead: &mut Option<(Sequence, String)>,
     sequence: Sequence,
     message: &M,

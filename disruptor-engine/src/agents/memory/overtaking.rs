@@ -46,7 +46,8 @@ impl Overtaking {
         self.in_a_row += 1;
     }
 
-    /// The position has arrived at a message. Returns true if that is done already.
+    /// Notes that the position has arrived at this message. Returns true if the agent has already handled the
+    /// message as an urgent one.
     pub(super) fn arrive(&mut self, sequence: Sequence) -> bool {
         if self.done.front() == Some(&sequence) {
             self.done.pop_front();

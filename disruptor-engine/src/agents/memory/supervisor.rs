@@ -19,7 +19,7 @@ pub(crate) fn run<M: MessageType>(
     let progress = &shared.progress;
     let mut retry = place.settings.retry();
     while !shared.stops() {
-        let handled = progress.handled();
+        let handled_before = progress.handled();
         let reason = match catch(|| feed(&mut place, &mut poller)) {
             Ok(End::Stop) => break,
             Ok(End::Reload) => continue,
@@ -28,7 +28,8 @@ pub(crate) fn run<M: MessageType>(
         let message = progress.message();
         let failure = place.output.fail(reason);
         let reason = failure.reason().to_owned();
-        progress.fail(reason.clone(), false);
+        let halts = false;
+        progress.fail(reason.clone(), halts);
         if let Some(overtaking) = &mut place.overtaking
             && let Some(message) = message
         {
@@ -41,7 +42,7 @@ pub(crate) fn run<M: MessageType>(
             place.dead = Some((message, reason));
             retry.reset();
         } else {
-            if progress.handled() != handled {
+            if progress.handled() != handled_before {
                 retry.reset();
             }
             progress.wait(retry.delay(&failure), |_| shared.stops());

@@ -61,8 +61,8 @@ impl Notes {
     pub(crate) fn add_sample(&self, sequence: Sequence, time: Duration) {
         let mut samples = lock(&self.samples);
         // Insert the sample in sequence order, because another publisher may already have added a later one.
-        let place = samples.partition_point(|(noted, _)| *noted < sequence);
-        samples.insert(place, (sequence, time.as_nanos() as u64));
+        let index = samples.partition_point(|(noted, _)| *noted < sequence);
+        samples.insert(index, (sequence, time.as_nanos() as u64));
         while samples.front().is_some_and(|(noted, _)| noted + self.roots.len() as Sequence <= sequence) {
             samples.pop_front();
         }
@@ -104,6 +104,7 @@ impl Notes {
             && lock(&self.controls).range(sequences).any(|(_, (controlled, _))| controlled == agent)
     }
 
+    /// Records the first message in the chain of causes of a message that an agent publishes.
     pub(crate) fn add_root(&self, sequence: Sequence, root: Sequence) {
         let caused = &self.roots[sequence as usize % self.roots.len()];
         caused.root.store(root, Ordering::Relaxed);
@@ -117,8 +118,8 @@ impl Notes {
         let mut next = Sequence::MAX;
         if self.last_sample.load(Ordering::Relaxed) >= sequence {
             let samples = lock(&self.samples);
-            let place = samples.partition_point(|(noted, _)| *noted < sequence);
-            next = samples.get(place).map_or(next, |(sequence, _)| *sequence);
+            let index = samples.partition_point(|(noted, _)| *noted < sequence);
+            next = samples.get(index).map_or(next, |(sequence, _)| *sequence);
         }
         if self.last_control.load(Ordering::Relaxed) >= sequence {
             let control = lock(&self.controls).range(sequence..).next().map(|(sequence, _)| *sequence);
@@ -133,8 +134,8 @@ impl Notes {
             return None;
         }
         let samples = lock(&self.samples);
-        let place = samples.binary_search_by_key(&sequence, |(noted, _)| *noted).ok()?;
-        Some(Duration::from_nanos(now.saturating_sub(samples[place].1)))
+        let index = samples.binary_search_by_key(&sequence, |(noted, _)| *noted).ok()?;
+        Some(Duration::from_nanos(now.saturating_sub(samples[index].1)))
     }
 
     /// Returns the control message at this sequence, and the agent that it is for.

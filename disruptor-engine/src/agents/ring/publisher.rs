@@ -58,6 +58,7 @@ impl<M: MessageType> MemoryPublisher<M> {
     ) -> Result<Option<Receipt>, PublishError> {
         let most = MAX_BATCH_MESSAGES.min(self.producer.ring_size());
         let mut messages = messages.fuse();
+        // If the number of messages is known and fits into one claim, they needn't be collected first.
         if let (least, Some(length)) = messages.size_hint()
             && least == length
             && length <= most
@@ -104,8 +105,8 @@ impl<M: MessageType> MemoryPublisher<M> {
         Ok(if sequences.is_empty() { None } else { Some(Receipt::in_memory(sequences.end - 1)) })
     }
 
-    /// Consumes the message only if it is published. `root` is set if the message was caused by another
-    /// message.
+    /// Publishes without waiting, and consumes the message only if it is published. `root` is set if the
+    /// message was caused by another message.
     pub(crate) fn try_publish(
         &mut self,
         message: &mut Option<M>,
@@ -127,6 +128,8 @@ impl<M: MessageType> MemoryPublisher<M> {
         self.try_publish_noted(message, Notes::add_urgent)
     }
 
+    /// Publishes without waiting. `note` runs after the slot is claimed and before the message is published,
+    /// so an agent that sees the message also sees its note.
     fn try_publish_noted(
         &mut self,
         message: &mut Option<M>,
@@ -149,7 +152,8 @@ impl<M: MessageType> MemoryPublisher<M> {
         Ok(Receipt::in_memory(claim.publish().start))
     }
 
-    /// Returns the current time, and schedules the next sample.
+    /// Returns the current time, and schedules the next sample. The number of messages between samples
+    /// adapts, so that a busy stream is sampled about once in each `SAMPLE_PAUSE`.
     fn begin_sample(&mut self) -> Duration {
         let now = self.notes.started.elapsed();
         let is_dense = now.saturating_sub(self.last_sample) < SAMPLE_PAUSE;
