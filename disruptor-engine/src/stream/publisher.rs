@@ -450,7 +450,8 @@ impl Publisher {
         for mut message in messages {
             if let Some(id) = message.id {
                 let found = ids.get_or_insert_with(|| lock(&core.ids)).find(id);
-                last_duplicate = found.or(last_duplicate);
+                // The stream may have the events in another order, and the receipt must cover all of them.
+                last_duplicate = found.max(last_duplicate);
                 if found.is_some() || new_ids.iter().any(|new| new.id == id) {
                     continue;
                 }

@@ -123,6 +123,24 @@ fn events_are_committed_once_their_copy_is_confirmed() {
 }
 
 #[test]
+fn the_receipt_of_a_retry_covers_all_its_events() {
+    let (_scratch, here, _) = directories();
+    let stream = small().commit_after(COPY).open(&here).expect("opened");
+    let mut source = Source::new(&stream, COPY).expect("created");
+    let mut publisher = stream.publisher();
+    let messages = ["new", "old"].map(|id| Message::new("pay").id(id));
+    let _old = publisher.publish(messages[1]).expect("published");
+    let _first_attempt = publisher.publish_batch(messages).expect("published");
+    until("both are on the disk", || stream.synced() == 2);
+    source.confirm(1).expect("confirmed");
+
+    let retry = publisher.publish_batch(messages).expect("known");
+    assert_eq!(retry.wait_within(Duration::ZERO), Err(CommitError::Timeout));
+    source.confirm(2).expect("confirmed");
+    assert_eq!((retry.wait(), retry.is_new()), (Ok(1), false));
+}
+
+#[test]
 fn a_cut_stream_goes_on_with_other_events() {
     let cut_at = |to: Sequence| {
         let (_scratch, here, _) = directories();
