@@ -128,6 +128,51 @@ fn a_batch_counts_its_stored_events_and_a_conditional_append_has_all_or_none() {
 }
 
 #[test]
+fn the_retry_of_a_batch_that_exceeds_the_ring_skips_its_stored_parts() {
+    within("the retry of a batch that exceeds the ring skips its stored parts", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Options::new().ring(4).open(scratch.path()).expect("opened");
+        let mut publisher = stream.publisher();
+        let ids: Vec<_> = (0..16).map(|number| format!("order-{number}")).collect();
+        let messages = || ids.iter().map(|id| Message::new("pay").id(id));
+        // The first part is stored, the second is lost, and the third is refused.
+        fail(scratch.path(), "frame.write.before", 1, ENOSPC);
+        assert!(matches!(publisher.publish_batch(messages()), Err(PublishError::Unavailable { .. })));
+        mend(scratch.path());
+        until("the retry is stored", || {
+            publisher.publish_batch(messages()).is_ok_and(|it| it.wait().is_ok())
+        });
+        assert_eq!(stream.committed(), 16);
+        for (sequence, message) in (0..).zip(messages()) {
+            let again = publisher.publish(message).expect("known");
+            assert_eq!((again.sequence(), again.is_new()), (sequence, false));
+        }
+    });
+}
+
+#[test]
+fn a_replica_knows_the_ids_of_the_stored_parts_of_a_failed_batch() {
+    within("a replica knows the ids of the stored parts of a failed batch", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let ids: Vec<_> = (0..16).map(|number| format!("order-{number}")).collect();
+        let messages = || ids.iter().map(|id| Message::new("pay").id(id));
+        let leader = Stream::open(scratch.path().join("leader")).expect("opened");
+        leader.publisher().publish_batch(messages()).expect("published").wait().expect("committed");
+        let mut batch = Batch::default();
+        Source::new(&leader, "copy").expect("a source").read(&mut batch, 1 << 20).expect("read");
+        let directory = scratch.path().join("standby");
+        let standby = Options::new().ring(4).standby().open(&directory).expect("opened");
+        // The first part is stored, the second is lost, and the third is refused.
+        fail(&directory, "frame.write.before", 1, ENOSPC);
+        assert!(Replica::new(&standby).expect("a replica").append(&batch).is_err());
+        mend(&directory);
+        until("the stream works", || Replica::new(&standby).is_ok());
+        standby.lead();
+        assert_eq!(standby.publisher().publish_batch(messages()).expect("published").wait(), Ok(15));
+    });
+}
+
+#[test]
 fn a_consumer_that_reads_the_files_continues_across_a_failure() {
     let scratch = tempfile::tempdir().expect("a directory");
     let stream = Stream::open(scratch.path()).expect("opened");

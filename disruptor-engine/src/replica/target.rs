@@ -90,25 +90,32 @@ impl Replica {
             self.next = batch.end();
             return Ok(());
         };
-        let events = Encoded::new(batch.bytes(), batch.ends());
-        let is_appended = if is_atomic {
-            self.core.append_copy(queue, events, is_atomic).is_ok()
-        } else {
-            self.core.append_in_parts(queue, events).is_ok()
-        };
-        if !is_appended {
+        let max_part_events = if is_atomic { usize::MAX } else { self.core.options.ring };
+        for part in Encoded::new(batch.bytes(), batch.ends()).parts(max_part_events) {
+            self.write_part(queue, part, is_atomic)?;
+        }
+        self.next = batch.end();
+        Ok(())
+    }
+
+    /// Appends events, and remembers their ids at once, because they may be stored although a later part
+    /// fails.
+    fn write_part(&self, queue: &Queue, part: Encoded<'_>, is_atomic: bool) -> Result<(), PublishError> {
+        // The lock comes first, so that recovery forgets the ids of lost events only after they were added.
+        let may_have_ids = part.iter().any(Event::is_timer_or_has_id);
+        let ids = if may_have_ids { Some(lock(&self.core.ids)) } else { None };
+        let Ok(first) = self.core.append_copy(queue, part, is_atomic) else {
             let reason = match &*self.core.state() {
                 State::Unavailable(reason) => reason.clone(),
                 _ => "the stream is closed, or its journal has failed".to_owned(),
             };
             return Err(PublishError::Unavailable { reason });
-        }
-        self.next = batch.end();
-        let mut ids = None;
-        for sequence in first..self.next {
-            let event = batch.get(sequence).and_then(|stored| Event::decode(sequence, stored));
-            if let Some(event) = event.filter(Event::has_fields) {
-                ids.get_or_insert_with(|| lock(&self.core.ids)).add_stored(&event);
+        };
+        if let Some(mut ids) = ids {
+            for (sequence, stored) in (first..).zip(part.iter()) {
+                if let Some(event) = Event::decode(sequence, stored).filter(Event::has_fields) {
+                    ids.add_stored(&event);
+                }
             }
         }
         Ok(())

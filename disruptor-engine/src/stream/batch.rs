@@ -18,7 +18,7 @@ impl<'a> Encoded<'a> {
     }
 
     #[inline]
-    pub(super) fn iter(self) -> impl Iterator<Item = &'a [u8]> {
+    pub(crate) fn iter(self) -> impl Iterator<Item = &'a [u8]> {
         let Self { stored, mut begin, ends } = self;
         ends.iter().map(move |end| &stored[std::mem::replace(&mut begin, *end)..*end])
     }

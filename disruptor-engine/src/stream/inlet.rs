@@ -79,8 +79,7 @@ impl Inlet {
         }
     }
 
-    /// Appends encoded events, unless the `previous` event was lost. If `waits` is true, this waits for room,
-    /// and splits events that exceed the queue's capacity into parts.
+    /// Appends encoded events, unless the `previous` event was lost. If `waits` is true, this waits for room.
     #[inline]
     pub(super) fn send(
         &mut self,
@@ -91,13 +90,6 @@ impl Inlet {
         previous: Option<&Receipt>,
     ) -> Result<Sent, PublishError> {
         let linger = self.linger;
-        let capacity = core.options.ring;
-        if ends.len() > capacity && waits {
-            // The stream must not go idle between the parts.
-            let _held = core.hold_active();
-            let append = |queue: &Queue| core.append_in_parts(queue, Encoded::new(stored, ends));
-            return self.with_queue(core, waits, previous, append);
-        }
         self.with_queue(core, waits, previous, |queue| {
             if ends.is_empty() {
                 // There is nothing to append, so this only checks the queue.
@@ -230,21 +222,6 @@ impl StreamCore {
             self.may_linger.set();
         }
         appender.finish(events, if lingers { linger } else { Duration::ZERO })
-    }
-
-    /// Waits for room, and copies any number of events. Returns the sequence of the first.
-    pub(crate) fn append_in_parts(
-        &self,
-        queue: &Queue,
-        events: Encoded<'_>,
-    ) -> Result<Option<Sequence>, Refusal> {
-        let is_atomic = false;
-        let mut first = None;
-        for part in events.parts(self.options.ring) {
-            let sequence = self.append_copy(queue, part, is_atomic)?;
-            first.get_or_insert(sequence);
-        }
-        Ok(first)
     }
 
     /// Waits for room, and copies at least one event. Returns the sequence of the first.

@@ -9,7 +9,7 @@ use disruptor_runtime::Sequence;
 
 use super::batch::Encoded;
 use super::condition::{Check, Condition};
-use super::ids::StoredPrefix;
+use super::ids::{Ids, StoredPrefix};
 use super::inlet::{Inlet, Sent};
 use super::queue::{FULL_BATCH_BYTES, Queue};
 use super::waits::Room;
@@ -141,11 +141,13 @@ impl Publisher {
     }
 
     /// Publishes events with consecutive sequences, and returns the receipt of the last event. Once that
-    /// event is committed, all of them are. Messages whose id is already known are skipped.
+    /// event is committed, all of them are. Messages whose id is already known are skipped. A batch larger
+    /// than the [queue](crate::Stream::ring_size) goes in parts, and other events may come between them.
     ///
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing. The exception is a batch larger than the queue,
-    /// which may be partly published if the journal fails midway.
+    /// which may be partly published if the journal fails midway. A retry skips the stored events that have
+    /// an id.
     pub fn publish_batch<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
@@ -465,6 +467,11 @@ impl Publisher {
         {
             ids.make_room(|| core.end_of_id_window())?;
         }
+        if waits && ends.len() > core.options.ring {
+            assert!(check.is_none(), "a conditional append never waits");
+            let events = Encoded::new(stored, ends);
+            return send_in_parts(core, inlet, events, previous, ids.as_deref_mut(), &new_ids);
+        }
         if last_duplicate.is_some() && ends.is_empty() {
             // All events are duplicates, so the condition isn't checked.
             check = None;
@@ -512,6 +519,43 @@ impl StreamCore {
         self.has_refusal.store(reason.is_some(), Ordering::Relaxed);
         *refusal = reason;
     }
+}
+
+/// Publishes more events than the queue has slots, and waits for room for each part.
+///
+/// A part may be stored although a later one fails, so its ids are added at once. The caller has locked
+/// `ids`, so recovery forgets the ids of lost events only after they were added.
+fn send_in_parts(
+    core: &Arc<StreamCore>,
+    inlet: &mut Inlet,
+    events: Encoded<'_>,
+    previous: Option<&Receipt>,
+    mut ids: Option<&mut Ids>,
+    new_ids: &[NewId<'_>],
+) -> Result<Receipt, PublishError> {
+    // The stream must not go idle between the parts.
+    let _held = core.hold_active();
+    let waits = true;
+    let is_atomic = false;
+    let mut new_ids = new_ids.iter().peekable();
+    let mut sent_events = 0_usize;
+    let mut receipt: Option<Receipt> = None;
+    for part in events.parts(core.options.ring) {
+        // A part never follows a lost one, and goes to the next queue only if the earlier ones are stored.
+        let previous = receipt.as_ref().or(previous);
+        let sent =
+            inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part, is_atomic))?;
+        // Other events may lie between the parts, so each part has its own offset from index to sequence.
+        let offset = sent.first - sent_events as Sequence;
+        sent_events += part.ends.len();
+        if let Some(ids) = &mut ids {
+            while let Some(new) = new_ids.next_if(|new| new.index < sent_events) {
+                ids.add(new.id, offset + new.index as Sequence, new.digest);
+            }
+        }
+        receipt = Some(Receipt::new(core, sent.epoch, Some(offset), sent_events, None));
+    }
+    Ok(receipt.expect("there are events"))
 }
 
 /// Appends an encoded event, and returns where it ends.
