@@ -11,6 +11,7 @@ use super::batch::Encoded;
 use super::condition::{Check, Condition};
 use super::ids::{Ids, StoredPrefix};
 use super::inlet::{Inlet, Sent};
+use super::journal::journal_options;
 use super::queue::{FULL_BATCH_BYTES, Queue};
 use super::waits::Room;
 use super::{Receipt, StreamCore};
@@ -23,6 +24,11 @@ use crate::{Message, PublishError};
 const MAX_LINGER: Duration = Duration::from_secs(60);
 const MAX_HOLD: Duration = Duration::from_secs(3600);
 
+/// How much an event can grow when its timer fires. It loses its due time, and gets the id `timer/SEQUENCE`
+/// with its length.
+const MAX_FIRING_GROWTH_BYTES: usize =
+    size_of::<u16>() + "timer/9223372036854775807".len() - size_of::<u64>();
+
 /// Publishes events to a stream, in the order of its calls. Each thread needs its own; clone
 /// one to get another.
 pub struct Publisher {
@@ -33,6 +39,9 @@ pub struct Publisher {
     ends: Vec<usize>,
     /// The digest of each event of the current call, if the call has an idempotency key.
     digests: Vec<u64>,
+    /// Whether this publisher fires timers. Their events were accepted earlier, so only the size of a segment
+    /// limits them.
+    fires_timers: bool,
 }
 
 /// An id that the stream doesn't know yet.
@@ -57,7 +66,18 @@ impl fmt::Debug for Publisher {
 
 impl Publisher {
     pub(crate) fn new(core: Arc<StreamCore>) -> Self {
-        Self { core, inlet: Inlet::default(), stored: Vec::new(), ends: Vec::new(), digests: Vec::new() }
+        Self {
+            core,
+            inlet: Inlet::default(),
+            stored: Vec::new(),
+            ends: Vec::new(),
+            digests: Vec::new(),
+            fires_timers: false,
+        }
+    }
+
+    pub(super) fn for_timers(core: Arc<StreamCore>) -> Self {
+        Self { fires_timers: true, ..Self::new(core) }
     }
 
     /// Returns the stream's [memory account](crate::Options::memory).
@@ -355,7 +375,7 @@ impl Publisher {
         previous: Option<&Receipt>,
         mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
-        let Self { core, inlet, stored, ends, digests } = self;
+        let Self { core, inlet, stored, ends, digests, .. } = self;
         stored.clear();
         ends.clear();
         digests.clear();
@@ -439,7 +459,7 @@ impl Publisher {
         previous: Option<&Receipt>,
         mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
-        let Self { core, inlet, stored, ends, .. } = self;
+        let Self { core, inlet, stored, ends, fires_timers, .. } = self;
         stored.clear();
         ends.clear();
         let now = nanos(SystemTime::now());
@@ -448,7 +468,10 @@ impl Publisher {
         let mut ids = None;
         let mut new_ids: Vec<NewId<'_>> = Vec::new();
         let mut last_duplicate = None;
-        let max_bytes = core.admit()?;
+        let mut max_bytes = core.admit()?;
+        if *fires_timers {
+            max_bytes = core.max_storable_bytes();
+        }
         for mut message in messages {
             if let Some(id) = message.id {
                 let found = ids.get_or_insert_with(|| lock(&core.ids)).find(id);
@@ -460,6 +483,8 @@ impl Publisher {
                 new_ids.push(NewId { id, index: ends.len(), digest: message.digest() });
                 message = message.without_mark();
             }
+            let max_bytes =
+                if message.due.is_some() { max_bytes.min(core.max_timer_bytes()) } else { max_bytes };
             ends.push(append(&message, now, max_bytes, stored)?);
         }
         if let Some(ids) = &mut ids
@@ -511,6 +536,16 @@ impl StreamCore {
         }
         // Relaxed: the limit guards no other data.
         Ok(self.max_event_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Returns the size of the largest event that fits into a segment.
+    fn max_storable_bytes(&self) -> usize {
+        journal_options(&self.options).max_event_bytes()
+    }
+
+    /// Returns the size of the largest timer whose event still fits into a segment when it fires.
+    fn max_timer_bytes(&self) -> usize {
+        self.max_storable_bytes().saturating_sub(MAX_FIRING_GROWTH_BYTES)
     }
 
     pub(crate) fn refuse_events(&self, reason: Option<String>) {

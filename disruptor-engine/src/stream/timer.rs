@@ -21,7 +21,7 @@ use crate::envelope::Event;
 use crate::fields::{Fields, put_bytes};
 use crate::lock::lock;
 use crate::stream::{StreamCore, wait_until};
-use crate::{Error, Message, Publisher, files};
+use crate::{Error, Message, PublishError, Publisher, files};
 
 /// The timer file is rewritten after this many events, but at most once per [`MIN_SAVE_DELAY`]. As a result,
 /// opening the stream only has to scan about this many events for timers.
@@ -343,7 +343,7 @@ impl Work {
 /// this thread.
 pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     let is_retired = || core.timers.generation() != generation;
-    let mut publisher = Publisher::new(Arc::clone(core));
+    let mut publisher = Publisher::for_timers(Arc::clone(core));
     let mut saved_at = Instant::now();
     while !core.is_closed() && !is_retired() {
         core.update_retention();
@@ -362,7 +362,9 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
         saved_at = Instant::now();
         // A standby fires nothing, and only gets here to save the file.
         let has_failed = !core.is_standby() && !fire(core, &mut publisher);
-        if has_failed || core.timers.save_if_outdated().is_err() {
+        // A timer that can't fire must not keep the file from being saved, because retention waits for that.
+        let is_saved = core.timers.save_if_outdated().is_ok();
+        if has_failed || !is_saved {
             let deadline = Some(Instant::now() + RETRY_DELAY);
             wait_until(&core.timers.changed, deadline, || core.is_closed());
         }
@@ -373,26 +375,32 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     }
 }
 
-/// Publishes all timers that are due, and removes them once their events are committed. Returns false if the
-/// stream can't accept events now.
+/// Publishes all timers that are due, and removes them once their events are committed. Returns false if any
+/// of them must be tried again.
 fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
     let due = lock(&core.timers.pending).set.due(SystemTime::now());
     let mut last = None;
+    let mut fired = Vec::new();
     for (sequence, stored) in &due {
         let event = Event::decode(*sequence, stored).expect("it was decoded before");
         let id = format!("timer/{sequence}");
         match publisher.publish(Message { due: None, time: None, ..event.message() }.id(&id)) {
-            Ok(receipt) => last = Some(receipt),
-            Err(_) => return false,
+            Ok(receipt) => {
+                last = Some(receipt);
+                fired.push(*sequence);
+            }
+            // The timer waits until the stream is opened with larger segments, and the others go on.
+            Err(PublishError::TooLarge { .. }) => {}
+            Err(_) => break,
         }
     }
     if last.is_some_and(|last| last.wait().is_err()) {
         return false;
     }
     let mut pending = lock(&core.timers.pending);
-    pending.fired += due.len();
-    for (sequence, _) in due {
-        pending.set.remove(sequence);
+    pending.fired += fired.len();
+    for sequence in &fired {
+        pending.set.remove(*sequence);
     }
-    true
+    fired.len() == due.len()
 }

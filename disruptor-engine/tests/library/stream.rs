@@ -249,6 +249,28 @@ fn a_timer_publishes_its_event_only_once_even_after_a_restart() {
 }
 
 #[test]
+fn the_largest_timer_fires_and_so_do_later_ones() {
+    within("the largest timer fires and so do later ones", || {
+        // The limit is `max_event` in the first stream, and the size of a segment in the second.
+        for options in [small(), Options::new().segment_size(16 << 10)] {
+            let scratch = tempfile::tempdir().expect("a directory");
+            let stream = options.open(scratch.path()).expect("opened");
+            let mut publisher = stream.publisher();
+            let now = SystemTime::now();
+            let too_large = "x".repeat(16 << 10);
+            let refused = publisher.publish_at(now, &*too_large).expect_err("too large");
+            let PublishError::TooLarge { bytes, most } = refused else { panic!("{refused}") };
+            let envelope_bytes = bytes - too_large.len();
+            let largest = &too_large[..most - envelope_bytes];
+            for text in [largest, "later"] {
+                publisher.publish_at(now, text).expect("published").wait().expect("committed");
+            }
+            assert_eq!(take(&mut stream.consumer(Start::First), 2), [largest, "later"]);
+        }
+    });
+}
+
+#[test]
 fn a_consumer_that_is_too_slow_gets_the_new_start_of_the_stream() {
     within("a consumer that is too slow gets the new start of the stream", || {
         let scratch = tempfile::tempdir().expect("a directory");
