@@ -20,7 +20,7 @@ use crate::damage::Findings;
 use crate::envelope::Event;
 use crate::fields::{Fields, put_bytes};
 use crate::lock::lock;
-use crate::stream::{StreamCore, wait_until};
+use crate::stream::{Receipt, StreamCore, wait_until};
 use crate::{Error, Message, PublishError, Publisher, files};
 
 /// The timer file is rewritten after this many events, but at most once per [`MIN_SAVE_DELAY`]. As a result,
@@ -375,32 +375,34 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     }
 }
 
+/// A timer whose event is published, but may still be lost.
+struct Firing {
+    timer: Sequence,
+    receipt: Receipt,
+}
+
 /// Publishes all timers that are due, and removes them once their events are committed. Returns false if any
 /// of them must be tried again.
 fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
     let due = lock(&core.timers.pending).set.due(SystemTime::now());
-    let mut last = None;
-    let mut fired = Vec::new();
+    let mut firings = Vec::new();
     for (sequence, stored) in &due {
         let event = Event::decode(*sequence, stored).expect("it was decoded before");
         let id = format!("timer/{sequence}");
         match publisher.publish(Message { due: None, time: None, ..event.message() }.id(&id)) {
-            Ok(receipt) => {
-                last = Some(receipt);
-                fired.push(*sequence);
-            }
+            Ok(receipt) => firings.push(Firing { timer: *sequence, receipt }),
             // The timer waits until the stream is opened with larger segments, and the others go on.
             Err(PublishError::TooLarge { .. }) => {}
             Err(_) => break,
         }
     }
-    if last.is_some_and(|last| last.wait().is_err()) {
-        return false;
-    }
+    // The last receipt doesn't cover the others. The journal may have been reopened between two events, and
+    // the receipt of a duplicate names an older event.
+    firings.retain(|firing| firing.receipt.wait().is_ok());
     let mut pending = lock(&core.timers.pending);
-    pending.fired += fired.len();
-    for sequence in &fired {
-        pending.set.remove(*sequence);
+    pending.fired += firings.len();
+    for firing in &firings {
+        pending.set.remove(firing.timer);
     }
-    fired.len() == due.len()
+    firings.len() == due.len()
 }
