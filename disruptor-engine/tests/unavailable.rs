@@ -1,7 +1,7 @@
 //! A stream whose disk fails all writes for a while.
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use disruptor_engine::replica::{Batch, Replica, Source};
 use disruptor_engine::{
@@ -184,6 +184,39 @@ fn a_consumer_that_reads_the_files_continues_across_a_failure() {
     mend(scratch.path());
     until("an event is stored", || publisher.publish("after").is_ok_and(|it| it.wait().is_ok()));
     assert_eq!(consumer.try_next().expect("readable").expect("committed").payload(), b"after");
+}
+
+#[test]
+fn lookups_find_committed_events_that_the_journal_cannot_take() {
+    within("lookups find committed events that the journal cannot take", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let leader = Stream::open(scratch.path().join("leader")).expect("opened");
+        let mut source = Source::new(&leader, "copy").expect("a source");
+        let directory = scratch.path().join("standby");
+        let standby = Options::new().write_ahead("log").open(&directory).expect("opened");
+        let mut replica = Replica::new(&standby).expect("a replica");
+        let at = |seconds: u64| UNIX_EPOCH + Duration::from_secs(seconds);
+        let mut commit = |key: &str, seconds: u64| {
+            let message = Message::new("pay").key(key).time(at(seconds));
+            leader.publisher().publish(message).expect("published").wait().expect("committed");
+            let mut batch = Batch::default();
+            source.read(&mut batch, 1_000).expect("read");
+            replica.append(&batch).expect("appended");
+        };
+        let last_of_key = |key: &str, count: u64| standby.last_of_key(key, count).expect("readable");
+        commit("anna", 10);
+        // A lookup makes the journal take the committed events.
+        assert_eq!(last_of_key("anna", 1), Some(0));
+
+        fail(&directory, "frame.write.before", 0, ENOSPC);
+        commit("anna", 20);
+        commit("bert", 30);
+        assert_eq!([1, 2, 3].map(|count| last_of_key("anna", count)), [Some(1), Some(0), Some(0)]);
+        assert_eq!([1, 2].map(|count| last_of_key("bert", count)), [Some(2), Some(2)]);
+        let found = [5, 15, 25, 35].map(|seconds| standby.sequence_at(at(seconds)).expect("readable"));
+        assert_eq!(found, [0, 1, 2, 3]);
+        mend(&directory);
+    });
 }
 
 #[test]

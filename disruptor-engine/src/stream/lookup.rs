@@ -2,7 +2,8 @@
 //!
 //! Each lookup first indexes the events that the index lacks. Once a stream has keys or an index, a
 //! background thread does most of that work in advance. If the index can't be written, lookups scan the rest
-//! of the journal instead.
+//! of the journal instead. If the journal can't be written, they also search the committed events that only a
+//! write-ahead log has.
 
 use std::io;
 use std::ops::Range;
@@ -282,10 +283,20 @@ impl StreamCore {
 
     /// Searches backwards from `end`, until it has found `left` events with this key or there are no more.
     fn try_find_last(&self, key: &str, mut end: Sequence, mut left: u64) -> Result<LastOfKey, ConsumeError> {
-        end = self.write_through(end);
+        let missing = self.missing_after_write_through(end);
         let tail = self.tail();
-        let mut reader = HitReader::default();
         let mut oldest = None;
+        for sequence in missing.sequences.clone().rev() {
+            if Event::key_of(missing.get(sequence)) == Some(key.as_bytes()) {
+                oldest = Some(sequence);
+                left -= 1;
+                if left == 0 {
+                    return Ok(LastOfKey { sequence: oldest, first_retained: tail.first_sequence()? });
+                }
+            }
+        }
+        end = missing.sequences.start;
+        let mut reader = HitReader::default();
         loop {
             let max_hits = left.min(MAX_HITS as u64) as usize;
             let find = |index: &Index| index.find_key(key, 0..end, Direction::NewestFirst, max_hits);
@@ -310,6 +321,18 @@ impl StreamCore {
 
     /// Returns the first event below `end` whose time is at or after `time`, or else `end`.
     fn find_time(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
+        let missing = self.missing_after_write_through(end);
+        let written = missing.sequences.start;
+        let found = self.find_time_in_journal(time, written)?;
+        if found < written {
+            return Ok(found);
+        }
+        let is_late_enough = |sequence: &Sequence| Event::time_of(missing.get(*sequence)) >= Some(time);
+        Ok((written..end).find(is_late_enough).unwrap_or(end))
+    }
+
+    /// Like [`find_time`](Self::find_time), if the journal has all events below `end`.
+    fn find_time_in_journal(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
         let lookup = self.look_up(end, &|index| index.find_time(time), Some(Option::is_some))?;
         let mut events = match lookup.found {
             Some(block) => self.tail().follow_near(block.first, block.segment, block.frame)?,

@@ -72,6 +72,21 @@ struct Unsynced {
     since: Instant,
 }
 
+/// Committed events that the journal can't take now, so that a lookup must search them in memory.
+pub(super) struct MissingEvents {
+    /// The journal has all earlier events.
+    pub(super) sequences: Range<Sequence>,
+    batches: Vec<Arc<Batch>>,
+}
+
+impl MissingEvents {
+    /// Returns the stored event with one of the [`sequences`](Self::sequences).
+    pub(super) fn get(&self, sequence: Sequence) -> &[u8] {
+        let index = self.batches.partition_point(|batch| batch.end() <= sequence);
+        self.batches[index].get(sequence).expect("the batches have no gaps")
+    }
+}
+
 impl std::fmt::Debug for Inner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Inner")
@@ -221,6 +236,20 @@ impl StreamCore {
             wait_until(&unwritten.changed, Some(Instant::now() + FLUSH_POLL_INTERVAL), is_written);
         }
         end
+    }
+
+    /// Like [`write_through`](Self::write_through), but returns the events that the journal still lacks. All
+    /// events below `end` must be committed.
+    pub(super) fn missing_after_write_through(&self, end: Sequence) -> MissingEvents {
+        if self.write_through(end) < end
+            && let Some(unwritten) = &self.unwritten
+        {
+            // One lock covers both fields, because the journal may recover and take the batches at any time.
+            let inner = unwritten.lock();
+            let batches = inner.batches.iter().cloned().collect();
+            return MissingEvents { sequences: inner.written.min(end)..end, batches };
+        }
+        MissingEvents { sequences: end..end, batches: Vec::new() }
     }
 
     /// Commits a batch. A standby first adds the events that it lacks, whereas the leader has all of them
