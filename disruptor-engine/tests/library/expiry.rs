@@ -1,6 +1,6 @@
 //! Retention by age on a quiet stream.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use disruptor_engine::{Options, Retention, Start};
 use testkit::until;
@@ -37,6 +37,28 @@ fn opening_a_stream_with_a_full_segment_keeps_the_events_that_a_consumer_needs()
             .wait()
             .expect("committed");
     }
+}
+
+#[test]
+fn an_outdated_file_of_timers_is_rewritten_without_a_new_event() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let open = |retention| Options::new().keep(retention).open(scratch.path()).expect("opened");
+    let timers = scratch.path().join("timers");
+    let stream = open(Retention::All);
+    let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
+    stream.publisher().publish_at(tomorrow, "wake me").expect("published").wait().expect("committed");
+    drop(stream);
+    let outdated = std::fs::read(&timers).expect("closing saves the timers");
+    let stream = open(Retention::All);
+    stream.publisher().publish("visit").expect("published").wait().expect("committed");
+    drop(stream);
+    // A killed process leaves the file as it was.
+    std::fs::write(&timers, outdated).expect("written");
+
+    drop(open(Retention::All));
+    let stream = open(Retention::Age(Duration::from_millis(1)));
+    until("the events to expire", || stream.first_sequence().expect("readable") == 2);
+    assert!(std::fs::read(&timers).expect("readable").ends_with(b"wake me"));
 }
 
 #[test]
