@@ -1,6 +1,7 @@
 //! A consumer's file that is open only while it is in use.
 
-use std::fs::File;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::{Error, files};
@@ -13,13 +14,14 @@ pub(super) struct LazyFile {
     file: Option<File>,
     /// Whether something was written since the last sync.
     is_dirty: bool,
+    is_in_doubt: bool,
 }
 
 impl LazyFile {
     /// Creates the file if it doesn't exist, and returns its contents.
     pub(super) fn read(path: &Path) -> Result<(Self, Vec<u8>), Error> {
         let bytes = files::read_all(&files::open_or_create(path)?, path)?;
-        Ok((Self { path: path.to_owned(), file: None, is_dirty: false }, bytes))
+        Ok((Self { path: path.to_owned(), file: None, is_dirty: false, is_in_doubt: false }, bytes))
     }
 
     pub(super) fn write_at(&mut self, bytes: &[u8], offset: u64) -> Result<(), Error> {
@@ -31,7 +33,8 @@ impl LazyFile {
         files::write_at(file, &self.path, bytes, offset)
     }
 
-    /// Syncs the file if something was written since the last sync.
+    /// Syncs the file if something was written since the last sync. After a failure, the caller must write
+    /// its data again, because the OS may have dropped it, and a second sync wouldn't report that.
     pub(super) fn sync(&mut self) -> Result<(), Error> {
         match &self.file {
             Some(file) if std::mem::take(&mut self.is_dirty) => files::sync(file, &self.path),
@@ -39,12 +42,28 @@ impl LazyFile {
         }
     }
 
-    /// Replaces the file atomically and durably.
+    /// Replaces the file atomically and durably. A failure leaves it as it was, or else
+    /// [in doubt](Self::is_in_doubt).
     pub(super) fn replace(&mut self, contents: &[u8]) -> Result<(), Error> {
-        files::replace(&self.path, contents).map_err(Error::io("write", &self.path))?;
-        self.file = None;
-        self.is_dirty = false;
-        Ok(())
+        let old_inode = self.inode();
+        let replaced = files::replace(&self.path, contents);
+        let is_untouched = replaced.is_err() && old_inode.is_some() && self.inode() == old_inode;
+        if !is_untouched {
+            self.file = None;
+            self.is_dirty = false;
+            self.is_in_doubt = replaced.is_err();
+        }
+        replaced.map_err(Error::io("write", &self.path))
+    }
+
+    fn inode(&self) -> Option<u64> {
+        fs::metadata(&self.path).ok().map(|metadata| metadata.ino())
+    }
+
+    /// Whether a replacement has failed after its rename, so that a power failure may leave either file. The
+    /// caller must replace the file again before it writes to it.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.is_in_doubt
     }
 
     /// Closes the file unless it has unsynced writes. A sync through a new descriptor could miss a write

@@ -174,7 +174,7 @@ impl Named {
         let Some((position, counts)) = self.counts() else { return Ok(()) };
         self.fence.guard(|| {
             let mut exceptions = lock(&self.exceptions);
-            exceptions.sync()?;
+            exceptions.sync(position)?;
             let last_outcome = exceptions.witness(position);
             drop(exceptions);
             files::point("position.store");
@@ -192,11 +192,12 @@ impl Named {
 
     /// Like [`store`](Self::store), but doesn't write a position that is stored already.
     pub(crate) fn store_if_moved(&self) -> Result<(), Error> {
+        let position = self.position();
         // Relaxed: the value only decides whether to write.
-        if self.position().is_some_and(|position| position != self.stored_position.load(Ordering::Relaxed)) {
+        if position.is_some_and(|position| position != self.stored_position.load(Ordering::Relaxed)) {
             return self.store();
         }
-        self.fence.guard(|| lock(&self.exceptions).sync())
+        self.fence.guard(|| lock(&self.exceptions).sync(position.unwrap_or(0)))
     }
 
     /// Closes the consumer's files until the next write.

@@ -54,6 +54,9 @@ pub(crate) struct Exceptions {
     known: BTreeMap<Sequence, Outcome>,
     pub(super) file: LazyFile,
     end: u64,
+    /// Set while the file needs a rewrite, because the disk may not have what `known` has. Until then, no
+    /// position beyond this sequence may be stored.
+    trusted_below: Option<Sequence>,
     /// The exception that the stored position names. It stays in the file, so that its absence proves damage.
     witnessed: Option<Sequence>,
     /// When the number of exceptions reaches this threshold, the exceptions of removed events are pruned.
@@ -84,15 +87,22 @@ impl Exceptions {
         let (file, bytes) = LazyFile::read(path)?;
         let mut known = BTreeMap::new();
         let mut rest = &bytes[..];
+        let mut last = None;
         while let Some((sequence, outcome)) = decode(&mut rest) {
             known.insert(sequence, outcome);
+            last = Some(sequence);
         }
+        // The records after the witnessed one may exist only in the OS's cache, so they are written again.
+        // They are rarely lost, so a disk without room for that holds no position back.
+        let may_be_unsynced = last.is_some() && last != witnessed;
+        let trusted_below = if may_be_unsynced { Some(Sequence::MAX) } else { None };
         let end = (bytes.len() - rest.len()) as u64;
         let reservation = account.empty(Use::Outcomes);
         let mut exceptions = Self {
             known,
             file,
             end,
+            trusted_below,
             witnessed,
             prune_from: MIN_PRUNED_EXCEPTIONS,
             held_bytes: 0,
@@ -118,6 +128,9 @@ impl Exceptions {
     }
 
     pub(super) fn add(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
+        if self.file.is_in_doubt() {
+            self.rewrite()?;
+        }
         let record = encode(sequence, &outcome);
         self.file.write_at(&record, self.end)?;
         self.end += record.len() as u64;
@@ -146,7 +159,14 @@ impl Exceptions {
     /// Forgets the exceptions of this event and later ones.
     pub(super) fn forget_from(&mut self, first: Sequence) -> Result<(), Error> {
         let forgotten = self.known.split_off(&first);
-        if forgotten.is_empty() { Ok(()) } else { self.rewrite() }
+        let Some(&first_stale) = forgotten.keys().next() else { return Ok(()) };
+        self.distrust_from(first_stale);
+        self.rewrite()
+    }
+
+    /// Records that the disk may have wrong outcomes for this event and later ones.
+    fn distrust_from(&mut self, first: Sequence) {
+        self.trusted_below = Some(self.trusted_below.unwrap_or(first).min(first));
     }
 
     /// Rewrites the file with all known exceptions.
@@ -154,8 +174,13 @@ impl Exceptions {
         self.recount();
         let records: Vec<_> =
             self.known.iter().flat_map(|(sequence, outcome)| encode(*sequence, outcome)).collect();
-        self.file.replace(&records)?;
+        let replaced = self.file.replace(&records);
+        if self.file.is_in_doubt() {
+            self.distrust_from(0);
+        }
+        replaced?;
         self.end = records.len() as u64;
+        self.trusted_below = None;
         Ok(())
     }
 
@@ -195,9 +220,17 @@ impl Exceptions {
         }
     }
 
-    /// Syncs all exceptions to the disk. This must happen before a position above them is stored.
-    pub(super) fn sync(&mut self) -> Result<(), Error> {
-        self.file.sync()
+    /// Makes the outcomes below this position durable. This must happen before the position is stored.
+    pub(super) fn sync(&mut self, position: Sequence) -> Result<(), Error> {
+        // A rewrite needs room. A position that can do without it is still stored, so that retention can free
+        // a full disk.
+        if self.trusted_below.is_some()
+            && let Err(error) = self.rewrite()
+            && self.trusted_below < Some(position)
+        {
+            return Err(error);
+        }
+        self.file.sync().inspect_err(|_| self.distrust_from(0))
     }
 
     /// Returns the last exception below a position that is about to be stored, and keeps that exception from
@@ -333,5 +366,60 @@ mod tests {
         let known = Exceptions::open(&path, None, &Account::default()).expect("opened").known;
         assert_eq!((known.len(), &known[&5]), (3, &Outcome::Rejected("too large".to_owned())));
         assert!(known.contains_key(&9) && known.contains_key(&12));
+    }
+
+    fn open(path: &Path) -> Exceptions {
+        Exceptions::open(path, None, &Account::default()).expect("opened")
+    }
+
+    fn rejected() -> Outcome {
+        Outcome::Rejected("too large".to_owned())
+    }
+
+    #[test]
+    fn a_failed_rewrite_is_repeated_and_holds_back_only_positions_beyond_a_stale_exception() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("outcomes");
+        let mut exceptions = open(&path);
+        for sequence in [1, 5, 9] {
+            exceptions.add(sequence, rejected()).expect("written");
+        }
+        // A directory in the place of the new file makes each rewrite fail.
+        let obstacle = path.with_extension("unfinished");
+        std::fs::create_dir(&obstacle).expect("created");
+        exceptions.forget_before(2).expect_err("it can't be rewritten");
+        exceptions.sync(10).expect("the exception of a removed event does no harm");
+        exceptions.forget_from(7).expect_err("it can't be rewritten");
+        exceptions.sync(9).expect("the file is right about these events");
+        exceptions.sync(10).expect_err("event 9 would count as rejected");
+        std::fs::remove_dir(&obstacle).expect("removed");
+        exceptions.sync(10).expect("rewritten");
+        assert_eq!(open(&path).known.into_keys().collect::<Vec<_>>(), [5]);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn exceptions_are_written_again_after_a_failed_sync() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("outcomes");
+        // Like a failing disk, this file drops what is written, and can't be synced.
+        std::os::unix::fs::symlink("/dev/null", &path).expect("linked");
+        let mut exceptions = open(&path);
+        exceptions.add(5, rejected()).expect("written");
+        exceptions.sync(6).expect_err("it can't be synced");
+        exceptions.sync(6).expect("rewritten");
+        assert_eq!(open(&path).get(5), Some(&rejected()));
+    }
+
+    #[test]
+    fn exceptions_that_an_earlier_run_may_not_have_synced_are_written_again() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("outcomes");
+        open(&path).add(5, rejected()).expect("written");
+        let mut exceptions = open(&path);
+        // The OS drops the record, which was only in its cache.
+        std::fs::write(&path, b"").expect("emptied");
+        exceptions.sync(6).expect("rewritten");
+        assert_eq!(open(&path).get(5), Some(&rejected()));
     }
 }

@@ -78,13 +78,19 @@ impl Record {
         Ok(())
     }
 
+    fn rewrite_if_in_doubt(&mut self) -> Result<(), Error> {
+        if self.file.is_in_doubt() { self.rewrite() } else { Ok(()) }
+    }
+
     /// Writes a sequence without waiting for the disk.
     pub(super) fn write_unsynced(&mut self, sequence: Sequence) -> Result<(), Error> {
+        self.rewrite_if_in_doubt()?;
         self.file.write_at(&encode(self.writes, sequence), unsynced_offset(self.writes))
     }
 
     /// Stores a sequence durably.
     pub(super) fn store(&mut self, stored: Stored) -> Result<(), Error> {
+        self.rewrite_if_in_doubt()?;
         // The first position goes to both blocks. One damaged block then never makes a consumer start over,
         // and a consumer can advance on a full disk.
         let last = (self.writes + 1).max(2);
