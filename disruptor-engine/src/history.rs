@@ -32,8 +32,9 @@ use crate::{Error, Stream};
 
 /// Whether a consumer's position or saved state includes events from `end` on.
 pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> bool {
-    let changes = consumers.changes_of(named).and_then(|changes| changes.snapshot());
-    named.position().max(named.snapshot()).max(changes) > Some(end)
+    named.position() > Some(end)
+        || named.has_state_beyond(end)
+        || consumers.changes_of(named).is_some_and(|changes| changes.has_state_beyond(end))
 }
 
 /// Rolls a consumer back to a history that has only these `events`. A note keeps its value.

@@ -219,6 +219,24 @@ impl Named {
         Some(self.snapshot.load(Ordering::Relaxed)).filter(|next| *next < Sequence::MAX)
     }
 
+    /// Whether the saved state includes events from `end` on. A damaged state doesn't count, and is reported.
+    pub(crate) fn has_state_beyond(&self, end: Sequence) -> bool {
+        if self.snapshot() <= Some(end) {
+            return false;
+        }
+        // The sequence was read without the checksum, because a state may be large.
+        let has_slots = self.is_group() || self.is_changes();
+        let error =
+            if has_slots { self.load_snapshot().err() } else { files::verify(&self.snapshot_path()).err() };
+        // After any other error, the state may still be loaded later, and then its sequence counts.
+        let Some(damage @ Error::Damaged { .. }) = error else { return true };
+        self.findings.notice(&damage);
+        // The true sequence is unknown, so retention keeps all events for a replay.
+        // Relaxed: as in `snapshot`.
+        self.snapshot.store(0, Ordering::Relaxed);
+        false
+    }
+
     pub(crate) fn snapshot_path(&self) -> PathBuf {
         self.directory.join(SNAPSHOT)
     }
@@ -314,7 +332,7 @@ impl Named {
     /// includes a truncated event, the state is moved aside and the consumer starts over. A group must be
     /// sealed first.
     pub(crate) fn cut(&self, events: Range<Sequence>) -> Result<(), Error> {
-        let has_lost_state = !self.is_group() && self.snapshot() > Some(events.end);
+        let has_lost_state = !self.is_group() && self.has_state_beyond(events.end);
         let mut has_moved = false;
         if let Some((position, Counts { expired, .. })) = self.counts() {
             let start = events.start.max(expired.cast_signed());

@@ -424,3 +424,27 @@ fn agents_run_on_a_stream_that_is_already_open() {
         publish().expect("the stream is still open").wait().expect("committed");
     });
 }
+
+#[test]
+fn a_snapshot_with_a_damaged_sequence_is_reported_and_rolls_nothing_back() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let stream = Stream::open(scratch.path()).expect("opened");
+    stream.publisher().publish("a").expect("published").wait().expect("committed");
+    let mut billing = stream.named("billing", Start::First).expect("joined");
+    billing.next().expect("readable").expect("it is committed");
+    billing.done().expect("handled");
+    billing.save_snapshot(b"one event").expect("saved");
+    drop((billing, stream));
+    let snapshot = scratch.path().join("consumers/billing/snapshot");
+    let mut bytes = fs::read(&snapshot).expect("readable");
+    // The sequence follows a checksum of four bytes, so this raises it by 256.
+    bytes[5] ^= 1;
+    fs::write(&snapshot, bytes).expect("written");
+
+    let stream = Stream::open(scratch.path()).expect("opened");
+    assert!(stream.rolled_back().is_empty());
+    assert_eq!(stream.damage().map(|damage| damage.path), Some(snapshot));
+    let mut billing = stream.named("billing", Start::First).expect("joined");
+    assert_eq!(billing.next_sequence(), 1);
+    assert!(matches!(billing.load_snapshot(), Err(Error::Damaged { .. })));
+}
