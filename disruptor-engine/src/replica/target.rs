@@ -157,7 +157,10 @@ impl Replica {
     /// Returns an [`Error`] if it can't be stored.
     pub fn apply(&self, progress: &Progress) -> Result<(), Error> {
         let consumer = self.core.consumers.get_or_add(&progress.consumer)?;
-        consumer.import(progress.from, progress.position, &progress.outcomes)
+        consumer.import(progress.from, progress.position, &progress.outcomes)?;
+        // Readers downstream of this consumer may be waiting for its position.
+        self.core.signal.wake_readers();
+        Ok(())
     }
 
     /// Saves the state of one of the leader's consumers.

@@ -1,9 +1,13 @@
 //! Replication of streams: standbys, commits that wait for a replica, and truncation.
 
 use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, SystemTime};
 
-use disruptor_engine::replica::{Batch, Replica, Source, cut};
+use disruptor_engine::replica::{Batch, Progress, Replica, Source, cut};
 use disruptor_engine::{
     CommitError, Condition, Consumer, Message, Options, Outcome, PublishError, Retention, Sequence, Start,
     Stream,
@@ -92,6 +96,38 @@ fn a_standby_takes_over_with_events_ids_positions_and_outcomes() {
         assert_eq!(replica.outcome("risk", 299), Some(Outcome::Rejected("too large".to_owned())));
         assert_eq!((replica.outcome("risk", 298), again.committed()), (Some(Outcome::Handled), 600));
     });
+}
+
+/// Records that a task was woken.
+#[derive(Default)]
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        // Relaxed: the flag guards no other data.
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn replicated_progress_wakes_a_downstream_reader_of_the_standby() {
+    let (_scratch, here, _) = directories();
+    publish(&small().open(&here).expect("opened"), 0..1);
+    let standby = small().standby().open(&here).expect("opened again");
+    let replica = Replica::new(&standby).expect("created");
+    let progress = |position| Progress { consumer: "risk".to_owned(), position, ..Progress::default() };
+    replica.apply(&progress(0)).expect("applied");
+
+    let mut reader = standby.consumer_after("risk", Start::First).expect("it exists");
+    let woken = Arc::new(Woken::default());
+    let waker = Waker::from(Arc::clone(&woken));
+    let mut context = Context::from_waker(&waker);
+    let mut waiting = pin!(reader.wait_async());
+    assert!(waiting.as_mut().poll(&mut context).is_pending());
+    replica.apply(&progress(1)).expect("applied");
+    // Relaxed: as in `wake`.
+    until("the reader is woken", || woken.0.load(Ordering::Relaxed));
+    assert!(matches!(waiting.as_mut().poll(&mut context), Poll::Ready(Ok(true))));
 }
 
 #[test]
