@@ -35,11 +35,30 @@ pub struct Source {
     stored: Instant,
     /// For each other consumer, the position that was returned last.
     told: HashMap<String, Sequence>,
-    /// For each consumer, its save count at the time when its state was last returned.
-    told_states: HashMap<String, u64>,
+    /// For each consumer, the save whose state was returned last.
+    told_states: HashMap<String, SaveId>,
     /// The consumers that have been reported to the replicas. A consumer that is removed and recreated counts
     /// as a new one.
     known: HashMap<String, Weak<Named>>,
+}
+
+/// Identifies one save of a state. The count alone doesn't, because a recreated consumer counts from zero.
+#[derive(Debug)]
+struct SaveId {
+    named: Weak<Named>,
+    saves: u64,
+}
+
+impl SaveId {
+    fn latest(named: &Arc<Named>) -> Self {
+        Self { named: Arc::downgrade(named), saves: named.saves() }
+    }
+}
+
+impl PartialEq for SaveId {
+    fn eq(&self, other: &Self) -> bool {
+        self.named.ptr_eq(&other.named) && self.saves == other.saves
+    }
 }
 
 impl Source {
@@ -298,7 +317,13 @@ impl Source {
         for name in &removed {
             self.told.remove(name);
             self.told_states.remove(name);
+            // A replica removes the changes with their group, even those of a new group with this name.
+            if let Some(changes) = consumers.get(name).and_then(|new| consumers.changes_of(&new)) {
+                self.told_states.remove(&changes.name);
+            }
         }
+        // Notes aren't among the known consumers, so the entry of a removed note is dropped here.
+        self.told_states.retain(|_, save| save.named.strong_count() > 0);
         removed
     }
 
@@ -322,7 +347,7 @@ impl Source {
         if let Some(named) =
             self.consumer.core.consumers.get(consumer).filter(|it| it.snapshot() == Some(next))
         {
-            self.told_states.insert(consumer.to_owned(), named.saves());
+            self.told_states.insert(consumer.to_owned(), SaveId::latest(&named));
         }
     }
 
@@ -336,10 +361,14 @@ impl Source {
         // A group's changes sort after its state. Read them before that state, and return them after it, so
         // that a replica never gets the changes of a state that it lacks.
         for named in self.consumer.core.consumers.all().into_iter().rev() {
-            let saves = named.saves();
-            if named.snapshot().is_some() && self.told_states.get(&named.name) != Some(&saves) {
+            let save = SaveId::latest(&named);
+            if named.snapshot().is_some() && self.told_states.get(&named.name) != Some(&save) {
                 states.extend(saved_state(&named)?);
-                told.push((named.name.clone(), saves));
+                told.push((named.name.clone(), save));
+                // The consumer may be removed before its progress is reported.
+                if !named.is_note() {
+                    self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
+                }
             }
         }
         self.told_states.extend(told);

@@ -422,6 +422,35 @@ fn an_acknowledgement_saves_little_beside_a_backlog_and_reaches_every_copy() {
 }
 
 #[test]
+fn the_changes_of_a_recreated_group_are_replicated() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let leader = Stream::open(scratch.path().join("leader")).expect("opened");
+    publish(&leader, &"-".repeat(4_000));
+    let standby = Options::new().standby().open(scratch.path().join("standby")).expect("opened");
+    let mut source = Source::new(&leader, "replicate").expect("a source");
+    let mut replica = Replica::new(&standby).expect("a replica");
+    // Both groups save their changes equally often.
+    for last_acknowledged in [101, 103] {
+        let group = leader.create_group("work", &patient(), Start::First).expect("created");
+        let even: Vec<_> = pull(&group, 4_000).into_iter().step_by(2).collect();
+        group.ack(&even, None).expect("acknowledged");
+        group.ack(&[last_acknowledged], None).expect("acknowledged");
+        for name in source.removed_consumers() {
+            replica.remove_consumer(&name).expect("removed");
+        }
+        replicate(&mut source, &mut replica);
+        for progress in source.progress(Sequence::MAX, usize::MAX) {
+            replica.apply(&progress).expect("applied");
+        }
+        leader.remove_group("work").expect("removed");
+    }
+
+    standby.lead();
+    let group = standby.group("work").expect("replicated");
+    assert_eq!(group.ack(&[101, 103], None).expect("answered"), [103]);
+}
+
+#[test]
 fn a_group_saves_its_whole_state_while_a_replica_runs_an_earlier_release() {
     let scratch = tempfile::tempdir().expect("a directory");
     let (leader, group) = open(&scratch.path().join("leader"), &"-".repeat(4_000), &patient());
