@@ -116,7 +116,14 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        self.agent.as_mut().expect("it was started").load(snapshot)
+        self.agent.as_mut().expect("it was started").load(snapshot)?;
+        // An agent may report no state while it is empty, and so pass the check in `start`. A single worker
+        // gets every message, so its state is right all the same.
+        if self.setup.route.is_alone() {
+            return Ok(());
+        }
+        let has_state = true;
+        self.setup.route.check(has_state)
     }
 
     #[inline]
@@ -216,7 +223,7 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn stored(&mut self, position: Sequence) {
-        self.setup.route.settle();
+        self.setup.route.settle_before(position);
         self.setup.output.forget_before(position);
     }
 }

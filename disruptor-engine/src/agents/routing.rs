@@ -53,6 +53,11 @@ impl<M: MessageType> Route<M> {
         Ok(())
     }
 
+    /// Whether the agent has no other worker.
+    pub(super) fn is_alone(&self) -> bool {
+        self.count == 1
+    }
+
     /// Whether this worker takes every message.
     pub(super) fn takes_all(&self) -> bool {
         self.count == 1 && self.settings.accepts.is_none()
@@ -88,6 +93,12 @@ impl<M: MessageType> Route<M> {
     /// Forgets the messages that this worker has taken, because they won't be redelivered.
     pub(super) fn settle(&mut self) {
         self.own.clear();
+    }
+
+    /// Like [`settle`](Self::settle), for the messages below this position. A later one awaits its retry, and
+    /// no other worker will take it.
+    pub(super) fn settle_before(&mut self, position: Sequence) {
+        self.own.retain(|sequence| *sequence >= position);
     }
 }
 

@@ -448,3 +448,42 @@ fn a_snapshot_with_a_damaged_sequence_is_reported_and_rolls_nothing_back() {
     assert_eq!(billing.next_sequence(), 1);
     assert!(matches!(billing.load_snapshot(), Err(Error::Damaged { .. })));
 }
+
+#[test]
+fn a_worker_by_load_keeps_its_failed_message_while_its_position_is_stored() {
+    within("a worker by load keeps its failed message", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (sender, handled) = channel();
+        let attempted = Mutex::new(BTreeSet::new());
+        let work = AgentOptions::stateless("work", move |number: &u64, _: &mut Context<'_, u64>| {
+            if attempted.lock().expect("no panic").insert(*number) {
+                return Err("the first attempt".into());
+            }
+            Ok(sender.send(*number)?)
+        });
+        // The position becomes due during each backoff.
+        let interval = Duration::from_millis(20);
+        let work = work.workers_by_load(2).pauses(2 * interval, 2 * interval);
+        finish(start(scratch.path(), Options::new().position_interval(interval), work), 0..12);
+        let mut handled: Vec<_> = handled.try_iter().collect();
+        handled.sort_unstable();
+        assert_eq!(handled, (0..12).collect::<Vec<_>>());
+    });
+}
+
+#[test]
+fn a_worker_by_load_that_turns_out_to_have_state_halts() {
+    within("a worker by load that has state halts", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let agent = || {
+            let fails_from = Arc::new(AtomicU64::new(u64::MAX));
+            let make = move || Lazy { sum: None, shown: Arc::default(), fails_from: Arc::clone(&fails_from) };
+            AgentOptions::new("sum", make).workers_by_load(2)
+        };
+        finish(start(scratch.path(), Options::new(), agent()), 1..5);
+        let mut engine = start(scratch.path(), Options::new(), agent());
+        let halted = || engine.agents().into_iter().find_map(|worker| worker.halted);
+        until("it halts", || halted().is_some_and(|error| error.contains("instead of `workers_by_load`")));
+        engine.stop(LONG).expect("nobody is busy");
+    });
+}
