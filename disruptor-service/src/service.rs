@@ -225,7 +225,8 @@ impl<D: Declaration> Service<D> {
     ///
     /// # Errors
     /// Returns [`Error::Rejected`] unless the service has stopped at this sequence, and for an input that an
-    /// earlier run has handled. On a standby, it returns [`Error::Unavailable`].
+    /// earlier run has handled. It also returns that error if the skip isn't replicated in time, or before
+    /// the service is detached. Such a skip may still stand. On a standby, it returns [`Error::Unavailable`].
     pub fn skip(&self, sequence: Sequence) -> Result<(), Error> {
         let is_input =
             |failure: Failure| failure.kind == FailureKind::Input && failure.sequence == Some(sequence);
@@ -267,7 +268,14 @@ impl<D: Declaration> Service<D> {
         }
         match &status.failure {
             Some(failure) if failure.sequence == Some(sequence) && applies(failure) => {
-                self.recover_after(&status, allow)
+                self.recover_after(&status, allow)?;
+                // A recovery also starts when a leader that was replaced is attached again.
+                if lock(&self.0.shared.current).decided_recovery >= status.recoveries {
+                    return Ok(());
+                }
+                let reason = "the service has restarted before the decision was replicated: check the \
+                              leader's status, and repeat the command if the service still fails";
+                Err(Error::Rejected { reason: reason.to_owned() })
             }
             other => {
                 let state = other.as_ref().map_or("the service hasn't failed".to_owned(), Failure::to_string);

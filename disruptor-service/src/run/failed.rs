@@ -71,13 +71,14 @@ pub(super) fn wait<D: Declaration>(
     let is_verdict = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
     let may_be_overruled = is_verdict && !attempt.judged.leads;
     loop {
-        let commands = lock(&shared.commands);
-        let stops = commands.stop.is_some();
-        let restarts = commands.restart;
-        drop(commands);
+        let restarts = lock(&shared.commands).restart;
         // A service that is stopping records no decision of the operator, but does record its own refusal.
-        let may_decide = !stops || refused.is_some();
-        if may_decide && let Err(error) = decide(shared, streams, &failure, refused.is_some()) {
+        let may_decide = !shared.is_stopping() || refused.is_some();
+        let decided = if may_decide { decide(shared, streams, &failure, refused.is_some()) } else { Ok(()) };
+        // Read this after the decision, because a stop ends the wait for its replication. The next leader may
+        // then apply the call, so its caller must not hear of a refusal.
+        let stops = shared.is_stopping();
+        if let Err(error) = decided {
             report(shared, &error);
         } else if !stops && Decisions::load(&streams.log) != attempt.decisions {
             match refused {
@@ -131,7 +132,7 @@ fn report<D: Declaration>(shared: &Shared<D>, failure: &Failure) {
 }
 
 /// Records a skip or an accepted divergence, if the operator has allowed one for this failure, or if the
-/// service refuses the call.
+/// service refuses the call. It returns once the decision is replicated, or the service is told to stop.
 fn decide<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -168,6 +169,8 @@ fn decide<D: Declaration>(
         commands.skips.retain(|allowed| *allowed != sequence);
         commands.accepted_divergences.retain(|allowed| *allowed != sequence);
     });
-    shared.wait_for_standbys(&streams.log);
+    if shared.wait_for_standbys(&streams.log) {
+        shared.update(|current| current.decided_recovery = current.status.recoveries);
+    }
     Ok(())
 }

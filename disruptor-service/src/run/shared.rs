@@ -58,6 +58,10 @@ pub(crate) struct Current {
     /// The end of the last snapshot from which this standby has started again, to get the states of its
     /// leader.
     pub(crate) adopted_snapshot: Sequence,
+    /// True if a stop has ended the last [wait for the standbys](Shared::wait_for_standbys).
+    pub(crate) has_unreplicated_notes: bool,
+    /// The number of the last recovery for whose failure this replica has recorded and replicated a decision.
+    pub(crate) decided_recovery: u64,
 }
 
 /// What the handles have asked the supervisor to do.
@@ -241,11 +245,18 @@ impl<D: Declaration> Shared<D> {
     }
 
     /// On the supervisor's thread, waits until the log's notes are replicated. A standby that took over
-    /// without them would compute a different state.
-    pub(crate) fn wait_for_standbys(&self, log: &Stream) {
-        while !log.wait_for_notes(NOTES_TIMEOUT) && !self.is_stopping() {
+    /// without them would compute a different state. Returns false if the service is told to stop first.
+    #[must_use]
+    pub(crate) fn wait_for_standbys(&self, log: &Stream) -> bool {
+        while !log.wait_for_notes(NOTES_TIMEOUT) {
+            if self.is_stopping() {
+                lock(&self.current).has_unreplicated_notes = true;
+                return false;
+            }
             self.signals.supervisor.wait(NOTES_RETRY_INTERVAL);
         }
+        lock(&self.current).has_unreplicated_notes = false;
+        true
     }
 
     /// Like [`wait`](Self::wait), for a condition.

@@ -1,5 +1,8 @@
 //! Inputs and timers that stop a service, and builds that diverge.
 
+use std::thread;
+
+use disruptor_engine::replica::Source;
 use disruptor_service::{CallError, Error, Failure, FailureKind, Phase};
 use testkit::until;
 
@@ -102,6 +105,26 @@ fn a_running_service_skips_and_tells_the_retry() {
     bank.skip(sequence).expect("skipped");
     assert_eq!(bank.request().id("poison").call(&Poison), Err(CallError::Skipped { sequence }));
     assert_eq!(Vec::from_iter(ledger(&bank).balances), [(1, 5)]);
+}
+
+#[test]
+fn a_skip_fails_if_its_leader_becomes_a_standby_before_it_is_replicated() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    bank.call(&Poison).expect_err("it panics");
+    let sequence = failure_of(&bank).sequence.expect("a sequence");
+    let log = bank.log().expect("attached");
+    let outputs = bank.outputs().expect("attached");
+    // From now on, no note is confirmed.
+    let _notes = Source::new(&log, "notes").expect("a source").watch_notes();
+    let skipped = thread::scope(|scope| {
+        let skip = scope.spawn(|| bank.skip(sequence));
+        until("the skip is saved", || log.note_version("decisions") > 0);
+        bank.detach();
+        bank.attach(log.clone(), outputs).expect("attached");
+        skip.join().expect("no panic")
+    });
+    assert!(matches!(skipped, Err(Error::Rejected { .. })), "{skipped:?}");
 }
 
 #[test]

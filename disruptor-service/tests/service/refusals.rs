@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use disruptor_engine::replica::{Batch, WriteAhead};
+use disruptor_engine::replica::{Batch, Source, WriteAhead};
 use disruptor_service::{
     CallError, Context, FailureKind, Phase, Sequence, Service, Start, Stream, disruptor, state_as_json,
     stored_as_json,
@@ -194,6 +194,19 @@ fn a_new_leader_never_refuses_a_call_that_the_former_one_may_have_answered() {
     // A leader records a refusal even while it stops.
     pair.standby.service.detach();
     assert_eq!(pair.standby.log.note("decisions").expect("readable"), None);
+}
+
+#[test]
+fn a_caller_hears_of_no_refusal_that_the_standbys_may_lack() {
+    let pair = Pair::start([false; 2]);
+    let Node { service, log, .. } = &pair.leader;
+    // From now on, no note is confirmed.
+    let _notes = Source::new(log, "notes").expect("a source").watch_notes();
+    let pending = service.send(&UNREADABLE).expect("sent");
+    until("the skip is saved", || log.note_version("decisions") > 0);
+    service.detach();
+    let error = pending.wait().expect_err("it has no reply");
+    assert!(error.may_be_applied(), "{error}");
 }
 
 #[test]

@@ -191,3 +191,25 @@ fn an_effect_that_the_leader_lacks_does_not_hold_up_a_standby_and_starts_at_the_
     bank.stop().expect("no failure");
     assert_eq!(*notified.lock().expect("not poisoned"), [new.sequence]);
 }
+
+#[test]
+fn a_leader_writes_no_entry_before_its_manifest_is_replicated() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let [log, outputs] =
+        ["log", "outputs"].map(|name| options().open(scratch.path().join(name)).expect("opened"));
+    let notes = Source::new(&log, "notes").expect("a source").watch_notes();
+    // This build writes its version to a new log when it goes live.
+    let bank = bank().version(2).detached();
+    bank.lead();
+    bank.attach(log.clone(), outputs.clone()).expect("attached");
+    until("the manifest is saved", || log.note_version("manifest") > 0);
+    bank.detach();
+    assert_eq!(log.next_sequence(), 0);
+
+    bank.lead();
+    bank.attach(log.clone(), outputs).expect("attached");
+    until("the service is live", || {
+        notes.confirm(notes.saved());
+        bank.status().phase == Phase::Live
+    });
+}

@@ -142,8 +142,10 @@ impl<D: Declaration> Run<D> {
         effects::announce(&self.log, &watch.planned)?;
         let has_changed = watch.stored.generation != generation;
         drop(watch);
-        if has_changed {
-            self.shared.wait_for_standbys(&self.log);
+        let must_wait = has_changed || lock(&self.shared.current).has_unreplicated_notes;
+        if must_wait && !self.shared.wait_for_standbys(&self.log) {
+            // The service is stopping, so this run ends, and no other follows.
+            return Err(RunError::Replan);
         }
         Ok(())
     }
