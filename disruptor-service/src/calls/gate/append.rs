@@ -5,17 +5,18 @@ use std::time::{Instant, SystemTime};
 use disruptor_engine::{Message, Receipt};
 use disruptor_journal::Sequence;
 
-use super::{Gate, Inner, Scheduled, message};
+use super::{Gate, Inner, Scheduled, kept_end, message};
 use crate::base::error::CallError;
 use crate::base::identity::Caller;
 use crate::base::sync::{self, lock};
 use crate::stored::entry::{Entry, OwnCall, Record, SessionEntry};
 
 impl<R> Inner<R> {
-    /// Returns the sequence after the last entry that can change a state.
+    /// Returns the sequence after the last entry that can change a state. A lost receipt counts up to its
+    /// loss, because it has replaced the receipts of earlier entries, which may still wait for the stages.
     fn changes_end(&self) -> Sequence {
         let receipts = [&self.last, &self.last_change].into_iter().flatten();
-        receipts.filter(|receipt| !receipt.is_lost()).map(|receipt| receipt.sequence() + 1).max().unwrap_or(0)
+        receipts.map(kept_end).fold(self.end_before_loss, Sequence::max)
     }
 
     /// Publishes scheduled calls or follow-up calls.
@@ -146,5 +147,38 @@ impl<R> Gate<R> {
             entries.push(Entry::Session(*entry, caller.as_ref().map(Caller::as_str)));
         }
         inner.publish_sessions(&entries)
+    }
+}
+
+#[cfg(all(test, feature = "faults"))]
+mod tests {
+    use disruptor_engine::Options;
+    use disruptor_journal::faults::{fail, mend};
+
+    use super::*;
+    use crate::calls::pending::Deadline;
+    use crate::stored::timers::NEVER;
+
+    #[test]
+    fn a_lost_call_does_not_hide_the_calls_before_it() {
+        const ENOSPC: i32 = 28;
+        let scratch = tempfile::tempdir().expect("a directory");
+        let options = Options::new().segment_size(16 << 10).max_event(4 << 10);
+        let log = options.open(scratch.path()).expect("opened");
+        let gate = Gate::<()>::new();
+        gate.connect(&log, NEVER);
+        gate.accept_calls(true);
+        let call = || {
+            drop(gate.admit(b"call", None, None, Deadline::At(None)).expect("admitted"));
+            let receipt = lock(&gate.inner).last.clone();
+            receipt.expect("it was published").wait()
+        };
+        call().expect("committed");
+        fail(scratch.path(), "frame.write.before", 0, ENOSPC);
+        call().expect_err("it is lost");
+        mend(scratch.path());
+        assert_eq!(gate.changes_end(), 1);
+        assert!(gate.tend_callers());
+        assert_eq!(gate.changes_end(), 1);
     }
 }

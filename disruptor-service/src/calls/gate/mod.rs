@@ -71,6 +71,8 @@ struct Inner<R> {
     hashed_at: SystemTime,
     /// The receipt of the last entry that can change a state: a call, a tick, or that of a session.
     last_change: Option<Receipt>,
+    /// The [`kept_end`] of the last lost receipt that was removed from `last`.
+    end_before_loss: Sequence,
     /// When the first scheduled call is due, as far as the collector has seen.
     call_due: u64,
     /// The last scheduled calls that were published, until they are processed or lost.
@@ -100,6 +102,13 @@ fn message<'a>(payload: &'a [u8], caller: Option<&'a str>) -> Message<'a> {
         Some(caller) => Message::new(payload).key(caller),
         None => Message::new(payload),
     }
+}
+
+/// Returns the sequence after the receipt's entry or, if that is lost, after the entries that the log has
+/// kept.
+fn kept_end(receipt: &Receipt) -> Sequence {
+    let end = receipt.sequence() + 1;
+    receipt.lost_from().map_or(end, |lost| lost.min(end))
 }
 
 impl<R> Inner<R> {
@@ -146,6 +155,7 @@ impl<R> Gate<R> {
             is_log_full: false,
             hashed_at: SystemTime::UNIX_EPOCH,
             last_change: None,
+            end_before_loss: 0,
             call_due: NEVER,
             scheduled: None,
             max_in_flight: 0,
@@ -186,6 +196,7 @@ impl<R> Gate<R> {
         inner.call_due = call_due;
         inner.scheduled = None;
         inner.last_change = None;
+        inner.end_before_loss = 0;
         inner.log = Some(log.publisher());
         inner.max_in_flight = log.ring_size();
     }
@@ -256,8 +267,11 @@ impl<R> Gate<R> {
         let mut inner = lock(&self.inner);
         inner.callers.seal();
         // A lost receipt is removed, so that it is reported only once.
-        inner.last.take_if(|last| last.is_lost()).is_some()
-            || inner.fence.take_if(|fence| fence.is_lost()).is_some()
+        if let Some(lost) = inner.last.take_if(|last| last.is_lost()) {
+            inner.end_before_loss = kept_end(&lost);
+            return true;
+        }
+        inner.fence.take_if(|fence| fence.is_lost()).is_some()
     }
 
     /// Moves all registered callers to the collector's list, and notes when the first scheduled call is due.

@@ -123,7 +123,9 @@ impl OwnCalls {
         end: Sequence,
     ) -> Option<Vec<OwnCall>> {
         let Leading { handle, log, .. } = leading;
-        let Some(asked) = self.asked.filter(|asked| asked.end == end) else {
+        // No worker answers a question for a time at which no call is due any more.
+        let is_current = |asked: &Asked| asked.end == end && handle.ports.due().call <= asked.until;
+        let Some(asked) = self.asked.filter(is_current) else {
             self.asked = Some(Asked { until: now, end });
             handle.ask(|requests| requests.due_calls = Some(now));
             return None;
