@@ -305,6 +305,12 @@ impl<D: Declaration> SnapshotWriter<D> {
             if let Err(failure) = lock(&self.snapshot_hashes).verify(hash) {
                 self.handle.ports.fail(failure);
             }
+            self.shared.update(|current| {
+                // A snapshot that the recovery only repeats replaces none that was found damaged.
+                if next > current.status.recovery_to {
+                    current.status.snapshot_problem = None;
+                }
+            });
             return Ok(None);
         }
         // Store the effects' positions first, so that the effects aren't repeated even if a recovery falls

@@ -109,6 +109,23 @@ fn a_standby_with_a_different_state_is_found_by_the_hash_of_a_snapshot() {
 }
 
 #[test]
+fn a_new_snapshot_ends_the_snapshot_problem_of_a_standby() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let there = scratch.path().join("b");
+    let leader = bank().start(scratch.path().join("a")).expect("started");
+    let first = Standby::of(&leader, bank(), &there);
+    leader.snapshot().expect("written");
+    copy_note(&leader, &first.log, "snapshot-0");
+    drop(first);
+    damage_snapshots(&there, &[0]);
+
+    let mut standby = Standby::of(&leader, bank(), &there);
+    assert!(standby.bank.status().snapshot_problem.expect("a problem").contains("damaged"));
+    standby.copy_entries();
+    until("the problem has ended", || standby.bank.status().snapshot_problem.is_none());
+}
+
+#[test]
 fn a_standby_takes_the_state_of_the_first_leader_with_its_new_build() {
     let scratch = tempfile::tempdir().expect("a directory");
     let (a, b) = (scratch.path().join("a"), scratch.path().join("b"));
