@@ -50,8 +50,8 @@ impl<'a, R> EffectWatchdog<'a, R> {
 }
 
 /// Records this build's effects, and removes the positions of others, which would block retention forever.
-/// Called when this replica is the leader.
-pub(super) fn announce(log: &Stream, manifest: &Manifest) -> Result<(), Failure> {
+/// Called when this replica is the leader. Returns true if the note has changed.
+pub(super) fn announce(log: &Stream, manifest: &Manifest) -> Result<bool, Failure> {
     for (name, _) in log.effect_positions()? {
         if !manifest.effects().any(|effect| position_name(&effect.id) == name) {
             log.remove_consumer(&name).map_err(Failure::storage)?;
@@ -59,9 +59,10 @@ pub(super) fn announce(log: &Stream, manifest: &Manifest) -> Result<(), Failure>
     }
     let ids: String = manifest.effects().flat_map(|effect| [&effect.id, "\n"]).collect();
     if log.note(NOTE).is_ok_and(|note| note.as_deref() == Some(ids.as_bytes())) {
-        return Ok(());
+        return Ok(false);
     }
-    log.save_note(NOTE, ids.as_bytes()).map_err(Failure::storage)
+    log.save_note(NOTE, ids.as_bytes()).map_err(Failure::storage)?;
+    Ok(true)
 }
 
 /// Marks the effects that the leader doesn't have.
@@ -72,6 +73,20 @@ pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
         for (port, effect) in ports.effects.iter().zip(manifest.effects()) {
             port.is_unknown_to_leader.set(!ids.contains(&effect.id));
         }
+    }
+}
+
+/// Like [`compare`], before each batch of a standby, so that no effect skips a call of a leader that has it.
+/// The note reaches a standby before that leader's calls. It is read only while some effect skips calls, and
+/// only if its version isn't the `known_version`.
+pub(super) fn follow(log: &Stream, ports: &Ports, manifest: &Manifest, known_version: &mut Option<u64>) {
+    if !ports.effects.iter().any(|port| port.is_unknown_to_leader.get()) {
+        return;
+    }
+    let version = Some(log.note_version(NOTE));
+    if version != *known_version {
+        *known_version = version;
+        compare(log, ports, manifest);
     }
 }
 

@@ -24,6 +24,7 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::Guests;
 use disruptor_pipeline::Batch;
 
+use super::effects;
 use super::pace::{Pace, Role};
 use super::shared::{Requests, RunHandle, Shared};
 use crate::base::declaration::Declaration;
@@ -61,6 +62,8 @@ pub(super) struct Feeder<D: Declaration> {
     pub(super) skipped_effects: Vec<Sequence>,
     /// For each effect, the number by which its follow-up calls name it.
     pub(super) effect_origins: Vec<u64>,
+    /// The version of the note with the leader's effects that the feeder has last read.
+    pub(super) effects_version: Option<u64>,
 }
 
 /// Where the stage `replicate` stands.
@@ -276,7 +279,11 @@ impl<D: Declaration> Feeder<D> {
             count = count.min((self.shared.gate.processed() - first).max(1) as usize);
         } else if !ports.is_live.get() {
             let Some(log) = self.shared.log() else { return Ok(false) };
-            lock(&self.handle.watch).follow(&log, ports, next)?;
+            // The lock also keeps the supervisor from marking the effects by an older note.
+            let mut watch = lock(&self.handle.watch);
+            watch.follow(&log, ports, next)?;
+            effects::follow(&log, ports, &watch.planned, &mut self.effects_version);
+            drop(watch);
             self.sequencer.checked = self.consumer.checked();
         }
         self.sequencer.strict_from = ports.strict_from.get();

@@ -405,6 +405,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             checked_from: skips.iter().map(|skip| skip.sequence + 1).fold(self.cursor.next, i64::max),
             skipped_effects: skipped_effects.map(|skip| skip.sequence).collect(),
             effect_origins: self.manifest.effects().map(|effect| origin_of(&effect.id)).collect(),
+            effects_version: None,
         }
     }
 }

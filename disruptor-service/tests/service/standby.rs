@@ -210,6 +210,31 @@ fn an_effect_that_the_leader_lacks_does_not_hold_up_a_standby_and_starts_at_the_
 }
 
 #[test]
+fn a_standby_skips_no_call_of_the_first_leader_that_has_its_effect() {
+    let (scratch, notified) = (tempfile::tempdir().expect("a directory"), Notified::default());
+    let leader = bank().start(scratch.path().join("a")).expect("started");
+    let mut standby = Standby::of(&leader, notifying(&notified), &scratch.path().join("b"));
+    let old = leader.call(&Add(1, 1)).expect("a reply");
+    standby.log.save_note("effects", b"").expect("saved");
+    standby.copy_entries();
+    let position = standby.log.position("effect-notify", 0).expect("a position");
+    until("the effect has passed the call", || position.get() > old.sequence);
+    // The next leader has the effect, but never reports its position.
+    let new = leader.call(&Add(1, 1)).expect("a reply");
+    copy_note(&leader, &standby.log, "effects");
+    standby.copy_entries();
+
+    let Standby { bank, log, source, replica } = standby;
+    bank.request().after(new.sequence).query(|_: &Ledger| ()).expect("an answer");
+    drop((source, replica));
+    log.lead();
+    bank.lead();
+    let last = bank.call(&Add(1, 1)).expect("a reply");
+    bank.stop().expect("no failure");
+    assert_eq!(*notified.lock().expect("not poisoned"), [new.sequence, last.sequence]);
+}
+
+#[test]
 fn a_leader_writes_no_entry_before_its_manifest_is_replicated() {
     let scratch = tempfile::tempdir().expect("a directory");
     let [log, outputs] =

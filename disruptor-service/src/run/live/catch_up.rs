@@ -128,7 +128,8 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Stores the manifest, and waits until the standbys have it. No call depends on it before then.
+    /// Stores the manifest and the list of effects, and waits until the standbys have them. No call depends
+    /// on them before then.
     fn record_manifest(&self, end: Sequence) -> Result<(), RunError> {
         let mut watch = lock(&self.handle.watch);
         if watch.is_premature(end) {
@@ -139,8 +140,8 @@ impl<D: Declaration> Run<D> {
         }
         let generation = watch.stored.generation;
         watch.record(&self.log, &self.handle.ports, self.shared.config.version)?;
-        effects::announce(&self.log, &watch.planned)?;
-        let has_changed = watch.stored.generation != generation;
+        let has_other_effects = effects::announce(&self.log, &watch.planned)?;
+        let has_changed = has_other_effects || watch.stored.generation != generation;
         drop(watch);
         let must_wait = has_changed || lock(&self.shared.current).has_unreplicated_notes;
         if must_wait && !self.shared.wait_for_standbys(&self.log) {
