@@ -340,7 +340,8 @@ impl<D: Declaration> Service<D> {
     /// sequence.
     ///
     /// # Errors
-    /// Returns [`Error::Rejected`] if the version is higher than this build's, or lower than the log's.
+    /// Returns [`Error::Rejected`] if the version is higher than this build's, or lower than the log's, and
+    /// if another leader has replaced the upgrade's entry.
     pub fn upgrade(&self, version: u32) -> Result<Sequence, Error> {
         let Status { version: current, build_version, .. } = self.live_status()?;
         if !(current..=build_version).contains(&version) {
@@ -352,10 +353,16 @@ impl<D: Declaration> Service<D> {
         }
         let receipt = self.0.shared.gate.append(Entry::Version(version), SystemTime::now())?;
         self.wait_for(|status| {
+            let is_processed = status.processed > receipt.sequence();
+            // At the start of a recovery, the status may still have the version of the previous run.
+            let has_recovered = matches!(status.phase, Phase::Standby | Phase::Live);
             if receipt.is_lost() {
                 Some(Err(CallError::lost().into()))
-            } else if status.processed > receipt.sequence() {
+            } else if is_processed && status.version >= version {
                 Some(Ok(receipt.sequence()))
+            } else if is_processed && has_recovered {
+                let reason = "the leader has changed before the upgrade was committed: repeat the command";
+                Some(Err(Error::Rejected { reason: reason.to_owned() }))
             } else {
                 status.failure.clone().map(|failure| Err(failure.into()))
             }

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use testkit::{LONG, until};
 
-use crate::bank::Command::{Add, Poison};
+use crate::bank::Command::{Add, Nothing, Poison};
 use crate::bank::*;
 
 /// The timeout in hours is a part of the build.
@@ -86,6 +86,39 @@ fn a_call_that_was_answered_can_not_be_skipped() {
     assert!(bank().skip(answered).replay(&scratch).verify().is_err());
     assert!(bank().skip(answered).start(&scratch).is_err());
     assert_eq!(ledger(&fixed().start(&scratch).expect("started")).balances[&0], 4);
+}
+
+#[test]
+fn an_upgrade_fails_if_another_leader_has_replaced_its_entry() {
+    let [here, there] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    bank().start(&here).expect("started").call(&Nothing).expect("a reply");
+    bank().start(&there).expect("started").call_batch(&vec![Nothing; 50]).expect("replies");
+    let open = |directory: &Path, name: &str| options().open(directory.join(name)).expect("opened");
+    let log = options().commit_after("standby").open(here.path().join("log")).expect("opened");
+    let mut replication = log.named("standby", Start::First).expect("a consumer");
+    while replication.next_sequence() < log.next_sequence() {
+        replication.next_within(LONG).expect("readable").expect("an entry");
+    }
+    replication.done().expect("confirmed");
+    let bank = bank().version(2).detached();
+    bank.lead();
+    bank.attach(log.clone(), open(here.path(), "outputs")).expect("attached");
+    bank.wait_until_recovered(LONG).expect("recovered");
+
+    let upgraded = std::thread::scope(|scope| {
+        let upgrade = scope.spawn(|| bank.upgrade(2));
+        // The entry that was read last isn't confirmed.
+        loop {
+            let entry = replication.next_within(LONG).expect("readable").expect("an entry");
+            if entry.kind() == Some("service.version") {
+                break;
+            }
+        }
+        bank.detach();
+        bank.attach(open(there.path(), "log"), open(there.path(), "outputs")).expect("attached");
+        upgrade.join().expect("no panic")
+    });
+    assert!(matches!(upgraded, Err(Error::Rejected { .. })), "{upgraded:?}");
 }
 
 #[test]

@@ -106,10 +106,12 @@ impl<'a, D: Declaration> Writer<'a, D> {
     /// Waits until the receipt's entry has passed the collector.
     fn wait_for(&self, receipt: &Receipt) -> Result<(), CallError> {
         self.poll(|| {
+            // Read this first. After a loss or in a later run, another entry may have the sequence.
+            let is_processed = self.shared.gate.processed() > receipt.sequence();
             if receipt.is_lost() {
                 return Some(Err(CallError::lost()));
             }
-            if self.shared.gate.processed() > receipt.sequence() { Some(Ok(())) } else { None }
+            if is_processed && !self.ports.has_ended.get() { Some(Ok(())) } else { None }
         })
     }
 
