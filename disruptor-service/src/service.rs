@@ -50,7 +50,11 @@ impl<D: Declaration> Owner<D> {
         // Hold this lock until the service has stopped, so that a concurrent `attach` or `stop` waits.
         let mut supervisor = lock(&self.supervisor);
         let shared = &self.shared;
-        let thread = supervisor.take()?;
+        let Some(thread) = supervisor.take() else {
+            // `lead` may have been called for an `attach` that has failed.
+            shared.signals.leads.set(false);
+            return None;
+        };
         shared.command(|commands| commands.stop = Some(stop));
         // A thread that panicked has already printed its message.
         drop(thread.join());

@@ -235,6 +235,18 @@ fn a_standby_skips_no_call_of_the_first_leader_that_has_its_effect() {
 }
 
 #[test]
+fn a_detach_ends_the_lead_of_a_service_that_has_not_started() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let open = |name: &str| options().open(scratch.path().join(name)).expect("opened");
+    let bank = bank().detached();
+    bank.lead();
+    bank.detach();
+    bank.attach(open("log"), open("outputs")).expect("attached");
+    bank.wait_until_recovered(LONG).expect("recovered");
+    assert_eq!(bank.status().phase, Phase::Standby);
+}
+
+#[test]
 fn a_leader_writes_no_entry_before_its_manifest_is_replicated() {
     let scratch = tempfile::tempdir().expect("a directory");
     let [log, outputs] =
