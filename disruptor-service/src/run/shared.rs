@@ -183,8 +183,11 @@ impl<D: Declaration> Shared<D> {
             status.dropped_messages = sessions.dropped();
             drop(sessions);
             status.warnings.clone_from(&lock(&run.ports.warnings));
+            // A stage keeps the time of an earlier run until this run has measured one.
+            let earlier_handlers = std::mem::take(&mut status.handlers);
             for (stage, time) in D::STAGES.iter().zip(&run.ports.handler_times) {
-                if let Some(time) = time.get() {
+                let earlier = earlier_handlers.iter().find(|it| it.stage == stage.name);
+                if let Some(time) = time.get().or(earlier.map(|it| it.time)) {
                     status.handlers.push(HandlerStatus { stage: stage.name, time });
                 }
             }

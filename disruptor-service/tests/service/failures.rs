@@ -165,6 +165,18 @@ fn a_call_whose_output_cannot_be_stored_is_refused_and_changes_nothing() {
 }
 
 #[test]
+fn the_status_lists_a_handler_once_after_a_recovery() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    bank.call(&Add(1, 1)).expect("a reply");
+    bank.call(&Emit(4_096)).expect_err("it is refused");
+    bank.call(&Add(1, 1)).expect("a reply");
+    let status = bank.status();
+    assert!(status.recoveries > 1);
+    assert_eq!(status.handlers.iter().filter(|it| it.stage == "business").count(), 1);
+}
+
+#[test]
 fn a_call_that_a_crash_has_kept_from_being_refused_is_refused_at_the_next_start() {
     let scratch = tempfile::tempdir().expect("a directory");
     drop(bank().start(&scratch).expect("started"));
