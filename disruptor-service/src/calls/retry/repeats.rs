@@ -1,7 +1,7 @@
 //! Compares the calls that a client sends again on a connection with their entries in the log. A copy of a
 //! client, such as a forked process, gives the same numbers to other calls, which must not get these replies.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use disruptor_engine::{ConsumeError, Start, Stream};
@@ -52,27 +52,48 @@ pub(crate) struct Mismatch {
     pub(crate) error: CallError,
 }
 
+type Compared = Result<Vec<Mismatch>, CallError>;
+
+/// Ends a comparison when it is dropped, so also if its job panics or never runs. The comparison then fails,
+/// and its client connects again.
+struct Completion<F: Fn()> {
+    /// It is weak, so that the job does nothing if the [`Comparison`] has been dropped.
+    result: Weak<OnceLock<Compared>>,
+    on_done: F,
+}
+
+impl<F: Fn()> Completion<F> {
+    fn complete(self, compare: impl FnOnce() -> Compared) {
+        if let Some(result) = self.result.upgrade() {
+            result.get_or_init(compare);
+        }
+    }
+}
+
+impl<F: Fn()> Drop for Completion<F> {
+    fn drop(&mut self) {
+        if let Some(result) = self.result.upgrade() {
+            result.get_or_init(|| Err(CallError::Recovering));
+            (self.on_done)();
+        }
+    }
+}
+
 /// A comparison on the [reader's](Reader) thread, because it may wait for the disk.
-pub(crate) struct Comparison(Arc<OnceLock<Result<Vec<Mismatch>, CallError>>>);
+pub(crate) struct Comparison(Arc<OnceLock<Compared>>);
 
 impl Comparison {
     /// Starts to compare the repeats, which must be in the order of the log, with their entries. It returns
-    /// at once, and the reader's thread calls `on_done` when the [result](Self::result) is ready.
+    /// at once, and `on_done` is called when the [result](Self::result) is ready.
     pub(crate) fn start<D: Declaration>(
         reader: &Arc<Reader>,
         log: Stream,
         repeats: Vec<Repeat>,
-        on_done: impl FnOnce() + Send + 'static,
+        on_done: impl Fn() + Send + 'static,
     ) -> Self {
         let result = Arc::new(OnceLock::new());
-        // The job holds only a weak reference, so it does nothing if the `Comparison` has been dropped.
-        let weak_result = Arc::downgrade(&result);
-        reader.run(move || {
-            if let Some(result) = weak_result.upgrade() {
-                result.get_or_init(|| compare::<D>(&log, &repeats));
-                on_done();
-            }
-        });
+        let completion = Completion { result: Arc::downgrade(&result), on_done };
+        reader.run(move || completion.complete(|| compare::<D>(&log, &repeats)));
         Self(result)
     }
 
@@ -114,4 +135,20 @@ fn compare<D: Declaration>(log: &Stream, repeats: &[Repeat]) -> Result<Vec<Misma
         }
     }
     Ok(mismatches)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn a_comparison_whose_job_is_dropped_fails_and_says_so() {
+        let comparison = Comparison(Arc::default());
+        let is_done = Cell::new(false);
+        drop(Completion { result: Arc::downgrade(&comparison.0), on_done: || is_done.set(true) });
+        assert!(matches!(comparison.result(), Some(Err(CallError::Recovering))));
+        assert!(is_done.get());
+    }
 }
