@@ -21,7 +21,7 @@ use crate::lines::{Frame, Writer};
 use crate::util::lock;
 use disruptor_api::{FileStage, Secret};
 use ledger::{Ledger, Location, Stamp};
-use recovery::{End, Search, find_end};
+use recovery::{End, Search, evict, find_end};
 
 /// The maximum number of events in one write.
 const MAX_BATCH_EVENTS: usize = 1_024;
@@ -52,7 +52,8 @@ impl<'a> Kind<'a> for &'a FileStage {
         let events = Mutex::new(context.stream.consumer(Start::Live));
         Recipe::new(move || {
             Files::open(location.clone(), &stage, &mut lock(&events)).map_err(|error| {
-                Failure::Wait(format!("cannot open the files in {}: {error}", location.directory.display()))
+                // Opening syncs what an earlier handler has written, so a failure may have lost those lines.
+                Failure::Rewind(format!("cannot open the files in {}: {error}", location.directory.display()))
             })
         })
     }
@@ -134,6 +135,9 @@ impl Current {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
             opened => opened?,
         };
+        // A sync may have failed before, in this process or another. The sync below covers only the lines
+        // that the kernel hasn't tried to write yet, so all other lines must be read from the disk.
+        evict(&file);
         let End { length, last } = find_end(&file)?;
         // Cut off an incomplete line, unless the line before it shows that another program has written here.
         if last.is_some() || length == 0 {

@@ -62,6 +62,19 @@ impl Search {
     }
 }
 
+/// Drops a file's pages from the page cache, except those that have yet to be written.
+///
+/// Linux reports a failed write-back only once, and goes on serving the pages that it couldn't write. Their
+/// lines would pass for durable ones. Once the pages are evicted, the lines are missing as after a power
+/// failure, and the stage writes them again.
+pub(super) fn evict(file: &File) {
+    // If the hint is rejected, the pages stay cached, as they do on systems without such a hint.
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    let _ = file;
+}
+
 /// Where the complete lines of a file end.
 pub(super) struct End {
     pub(super) length: u64,
