@@ -13,6 +13,7 @@ use super::headers::EventHeaders;
 use super::pool::{Pool, Request};
 use super::schedule::Schedule;
 use crate::stages::handler::{Failure, Handler, Link, NO_EVENT, Report, Taken};
+use crate::stages::lease::Lease;
 use crate::stages::view::STOP_CHECK_INTERVAL;
 
 /// How far the stage runs ahead of its oldest unfinished event.
@@ -30,12 +31,13 @@ const EVENT_OVERHEAD_BYTES: usize = 256;
 /// How long a stopping stage keeps working, to avoid resending events when it resumes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The delay after a request couldn't get a thread.
-const THREAD_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The delay after a request couldn't start.
+const START_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) struct Concurrent {
     endpoint: Arc<Endpoint>,
     link: Link,
+    lease: Lease,
     schedule: Schedule,
     pool: Pool,
     requests: BTreeMap<Sequence, Unfinished>,
@@ -44,8 +46,8 @@ pub(super) struct Concurrent {
     memory: Reservation,
     /// The last event that has finished.
     last_finished: Sequence,
-    /// Whether the last request couldn't get a thread.
-    lacks_thread: bool,
+    /// Whether the last request couldn't start, for lack of a thread or of the lease.
+    is_held_up: bool,
 }
 
 /// An event that is neither delivered nor a dead letter yet.
@@ -56,17 +58,18 @@ struct Unfinished {
 }
 
 impl Concurrent {
-    pub(super) fn new(endpoint: Arc<Endpoint>, schedule: Schedule, link: Link) -> Self {
+    pub(super) fn new(endpoint: Arc<Endpoint>, schedule: Schedule, link: Link, lease: Lease) -> Self {
         Self {
             pool: Pool::new(Arc::clone(&endpoint), &link),
             memory: link.account.empty(Use::Stages),
             endpoint,
             link,
+            lease,
             schedule,
             requests: BTreeMap::new(),
             bytes: 0,
             last_finished: NO_EVENT,
-            lacks_thread: false,
+            is_held_up: false,
         }
     }
 
@@ -109,9 +112,15 @@ impl Concurrent {
 
     /// Starts the requests that are due, for events before `end`.
     fn dispatch(&mut self, end: Sequence) {
-        self.lacks_thread = false;
+        self.is_held_up = false;
         self.schedule.dispatch(Instant::now(), |sequence| {
             if sequence >= end {
+                return false;
+            }
+            // Requests start long after their events were taken, and another server may lead by now.
+            if let Err(failure) = self.lease.check() {
+                self.link.progress.set_error(failure.reason().to_owned());
+                self.is_held_up = true;
                 return false;
             }
             let is_started = self.pool.start(&self.requests[&sequence].request).unwrap_or_else(|error| {
@@ -120,7 +129,7 @@ impl Concurrent {
                     .set_error(system::explain(&format_args!("cannot start a thread: {error}")));
                 false
             });
-            self.lacks_thread = !is_started;
+            self.is_held_up = !is_started;
             is_started
         });
     }
@@ -179,8 +188,8 @@ impl Handler for Concurrent {
     }
 
     fn wake_within(&self) -> Option<Duration> {
-        if self.lacks_thread {
-            return Some(THREAD_RETRY_DELAY);
+        if self.is_held_up {
+            return Some(START_RETRY_DELAY);
         }
         let now = Instant::now();
         self.schedule.next_due(now).map(|due| due - now)
@@ -205,5 +214,80 @@ impl Handler for Concurrent {
         self.bytes = 0;
         self.last_finished = NO_EVENT;
         reports
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::sync::Mutex;
+
+    use disruptor_api::{Consistency, Definition, HttpStage};
+    use disruptor_engine::supervise::{Backoff, Progress, Retry};
+    use disruptor_engine::{Start, Stream};
+
+    use super::*;
+    use crate::inlet::InletError;
+    use crate::stages::delivery::Delivery;
+    use crate::stages::neighbours::{Neighbours, Relay};
+    use crate::util::lock;
+
+    /// A cluster whose confirmations expire at once.
+    #[derive(Debug)]
+    struct Cluster {
+        leads: Arc<Mutex<bool>>,
+    }
+
+    impl Relay for Cluster {
+        fn confirm_lead(&self, _: &str) -> Result<Option<Instant>, String> {
+            if *lock(&self.leads) { Ok(Some(Instant::now())) } else { Err("no majority".to_owned()) }
+        }
+
+        fn publish(&self, _: &str, _: &[Delivery]) -> Result<Sequence, InletError> {
+            unreachable!("a webhook publishes nothing")
+        }
+    }
+
+    fn lease(leads: &Arc<Mutex<bool>>) -> Lease {
+        let neighbours = Arc::new(Neighbours::default());
+        neighbours.relay.set(Box::new(Cluster { leads: Arc::clone(leads) })).expect("it is new");
+        let mut definition = Definition::new("orders");
+        definition.consistency = Some(Consistency::Quorum);
+        Lease::new(&neighbours, &definition)
+    }
+
+    #[test]
+    fn no_request_starts_without_the_lease() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Stream::open(scratch.path()).expect("opened");
+        stream.publisher().publish("1").expect("published").wait().expect("committed");
+        let mut consumer = stream.consumer(Start::First);
+        let progress = Arc::new(Progress::new("notify"));
+        let account = stream.memory().clone();
+        let link = Link { stopper: consumer.stopper(), progress: Arc::clone(&progress), account };
+        let target = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let definition = HttpStage::new(format!("http://{}/", target.local_addr().expect("an address")));
+        let endpoint = Endpoint::new(&definition, Arc::default(), "orders/notify".to_owned());
+        let backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(1));
+        let schedule = Schedule::new(2, Retry::new(3, backoff.clone()), backoff);
+        let leads = Arc::new(Mutex::new(false));
+        let mut stage = Concurrent::new(Arc::new(endpoint), schedule, link, lease(&leads));
+
+        let event = consumer.next().expect("readable").expect("an event");
+        assert_eq!(stage.take(&event), Ok(Taken::Passed));
+        assert!(stage.poll().is_empty());
+        assert_eq!(stage.schedule.in_flight(), 0);
+        assert_eq!(stage.wake_within(), Some(START_RETRY_DELAY));
+        assert_eq!(progress.status(&stream).last_error.as_deref(), Some("no majority"));
+
+        // A stopping stage sends only the events that are older than a finished one.
+        stage.last_finished = 1;
+        assert!(stage.drain().is_empty());
+
+        assert_eq!(stage.take(&event), Ok(Taken::Passed));
+        assert!(stage.poll().is_empty());
+        *lock(&leads) = true;
+        assert!(stage.poll().is_empty());
+        assert_eq!(stage.schedule.in_flight(), 1);
     }
 }

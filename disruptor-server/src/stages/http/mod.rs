@@ -22,6 +22,7 @@ use disruptor_api::{HttpStage, Secret};
 use ureq::http::{HeaderName, HeaderValue, Uri};
 
 use super::handler::Recipe;
+use super::lease::Lease;
 use super::targets::Origin;
 use super::{Check, Context, Kind, pointer};
 use concurrent::Concurrent;
@@ -75,9 +76,10 @@ impl<'a> Kind<'a> for &'a HttpStage {
         if concurrency > 1 {
             let retry = recipe.retry();
             let backoff = recipe.backoff();
+            let lease = Lease::new(&context.environment.neighbours, context.definition);
             recipe.make = Arc::new(move |link| {
                 let schedule = schedule::Schedule::new(concurrency, retry.clone(), backoff.clone());
-                Ok(Box::new(Concurrent::new(Arc::clone(&endpoint), schedule, link)))
+                Ok(Box::new(Concurrent::new(Arc::clone(&endpoint), schedule, link, lease.clone())))
             });
         }
         recipe
