@@ -156,6 +156,14 @@ struct Found {
     details: Option<Details>,
 }
 
+/// What a pass has found out about the files of a pipeline that aren't part of its stream.
+enum OtherFiles {
+    Intact,
+    Damaged(String),
+    /// A change was under way, or the pipeline wasn't open.
+    Unchecked,
+}
+
 /// The server is stopping.
 struct Stopped;
 
@@ -255,20 +263,25 @@ impl Observer {
                 return Ok(());
             }
         }
-        let other_damage = self.check_other_files(name).err();
+        let other_files = self.check_other_files(name);
         self.scrubs.update(name, |record| {
             // An earlier difference may lie among the events that weren't compared.
             if difference.is_some() || uncompared_events == 0 {
                 record.difference = difference;
             }
-            if other_damage.is_none() {
-                record.checked_at = Some(began_at);
-            }
             // While the replicas differ, the next pass follows soon.
             record.rests_since = if record.difference.is_none() { Some(began) } else { None };
             record.failures = 0;
             record.uncompared_events = uncompared_events;
-            record.other_damage = other_damage;
+            match other_files {
+                OtherFiles::Intact => {
+                    record.checked_at = Some(began_at);
+                    record.other_damage = None;
+                }
+                OtherFiles::Damaged(damage) => record.other_damage = Some(damage),
+                // Earlier damage stays reported, and the next pass follows soon.
+                OtherFiles::Unchecked => record.rests_since = None,
+            }
         });
         Ok(())
     }
@@ -327,15 +340,23 @@ impl Observer {
     }
 
     /// Checks the files of a pipeline that aren't part of its stream.
-    fn check_other_files(&self, name: &str) -> Result<(), String> {
-        // Without the lock, a repair could rewrite a definition that was just changed or deleted.
-        let Some(_one_at_a_time) = self.pipelines.try_lock_changes() else { return Ok(()) };
-        let Some(hosted) = self.pipelines.get(name) else { return Ok(()) };
-        if let Some(repair) = hosted.pipeline.scrub().map_err(|error| error.to_string())? {
-            log(format_args!("{}: {repair}", subject(name)));
-            self.scrubs.update(name, |record| record.add_repairs(1, repair));
+    fn check_other_files(&self, name: &str) -> OtherFiles {
+        // The cluster's list has no such files.
+        if name == CLUSTER {
+            return OtherFiles::Intact;
         }
-        Ok(())
+        // Without the lock, a repair could rewrite a definition that was just changed or deleted.
+        let Some(_one_at_a_time) = self.pipelines.try_lock_changes() else { return OtherFiles::Unchecked };
+        let Some(hosted) = self.pipelines.get(name) else { return OtherFiles::Unchecked };
+        match hosted.pipeline.scrub() {
+            Ok(None) => OtherFiles::Intact,
+            Ok(Some(repair)) => {
+                log(format_args!("{}: {repair}", subject(name)));
+                self.scrubs.update(name, |record| record.add_repairs(1, repair));
+                OtherFiles::Intact
+            }
+            Err(error) => OtherFiles::Damaged(error.to_string()),
+        }
     }
 }
 
@@ -345,7 +366,40 @@ fn subject(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::mpsc::channel;
+
+    use disruptor_api::Definition;
+
     use super::*;
+    use crate::observe::embedded::Embedded;
+    use crate::pipeline::StageKinds;
+    use crate::pipelines::Pipelines;
+
+    #[test]
+    fn a_pass_that_ends_during_a_change_clears_no_damage() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let pipelines = Arc::new(Pipelines::open(scratch.path(), StageKinds::default()).expect("opened"));
+        assert!(pipelines.create(Definition::new("orders")).is_ok());
+        let observer = Observer::open(Arc::clone(&pipelines), None, Embedded::default());
+        observer.collect_damage();
+        observer.scrubs.update("orders", |record| record.other_damage = Some("damaged".to_owned()));
+        let (_running, stopped) = channel();
+        let pass = || {
+            assert!(observer.pass("orders", &stopped).is_ok());
+            observer.scrubs.records().remove("orders").expect("a record")
+        };
+
+        let change = pipelines.lock_changes();
+        let record = pass();
+        assert_eq!(record.other_damage.as_deref(), Some("damaged"));
+        assert!(record.checked_at.is_none() && record.rests_since.is_none(), "{record:?}");
+
+        drop(change);
+        let record = pass();
+        assert_eq!(record.other_damage, None);
+        assert!(record.checked_at.is_some() && record.rests_since.is_some(), "{record:?}");
+    }
 
     #[test]
     fn an_error_that_keeps_ending_the_passes_is_reported() {
