@@ -18,6 +18,7 @@ mod stdin;
 mod tcp;
 
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::thread;
@@ -89,6 +90,16 @@ pub(crate) fn check(input: &InputDefinition, name: &str, sources: &Sources) -> V
     problems
 }
 
+/// Runs an input on its thread. A panic becomes the input's failure, or it would seem to be running still.
+fn run_to_end(run: impl FnOnce(), progress: &Progress) {
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
+        let text = panic.downcast_ref::<&str>().copied();
+        let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+        progress.fail(format!("panic: {}", text.unwrap_or("no message")));
+    }
+    progress.finish();
+}
+
 /// All inputs of a pipeline. Each input has its own thread.
 #[derive(Debug)]
 pub(crate) struct Inputs {
@@ -136,8 +147,7 @@ impl Inputs {
         let account = stream.memory().clone();
         let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
             memory::enter(account, Arc::clone(&ended));
-            run();
-            ended.finish();
+            run_to_end(run, &ended);
         });
         if let Err(error) = started {
             progress.fail(format!("cannot start a thread: {error}"));
@@ -173,5 +183,22 @@ impl Inputs {
 impl Drop for Inputs {
     fn drop(&mut self) {
         self.stop();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use disruptor_api::InputState;
+
+    use super::*;
+
+    #[test]
+    fn an_input_that_panics_has_failed() {
+        let progress = Progress::default();
+        run_to_end(|| panic!("a bug"), &progress);
+        let status = progress.status("log", "file");
+        assert_eq!(status.state(), InputState::Failed);
+        assert_eq!(status.last_error.as_deref(), Some("panic: a bug"));
+        assert!(progress.has_finished());
     }
 }

@@ -1,11 +1,12 @@
 //! Keeps the known state of an input's files in sync with the file system.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::entry::{Cache, Entry, FileId, Version};
+use super::entry::{Cache, Entry, FileId, Time, Version};
 use super::known::{AllKnown, Known};
 use super::listing::{Find, Listing, Selector, Unreadable, naming, without_suffix};
 use super::matching::{Matches, Rules, SETTLE_TIME, match_files};
@@ -234,14 +235,66 @@ impl Scan {
     pub(super) fn in_order(&self) -> Vec<(u64, &Entry)> {
         let files = self.matches.numbers.iter().zip(&self.entries);
         let mut files: Vec<_> = files.filter_map(|(number, entry)| Some(((*number)?, entry))).collect();
-        // If the timestamps are equal, `app.log.2` is older than `app.log.1`, and `day-1` is older than
-        // `day-2`.
-        files.sort_by(|(_, one), (_, other)| {
-            let key = |entry: &Entry| (entry.is_named(), entry.version.modified);
-            let names = (one.name.len(), &one.name).cmp(&(other.name.len(), &other.name));
-            let is_numbered = without_suffix(&one.name) == without_suffix(&other.name);
-            key(one).cmp(&key(other)).then(if is_numbered { names.reverse() } else { names })
-        });
+        files.sort_by_key(|&(_, entry)| Rank::of(entry));
         files
+    }
+}
+
+/// A file's place in the order in which the files were written. The fields are compared from first to last.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank<'a> {
+    is_named: bool,
+    modified: Time,
+    /// The name without its rotation suffix: `day-1.csv` is older than `day-2.csv`.
+    original: NumberedName<'a>,
+    /// `app.log.2` is older than `app.log.1`.
+    name: Reverse<NumberedName<'a>>,
+}
+
+/// A name that is ordered by its length first, so that 9 comes before 10.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NumberedName<'a> {
+    length: usize,
+    text: &'a str,
+}
+
+impl<'a> Rank<'a> {
+    fn of(entry: &'a Entry) -> Self {
+        let numbered = |text: &'a str| NumberedName { length: text.len(), text };
+        Self {
+            is_named: entry.is_named(),
+            modified: entry.version.modified,
+            original: numbered(without_suffix(&entry.name)),
+            name: Reverse(numbered(entry.name.as_str())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::inputs::file::entry::Role;
+
+    #[test]
+    fn files_with_equal_times_have_one_order_however_they_are_listed() {
+        let expected = ["a.log.10", "a.log.1", "b.log.1", "day-9.csv", "day-10.csv"];
+        let entry = |name: &str| Entry {
+            path: PathBuf::from(name),
+            name: name.to_owned(),
+            role: Role::Named,
+            id: FileId::default(),
+            version: Version::default(),
+            cache: Arc::default(),
+        };
+        for shift in 0..expected.len() {
+            let mut entries = Vec::from(expected.map(entry));
+            entries.rotate_left(shift);
+            let numbers = (0..entries.len() as u64).map(Some).collect();
+            let matches = Matches { numbers, ..Matches::default() };
+            let scan =
+                Scan { known: AllKnown::new(), entries, unreadable: Vec::new(), matches, notes: Vec::new() };
+            let names: Vec<_> = scan.in_order().into_iter().map(|(_, entry)| entry.name.as_str()).collect();
+            assert_eq!(names, expected);
+        }
     }
 }
