@@ -21,6 +21,8 @@ pub(super) struct Progress {
     events: AtomicU64,
     stops: AtomicBool,
     has_finished: AtomicBool,
+    /// Whether the input may no longer write to the pipeline's directory. It is locked during each write.
+    is_fenced: Mutex<bool>,
     shown: Mutex<Shown>,
     /// Wakes the thread when it should stop.
     wakes: Condvar,
@@ -50,6 +52,17 @@ impl Progress {
 
     pub(super) fn is_stopped(&self) -> bool {
         self.stops.load(Ordering::Relaxed)
+    }
+
+    /// Waits for a write that has begun, and refuses all later ones.
+    pub(super) fn fence(&self) {
+        *lock(&self.is_fenced) = true;
+    }
+
+    /// Runs a write to the pipeline's directory, unless the input is [fenced](Self::fence).
+    pub(super) fn unless_fenced(&self, write: impl FnOnce() -> Result<(), Stop>) -> Result<(), Stop> {
+        let is_fenced = lock(&self.is_fenced);
+        if *is_fenced { Err(Stop::Asked) } else { write() }
     }
 
     /// Sleeps for `time`, or until the input is told to stop. Returns whether the input should stop.

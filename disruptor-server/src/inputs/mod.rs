@@ -162,7 +162,7 @@ impl Inputs {
     }
 
     /// Tells all inputs to stop, and waits up to [`STOP_TIMEOUT`] for those that write to the pipeline's
-    /// directory.
+    /// directory. A write that has begun is awaited however long it takes, and none follows.
     pub(crate) fn stop(&self) {
         for input in self.running() {
             input.progress.stop();
@@ -172,6 +172,9 @@ impl Inputs {
             |it: Running<'_>| kind(it.definition).stores_position() && !it.progress.has_finished();
         while self.running().any(may_write) && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
+        }
+        for input in self.running() {
+            input.progress.fence();
         }
     }
 

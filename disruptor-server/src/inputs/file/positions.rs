@@ -121,18 +121,21 @@ impl Positions {
         }
     }
 
-    /// Stores the state atomically, so a crash leaves either the old or the new state.
-    pub(super) fn store(&self, known: &AllKnown) -> Result<(), Stop> {
+    /// Stores the state atomically, so a crash leaves either the old or the new state. An input that has
+    /// outlived its pipeline stores nothing, because the positions may be its successor's by now.
+    pub(super) fn store(&self, known: &AllKnown, progress: &Progress) -> Result<(), Stop> {
         let text = serde_json::to_vec(known).expect("it has only texts as keys");
-        let stored = match &self.note {
-            Some(Note { stream, name }) => {
-                stream.save_note(name, &text).map_err(|error| format!("cannot store the positions: {error}"))
-            }
-            None => {
-                self.write(&text).map_err(|error| format!("cannot write {}: {error}", self.file.display()))
-            }
-        };
-        stored.map_err(Stop::Error)
+        match &self.note {
+            // The stream fences its notes itself.
+            Some(Note { stream, name }) => stream
+                .save_note(name, &text)
+                .map_err(|error| Stop::Error(format!("cannot store the positions: {error}"))),
+            None => progress.unless_fenced(|| {
+                let failed =
+                    |error: io::Error| Stop::Error(format!("cannot write {}: {error}", self.file.display()));
+                self.write(&text).map_err(failed)
+            }),
+        }
     }
 
     /// Waits until the stored positions are replicated.
@@ -160,5 +163,42 @@ impl Positions {
         files::replace(&self.file, &files::seal(text))?;
         files::add_witness(&self.file);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use disruptor_api::{FileInput, InputDefinition};
+
+    use super::*;
+    use crate::inlet::{Inlet, Turns};
+    use crate::inputs::Inputs;
+    use crate::inputs::sources::Sources;
+
+    #[test]
+    fn an_input_that_outlasts_its_stop_stores_no_positions() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Stream::open(scratch.path().join("stream")).expect("opened");
+        let inlet = Inlet::new(stream.publisher(), Turns::default());
+        let definitions =
+            BTreeMap::from([("log".to_owned(), InputDefinition::File(FileInput::new("a.log")))]);
+        let is_replicated = false;
+        let inputs = Inputs::new(scratch.path(), definitions, is_replicated, Sources::default(), inlet);
+        // This thread stands for the input's, which is in the middle of a long scan.
+        let progress = Arc::new(Progress::default());
+        inputs.running.set(vec![Arc::clone(&progress)]).expect("it hasn't started");
+        let positions = Positions::new(scratch.path(), "log", None);
+        let mut known = AllKnown::new();
+        known.sequence = 1;
+        assert_eq!(positions.store(&known, &progress), Ok(()));
+
+        inputs.stop();
+        known.sequence = 2;
+        assert_eq!(positions.store(&known, &progress), Err(Stop::Asked));
+        assert_eq!(positions.load().expect("readable").expect("stored").sequence, 1);
+        progress.finish();
     }
 }

@@ -218,7 +218,7 @@ impl Follower {
 
     fn store(&mut self) -> Result<(), Stop> {
         self.known.sequence = self.known.sequence.max(self.feed.next_sequence());
-        self.positions.store(&self.known)?;
+        self.positions.store(&self.known, &self.feed.progress)?;
         self.stored = Instant::now();
         self.has_advanced = false;
         Ok(())
@@ -242,7 +242,7 @@ impl Follower {
             // failover, the input must be able to recognize every file from which it may have published
             // events.
             scan.known.sequence = scan.known.sequence.max(self.feed.next_sequence());
-            self.positions.store(&scan.known)?;
+            self.positions.store(&scan.known, &self.feed.progress)?;
             self.positions.wait_for_replicas(&self.feed.progress)?;
             self.stored = Instant::now();
             self.has_advanced = false;
