@@ -96,7 +96,8 @@ pub enum Code {
     ServiceRecovering,
     /// The service has stopped, and needs an operator. The call wasn't applied.
     ServiceFailed,
-    /// The call may be in the service's log, but the server has no reply for it.
+    /// The call may be in the service's log, but the server has no reply for it. Or events without an
+    /// `Idempotency-Key` may be stored, but the server can't confirm that.
     OutcomeUnknown,
     /// An operator has told the service to skip this call, so the call has no effect and no reply.
     CallSkipped,

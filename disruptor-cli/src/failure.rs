@@ -150,7 +150,7 @@ fn hint(error: &Error) -> Option<String> {
         PipelineExists => "choose another name, or change it with `disruptor pipeline apply FILE`",
         RouteNotFound => "check the URL; if it is right, the server is older than this CLI",
         NotService => "`disruptor service list` lists the services",
-        OutcomeUnknown => "repeat the call with the same `--id`; without an id, query the state first",
+        OutcomeUnknown => "repeat the command with the same `--id`; without an id, check its effect first",
         NotReplicated => "`disruptor cluster lag` lists the replicated pipelines",
         NotJson => "an event is a JSON value; send other data with `--whole`",
         UnsupportedMediaType => "save the text as UTF-8, or send other data with `--whole`",

@@ -225,10 +225,14 @@ impl Error {
 
     /// Whether it is certain that the request had no effect.
     pub(crate) fn is_without_effect(&self) -> bool {
+        self.is_outcome_known() && self.stored() == 0
+    }
+
+    /// Whether it is certain that the request had no effect beyond its [`stored`](Self::stored) events.
+    pub(crate) fn is_outcome_known(&self) -> bool {
         match self {
             Self::Unreachable { was_sent, .. } => !was_sent,
-            // A 502 or 504 comes from a proxy or a forwarding server, so the request may have reached the
-            // server behind it.
+            // With a 502 or 504, a proxy or a server says that it doesn't know what became of the request.
             Self::Refused(refusal) => !matches!(refusal.status, 502 | 504),
             _ => false,
         }

@@ -261,7 +261,7 @@ impl Message<'_> {
                 }
                 Err(error) => error,
             };
-            let can_repeat = error.is_without_effect() && error.is_temporary();
+            let can_repeat = error.is_outcome_known() && error.is_temporary();
             if can_repeat {
                 let new = error.stored();
                 // Replace the lines that were already stored with blank lines, so that line numbers in errors

@@ -173,6 +173,17 @@ fn an_error_after_a_partly_stored_request_names_the_line_of_the_whole_text() {
 }
 
 #[test]
+fn an_array_without_a_key_is_not_sent_again_once_a_part_of_it_is_stored() {
+    let busy = json!({"status": 503, "detail": "busy", "stored": 2});
+    let done = json!({"sequence": 4, "events": 3});
+    let (mock, requests) = mock(vec![("503 Service Unavailable".into(), busy), ("200 OK".into(), done)]);
+    let orders = Client::builder(mock.url()).keys(false).build().expect("a URL").pipeline("orders");
+    let error = orders.message().publish_bytes("application/json", b"[1, 2, 3]").expect_err("not repeated");
+    assert_eq!(error.stored(), 2);
+    assert_eq!(requests.lock().expect("no panic").len(), 1);
+}
+
+#[test]
 fn a_frozen_view_refuses_a_newer_key_instead_of_dropping_it() {
     let text =
         json!({"name": "a", "inputs": {"rows": {"file": {"path": "a.csv", "csv": {"separator": ";"}}}}});

@@ -132,6 +132,12 @@ impl ApiError {
         self
     }
 
+    /// Turns a temporary failure into that of a request that may have taken effect, and that isn't safe to
+    /// repeat. It loses its status, because clients retry a 503 even without an idempotency key.
+    pub(crate) fn into_unknown_outcome(self) -> Self {
+        Self::new(StatusCode::GATEWAY_TIMEOUT, self.0.detail).code(Code::OutcomeUnknown)
+    }
+
     /// Adds the number of events that the request stored before it failed.
     pub(crate) fn stored_before(mut self, events: u64) -> Self {
         if events > 0 {

@@ -7,7 +7,7 @@ use std::sync::Barrier;
 use std::thread;
 
 use serde_json::{Value, json};
-use testkit::LONG;
+use testkit::{LONG, until};
 
 use crate::client::{EVENTS, Json, Response, call, curl, get, read_head, start};
 
@@ -178,4 +178,44 @@ fn requests_that_cannot_be_made_safe_are_refused_before_anything_is_stored() {
     post(address, EVENTS, "a", "If-Match: \"0\"", "1").expect(412);
     call(address, "DELETE /api/v1/disruptor/orders", &["If-Match: \"0\""], b"").expect(412);
     assert_eq!(stored(address, "orders"), json!([]));
+}
+
+#[test]
+fn events_that_may_be_stored_get_a_503_only_if_their_request_has_a_key() {
+    for (header, status, code) in [
+        ("Idempotency-Key: a", 503, "unavailable"),
+        (JSON, 504, "outcome_unknown"),
+        (LINES, 504, "outcome_unknown"),
+    ] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        curl(server.address(), EVENTS, "1").expect(200);
+        // The next write fails, and the journal can't be opened to find out what it has stored.
+        let journal = scratch.path().join("orders/stream/journal");
+        until("the removal", || std::fs::remove_dir_all(&journal).is_ok());
+        std::fs::write(&journal, "").expect("written");
+        let response = call(server.address(), &format!("POST {EVENTS}"), &[header], b"2\n").expect(status);
+        assert_eq!(response.json()["code"], code);
+        assert_eq!(response.header("retry-after").is_some(), status == 503);
+    }
+}
+
+#[test]
+fn a_stored_event_without_a_key_is_acknowledged_if_its_pipeline_closes_before_its_stage_has_it() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let address = server.address();
+    let change = |size: u32| {
+        let definition = json!({"name": "orders", "size": size, "stages": {"check": {"filter": "true"}}});
+        call(address, "PUT /api/v1/disruptor/orders", &[], definition.to_string().as_bytes()).expect(200);
+    };
+    change(256);
+    curl(address, "/api/v1/disruptor/orders/stop", "").expect(200);
+    let response = thread::scope(|scope| {
+        let publishing = scope.spawn(|| curl(address, &format!("{EVENTS}?until=check&timeout=300"), "1"));
+        until("the event is stored", || stored(address, "orders") == json!([1]));
+        change(128);
+        publishing.join().expect("answered")
+    });
+    assert_eq!(response.expect(200).json()["outcome"], "pending");
 }

@@ -279,8 +279,9 @@ impl Publish {
                 message = message.part(requests, source.has_ended());
             }
             let published = message.publish_lines(&lines).map_err(|error| {
-                let may_be_stored =
-                    id.is_none() && matches!(error, Error::Unreachable { was_sent: true, .. });
+                let is_unanswered = matches!(error, Error::Unreachable { was_sent: true, .. });
+                let is_in_doubt = is_unanswered || matches!(error.status(), Some(502 | 504));
+                let may_be_stored = id.is_none() && is_in_doubt;
                 let mut failure = CommandError::from(error);
                 failure.stored += total;
                 if may_be_stored {

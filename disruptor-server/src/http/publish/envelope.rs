@@ -184,6 +184,13 @@ impl Envelope {
         self.key.is_some()
     }
 
+    /// Whether a repeated request stores no event twice. A CloudEvent is recognised by its attributes.
+    pub(super) fn is_idempotent(&self) -> bool {
+        let has_only_cloud_events =
+            self.cloud_mode.is_some() && self.cloud_fields.iter().all(Option::is_some);
+        self.has_key() || has_only_cloud_events
+    }
+
     /// Returns the number of bytes that the request's fields add to this many stored events.
     pub(super) fn field_bytes(&self, events: usize) -> usize {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{Code, Published, build};
-use disruptor_engine::Receipt;
+use disruptor_engine::{CommitError, Receipt};
 
 use crate::http::headers::entity_tag;
 use crate::http::problem::{ApiError, json};
@@ -53,20 +53,38 @@ impl Progress {
     }
 }
 
-/// Waits until an event is committed. Replication can stall indefinitely, so this times out and lets the
-/// client retry. A failure says how many events of the receipt's batch are stored.
-pub(super) async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, ApiError> {
-    let count_stored = |failure: ApiError| failure.stored_before(receipt.committed_events() as u64);
-    if !hosted.pipeline.spec().is_replicated() {
-        return receipt.committed_unless_broken().await.map_err(|error| count_stored(error.into()));
+/// Waits until an event is committed. Replication can stall indefinitely, so this times out. A failure says
+/// how many events of the receipt's batch are stored. `is_idempotent` says whether the request is safe to
+/// repeat although its events may still be committed.
+pub(super) async fn committed(
+    hosted: &Hosted,
+    receipt: &Receipt,
+    is_idempotent: bool,
+) -> Result<i64, ApiError> {
+    let is_replicated = hosted.pipeline.spec().is_replicated();
+    let result = if is_replicated {
+        let waited = tokio::time::timeout(REPLICATION_TIMEOUT, receipt.committed()).await;
+        waited.unwrap_or(Err(CommitError::Timeout))
+    } else {
+        receipt.committed_unless_broken().await
+    };
+    let error = match result {
+        Ok(sequence) => return Ok(sequence),
+        Err(error) => error,
+    };
+    // Only a loss is final. After the stream has closed, the next leader may still commit the events.
+    let is_lost = error == CommitError::Lost;
+    let mut failure = if is_replicated && error == CommitError::Timeout {
+        ApiError::later("replication timed out; the event may still be committed")
+            .help("send it again with the same Idempotency-Key")
+    } else {
+        ApiError::from(error)
+    };
+    if !is_lost && !is_idempotent {
+        let help = "the events may be stored: look for them before you send them again";
+        failure = failure.into_unknown_outcome().help(help);
     }
-    match tokio::time::timeout(REPLICATION_TIMEOUT, receipt.committed()).await {
-        Ok(committed) => committed.map_err(|error| count_stored(error.into())),
-        Err(_) => {
-            let detail = "replication timed out; the event may still be committed";
-            Err(count_stored(ApiError::later(detail).help("send it again with the same Idempotency-Key")))
-        }
-    }
+    Err(failure.stored_before(receipt.committed_events() as u64))
 }
 
 /// Returns the response to a request whose events are committed.

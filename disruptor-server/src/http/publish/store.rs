@@ -53,8 +53,10 @@ pub(super) async fn store(
     }
     // Even if publishing has failed, wait for the events that were sent, so that the error can count them.
     let mut progress = Progress::default();
+    let is_idempotent = envelope.is_idempotent();
     for sent in &sent {
-        let sequence = committed(hosted, &sent.receipt).await.map_err(|failure| progress.fail(failure))?;
+        let sequence = committed(hosted, &sent.receipt, is_idempotent).await;
+        let sequence = sequence.map_err(|failure| progress.fail(failure))?;
         progress.add(sequence, sent);
     }
     result.map_err(|failure| progress.fail(failure))?;
@@ -68,8 +70,11 @@ pub(super) async fn store(
     if let Some(stage) = until {
         let outcome = hosted.pipeline.outcome(receipt, stage);
         match tokio::time::timeout(Duration::from_secs_f64(timeout), outcome).await {
-            Ok(outcome) => add_outcome(&mut published, outcome?),
-            Err(_) => published.outcome = Some(StageOutcome::Pending),
+            Ok(Ok(outcome)) => add_outcome(&mut published, outcome),
+            // The pipeline has closed. The event is stored, so only a request that is safe to repeat may be
+            // told to retry, which gets it the outcome.
+            Ok(Err(error)) if is_idempotent => return Err(error.into()),
+            Ok(Err(_)) | Err(_) => published.outcome = Some(StageOutcome::Pending),
         }
     }
     Ok(published)

@@ -117,7 +117,7 @@ async fn publish_and_commit(
             .run(body, linger, stops);
     let acknowledge = async {
         while let Some(sent) = waiting.recv().await {
-            let sequence = committed(hosted, &sent.receipt).await?;
+            let sequence = committed(hosted, &sent.receipt, envelope.is_idempotent()).await?;
             state.send_modify(|state| state.progress.add(sequence, &sent));
         }
         Ok::<_, ApiError>(())
