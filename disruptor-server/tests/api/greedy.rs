@@ -85,3 +85,20 @@ fn a_reader_of_a_slow_filter_ends_when_its_pipeline_is_deleted() {
         server.stop(LONG).expect("nobody is busy");
     });
 }
+
+#[test]
+fn a_read_that_a_shutdown_cuts_short_ends_with_an_error() {
+    within("a read that a shutdown cuts short ends with an error", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        change(server.address(), "< check >", &json!({"check": {"filter": "true"}}));
+        curl(server.address(), "/api/v1/disruptor/orders/events?until=check", r#"{"slow": true}"#)
+            .expect(200);
+        // The stage is past the event, so only readers apply the new filter to it.
+        change(server.address(), "< check >", &json!({"check": {"filter": SLOW}}));
+        let reader =
+            begin(server.address(), "GET /api/v1/disruptor/orders/events?from=0&after=check", &[], b"");
+        server.stop(LONG).expect("nobody is busy");
+        assert_eq!(reader.end().expect(200).json()["status"], 503);
+    });
+}

@@ -276,9 +276,8 @@ fn body(reading: Reading, frame: Frame, greeting: Option<String>, heartbeat: Opt
                 (Step::End(_), _) if reading.is_within_event() => {
                     return Some((Err(io::Error::from(io::ErrorKind::UnexpectedEof)), None));
                 }
-                (Step::End(End::Complete | End::Stopping | End::Closed), _) => return None,
-                (Step::End(End::Gone(failure) | End::Failed(failure)), _) => {
-                    let mut line = failure.to_line();
+                (Step::End(end), _) => {
+                    let mut line = final_failure(end, reading.follows())?.to_line();
                     if frame == Frame::ServerSent {
                         line = format!("event: problem\ndata: {line}\n");
                     }
@@ -288,4 +287,16 @@ fn body(reading: Reading, frame: Frame, greeting: Option<String>, heartbeat: Opt
         }
     });
     Body::from_stream(stream::iter(greeting.map(Bytes::from).map(Ok)).chain(parts))
+}
+
+/// Returns the error with which a response ends, if any. A reader that follows reconnects after any end. Any
+/// other reader takes an end without an error to mean that it has all events.
+fn final_failure(end: End, follows: bool) -> Option<ApiError> {
+    match end {
+        End::Complete => None,
+        End::Stopping | End::Closed if follows => None,
+        End::Stopping => Some(ApiError::later("the server is stopping")),
+        End::Closed => Some(ApiError::later("the pipeline was closed during the request")),
+        End::Gone(failure) | End::Failed(failure) => Some(failure),
+    }
 }

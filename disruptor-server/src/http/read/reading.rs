@@ -145,6 +145,11 @@ impl Reading {
         self.consumer.next_sequence()
     }
 
+    /// Whether reading goes on with new events, instead of ending with the last one.
+    pub(super) fn follows(&self) -> bool {
+        self.until.is_none()
+    }
+
     pub(super) fn has_reached_limit(&self) -> bool {
         self.left == 0
     }
