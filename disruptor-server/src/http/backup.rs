@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
@@ -12,8 +12,8 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::backup::{BackupSource, BackupSources, Bounds, FORMAT, Kind, MEDIA_TYPE, Record};
 use disruptor_api::{PipelineDetails, build};
+use disruptor_engine::Sequence;
 use disruptor_engine::memory::{Reservation, Use};
-use disruptor_engine::{Sequence, Stream};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -21,6 +21,7 @@ use super::Shared;
 use super::access::Caller;
 use super::blocking::blocking;
 use super::body::{BodyMemory, refuse};
+use super::commits::{confirm_lead, wait_for_commit};
 use super::extract::{Count, Path, Query};
 use super::forward::Leader;
 use super::lookup::{find, find_led};
@@ -34,10 +35,8 @@ use crate::util::log;
 /// A record is in memory up to three times: as it was read, as its data, and encoded.
 const COPIES: usize = 3;
 
-/// How long a request waits for memory, and for events that were published earlier to be committed.
-const TIMEOUT: Duration = Duration::from_secs(5);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// How long a request waits for memory.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Backup records, in the binary format that `docs/reference/formats.md` describes.
 #[derive(ToSchema)]
@@ -229,7 +228,7 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
         wait_for_commit(stream, || published.min(stream.next_sequence())).await?;
     }
     let mut memory = app.memory.account(name).with_client(caller.address).empty(Use::Requests);
-    if tokio::time::timeout(TIMEOUT, memory.resize_async(COPIES * RECORD_BYTES)).await.is_err() {
+    if tokio::time::timeout(MEMORY_TIMEOUT, memory.resize_async(COPIES * RECORD_BYTES)).await.is_err() {
         return Err(refuse(&app, "the server has no memory for a backup now"));
     }
     let first = blocking(move || {
@@ -317,27 +316,6 @@ fn history(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
         bounds.epoch = status.epoch;
     }
     Ok(bounds)
-}
-
-/// Fails unless this server has every event that the cluster has committed. A leader that wakes from a pause may not
-/// know yet that it was replaced.
-async fn confirm_lead(app: &Shared, name: &str) -> Result<(), ApiError> {
-    let Some(cluster) = app.cluster.as_ref().filter(|it| it.is_raft() && it.has(name)) else { return Ok(()) };
-    let last = cluster.read_index(name).await.map_err(|error| ApiError::later(error.to_string()))?;
-    let hosted = find(app, name)?;
-    wait_for_commit(hosted.pipeline.stream(), || last + 1).await
-}
-
-/// Waits until the events below `end` are committed.
-async fn wait_for_commit(stream: &Stream, end: impl Fn() -> Sequence) -> Result<(), ApiError> {
-    let started = Instant::now();
-    while stream.committed() < end() {
-        if started.elapsed() >= TIMEOUT {
-            return Err(ApiError::later(format!("event {} isn't committed yet", stream.committed())));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
 }
 
 /// How to restore a pipeline.

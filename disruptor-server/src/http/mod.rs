@@ -25,6 +25,7 @@ mod blocking;
 mod body;
 mod change;
 mod cluster;
+mod commits;
 mod conditions;
 mod connection;
 mod dead;

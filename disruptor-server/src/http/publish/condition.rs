@@ -72,6 +72,13 @@ impl Expectation {
         self.events().iter().any(|event| event.time.is_some())
     }
 
+    /// Whether the request names an event by more than its sequence, and this server hasn't committed that
+    /// sequence.
+    pub(super) fn is_strictly_ahead_of(&self, hosted: &Hosted) -> bool {
+        let committed = hosted.pipeline.stream().committed();
+        self.events().iter().any(|event| event.time.is_some() && event.sequence >= committed)
+    }
+
     /// Returns the condition for a request with this key. Fails if the request names only events that belong
     /// to another history. A committed event never changes while its pipeline is open, so the condition needs
     /// only the sequence of an event that is verified here.

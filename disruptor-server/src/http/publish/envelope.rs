@@ -308,4 +308,9 @@ impl Envelope {
     pub(super) fn is_strict(&self) -> bool {
         self.expectation.as_ref().is_some_and(Expectation::is_strict)
     }
+
+    /// Whether the request's condition is strict, and names an event beyond the committed ones.
+    pub(super) fn expects_later_event(&self, hosted: &Hosted) -> bool {
+        self.expectation.as_ref().is_some_and(|expectation| expectation.is_strictly_ahead_of(hosted))
+    }
 }

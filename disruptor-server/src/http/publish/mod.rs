@@ -25,6 +25,7 @@ use disruptor_api::Published;
 
 use super::access::Caller;
 use super::body::{read_all, verify_compression};
+use super::commits::confirm_lead;
 use super::encoding::Encoded;
 use super::extract::{Path, Query};
 use super::headers::{DRY_RUN, wants_lines};
@@ -93,7 +94,7 @@ pub(super) async fn publish_to(
     body: Body,
     on_logged: OnLogged<'_>,
 ) -> Result<Response, ApiError> {
-    let hosted = find_writable(app, pipeline)?;
+    let mut hosted = find_writable(app, pipeline)?;
     let media = Media::of(headers);
     let table = query.table().map_err(ApiError::invalid_parameter)?;
     let mut envelope = Envelope::new(query, headers)?.with_cloud_events(headers)?;
@@ -136,6 +137,12 @@ pub(super) async fn publish_to(
     if is_dry_run {
         envelope.check(&hosted, &events, 0)?;
         return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    if envelope.expects_later_event(&hosted) {
+        // The client would be told that the pipeline was replaced, but a successor of this leader may have
+        // the event. Box this future, so that the futures of all other requests stay small.
+        Box::pin(confirm_lead(app, pipeline)).await?;
+        hosted = find_writable(app, pipeline)?;
     }
     let claim = envelope.claim(&hosted).await;
     let published = store(&hosted, &envelope, &events, claim, on_logged).await?;

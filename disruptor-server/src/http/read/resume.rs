@@ -6,9 +6,11 @@ use disruptor_api::{Code, ServicePhase};
 
 use crate::http::Shared;
 use crate::http::access::Caller;
+use crate::http::commits::confirm_lead;
 use crate::http::forward::Leader;
 use crate::http::headers::LAST_EVENT_ID;
 use crate::http::last_event::LastEvent;
+use crate::http::lookup::find;
 use crate::http::problem::ApiError;
 use crate::pipelines::Hosted;
 
@@ -38,9 +40,12 @@ impl LastEvent {
             // The event isn't committed here, but this replica may just be behind the server that the reader
             // used before.
             self.is_unknown_to(leader, app, name, caller, headers).await?
-        } else if self.sequence < stream.next_sequence() || outputs_of.is_some_and(|it| is_behind(app, it)) {
-            return Err(ApiError::later(format!("event {} isn't committed here yet", self.sequence)));
         } else {
+            self.check_absent(app, hosted, outputs_of)?;
+            // This server may have lost the lead without knowing it, and its successor may have the event.
+            confirm_lead(app, outputs_of.unwrap_or(name)).await?;
+            let current = find(app, name)?;
+            self.check_absent(app, &current, outputs_of)?;
             true
         };
         if !is_replaced {
@@ -50,6 +55,17 @@ impl LastEvent {
         Err(ApiError::new(StatusCode::GONE, detail)
             .code(Code::PipelineReplaced)
             .help("read the new pipeline from its first event"))
+    }
+
+    /// Tells the reader to retry if this server has an event with this sequence, or is about to produce one.
+    /// `outputs_of` is the replicated service whose outputs the pipeline holds.
+    fn check_absent(self, app: &Shared, hosted: &Hosted, outputs_of: Option<&str>) -> Result<(), ApiError> {
+        // The service is asked first, so that the outputs with which it catches up aren't missed.
+        let may_produce = outputs_of.is_some_and(|service| is_behind(app, service));
+        if may_produce || self.sequence < hosted.pipeline.stream().next_sequence() {
+            return Err(ApiError::later(format!("event {} isn't committed here yet", self.sequence)));
+        }
+        Ok(())
     }
 
     /// Asks the leader whether it would reject a reader that resumes after this event.

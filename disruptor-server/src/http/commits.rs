@@ -1,0 +1,36 @@
+//! Waits until this server has the committed events, for responses that depend on where a pipeline ends.
+
+use std::time::{Duration, Instant};
+
+use disruptor_engine::{Sequence, Stream};
+
+use super::lookup::find;
+use super::problem::ApiError;
+use crate::app::App;
+
+/// How long a request waits for events that were published earlier to be committed.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Fails unless this server has every event that the cluster has committed. A leader that was cut off or
+/// paused may not know yet that it was replaced. The pipeline may be reopened meanwhile, so find it again
+/// afterwards.
+pub(super) async fn confirm_lead(app: &App, name: &str) -> Result<(), ApiError> {
+    let Some(cluster) = app.cluster.as_ref().filter(|it| it.is_raft() && it.has(name)) else { return Ok(()) };
+    let last = cluster.read_index(name).await.map_err(|error| ApiError::later(error.to_string()))?;
+    let hosted = find(app, name)?;
+    wait_for_commit(hosted.pipeline.stream(), || last + 1).await
+}
+
+/// Waits until the events below `end` are committed.
+pub(super) async fn wait_for_commit(stream: &Stream, end: impl Fn() -> Sequence) -> Result<(), ApiError> {
+    let started = Instant::now();
+    while stream.committed() < end() {
+        if started.elapsed() >= TIMEOUT {
+            return Err(ApiError::later(format!("event {} isn't committed yet", stream.committed())));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
