@@ -335,8 +335,19 @@ impl Known {
 /// Returns the dead letters of a stream, or `None` if no stage has ever dead-lettered an event. Opening the
 /// dead letters costs memory and a thread.
 pub(crate) fn dead_letters(stream: &Stream) -> Result<Option<DeadLetters>, Error> {
-    let exists = stream.directory().join("dead").is_dir();
+    let path = stream.directory().join("dead");
+    let exists = path.try_exists().map_err(|error| Error::Io { action: "find", path, error })?;
     if exists { stream.dead_letters().map(Some) } else { Ok(None) }
+}
+
+/// Calls `take` for a dead letter that must exist.
+fn read_letter<T>(
+    letters: &DeadLetters,
+    number: Sequence,
+    take: impl FnOnce(&DeadLetter<'_>) -> T,
+) -> io::Result<T> {
+    let found = letters.get(number, take).map_err(io::Error::other)?;
+    found.ok_or_else(|| io::Error::other(format!("the dead letter {number} is missing")))
 }
 
 impl Settled {
@@ -409,24 +420,29 @@ impl Settled {
         Ok(())
     }
 
-    /// Returns the unsettled dead letters, or `None` if there are none or they can't be read.
-    pub(crate) fn open_letters(&self) -> Option<OpenLetters> {
-        let letters = dead_letters(&self.stream).ok()??;
-        let mut guard = self.current(&letters).ok()?;
-        let known = guard.as_mut()?;
-        let count = known.open_numbers.len() as u64;
+    /// Returns the unsettled dead letters, or `None` if there are none.
+    pub(crate) fn open_letters(&self) -> io::Result<Option<OpenLetters>> {
+        let letters = match dead_letters(&self.stream) {
+            Ok(Some(letters)) => letters,
+            // A request may still hold this pipeline's predecessor, and with it the lock of the letters.
+            Ok(None) | Err(Error::Journal(disruptor_journal::Error::Locked { .. })) => return Ok(None),
+            Err(error) => return Err(io::Error::other(error)),
+        };
+        let mut guard = self.current(&letters)?;
+        let known = guard.as_mut().expect("it was just read");
         let open = &known.open_numbers;
-        let oldest = *open.first()?;
-        let newest = *open.last()?;
+        let count = open.len() as u64;
+        let (Some(&oldest), Some(&newest)) = (open.first(), open.last()) else { return Ok(None) };
         // The summary is cached, because building it reads two dead letters.
         let is_current = |summary: &Summary| summary.oldest == oldest && summary.newest == newest;
         if !known.summary.as_ref().is_some_and(is_current) {
-            let since = letters.get(oldest, |letter| letter.time).ok()??;
-            let last = letters.get(newest, |letter| (letter.consumer.to_owned(), letter.reason.to_owned()));
-            let letters = OpenLetters { count, since, last: last.ok()?? };
-            known.summary = Some(Summary { oldest, newest, letters });
+            let since = read_letter(&letters, oldest, |letter| letter.time)?;
+            let last = read_letter(&letters, newest, |letter| {
+                (letter.consumer.to_owned(), letter.reason.to_owned())
+            })?;
+            known.summary = Some(Summary { oldest, newest, letters: OpenLetters { count, since, last } });
         }
-        known.summary.as_ref().map(|summary| OpenLetters { count, ..summary.letters.clone() })
+        Ok(known.summary.as_ref().map(|summary| OpenLetters { count, ..summary.letters.clone() }))
     }
 }
 
@@ -472,7 +488,7 @@ mod tests {
         let expected =
             [Some(Settlement::Sent(41)), None, Some(Settlement::Dismissed), Some(Settlement::Sent(42))];
         assert_eq!(all(&settled, &letters), expected);
-        assert_eq!(settled.open_letters().map(|open| open.count), Some(1));
+        assert_eq!(settled.open_letters().expect("read").map(|open| open.count), Some(1));
         settled.share_file().expect("saved");
         std::fs::remove_file(file).expect("removed");
         assert_eq!(all(&Settled::new(&stream), &letters), expected);

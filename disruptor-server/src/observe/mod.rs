@@ -158,8 +158,18 @@ impl Observer {
         observed.limits.clone_from(&lock(&self.limits));
         for hosted in self.pipelines.list() {
             let name = hosted.pipeline.spec().name.clone();
-            if let Some(letters) = hosted.settled.open_letters() {
-                observed.letters.insert(name, letters);
+            match hosted.settled.open_letters() {
+                Ok(Some(letters)) => {
+                    observed.letters.insert(name, letters);
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    // Reading may also fail because the pipeline has just been closed, which is no problem.
+                    let is_open = self.pipelines.get(&name).is_some_and(|it| Arc::ptr_eq(&it, &hosted));
+                    if is_open {
+                        observed.unreadable_letters.insert(name, error.to_string());
+                    }
+                }
             }
         }
         if let Some(cluster) = &self.cluster {

@@ -82,6 +82,27 @@ fn a_letter_whose_resent_event_was_lost_can_be_resent_again() {
 }
 
 #[test]
+fn letters_that_cannot_be_read_keep_their_alert() {
+    within("letters that can't be read keep their alert", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let definition = r#"{"name": "orders", "stages": {"a": {"filter": "error(\"no\")"}}}"#;
+        call(server.address(), "PUT /api/v1/disruptor/orders", &[], definition.as_bytes()).expect(200);
+        curl(server.address(), "/api/v1/disruptor/orders/events?until=a", "5").expect(200);
+        server.stop(LONG).expect("nobody is busy");
+        // A directory can't be read as the file in which earlier versions settled their letters.
+        std::fs::create_dir(scratch.path().join("orders/settled")).expect("created");
+
+        let builder = disruptor_server::Server::builder().bind("127.0.0.1:0").data(scratch.path());
+        let server = builder.start().expect("started");
+        until("the alert is raised", || {
+            get(server.address(), "/api/v1/alerts").text().contains("The dead letters can't be read")
+        });
+        server.stop(LONG).expect("nobody is busy");
+    });
+}
+
+#[test]
 #[ignore = "a stress run"]
 fn pages_of_letters_skip_settled_letters_and_end_at_a_size() {
     within("pages of dead letters", || {

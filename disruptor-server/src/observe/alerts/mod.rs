@@ -35,6 +35,8 @@ pub(super) struct Observed {
     pub(super) samples: Vec<Sample>,
     pub(super) outages: Outages,
     pub(super) letters: BTreeMap<String, OpenLetters>,
+    /// Why the open dead letters of these pipelines are unknown.
+    pub(super) unreadable_letters: BTreeMap<String, String>,
     pub(super) space: Option<Space>,
     pub(super) limits: Vec<LimitUse>,
     /// The pipelines that another server leads. The leader runs their stages and raises the stages' alerts.
@@ -191,6 +193,9 @@ impl Alerts {
         found.extend(observed.warnings.iter().map(|(name, text)| rules::warning(name.as_deref(), text)));
         found.extend(observed.moved_aside.iter().map(|(name, path)| rules::moved_aside(path).of(name)));
         found.extend(observed.letters.iter().map(|(name, letters)| rules::dead(letters).of(name)));
+        for (name, reason) in &observed.unreadable_letters {
+            found.push(rules::unreadable_letters(reason).of(name));
+        }
         for sample in &observed.samples {
             let own = self.find_in_pipeline(sample, overrides, now);
             found.extend(own.into_iter().map(|finding| finding.of(&sample.status.name)));

@@ -233,6 +233,12 @@ pub(super) fn dead(letters: &OpenLetters) -> Finding {
     Finding::new(Warning, AlertKind::DeadLetters, text, help).with_events(*count).with_since(Some(*since))
 }
 
+pub(super) fn unreadable_letters(reason: &str) -> Finding {
+    let text = format!("The dead letters can't be read: {reason}");
+    let help = "Some of them may be open. Check the disk, and the files of the pipeline.";
+    Finding::new(Warning, AlertKind::DeadLetters, text, help)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
