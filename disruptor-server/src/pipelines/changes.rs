@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::{Definition, Problem};
 
-use super::refusal::{Refusal, lacks_room, needs_cluster};
+use super::refusal::{Refusal, has_damage, lacks_room, needs_cluster};
 use super::replicas::{RECORD, is_replica};
 use super::{Created, Hosted, Instance, Pipelines};
 use crate::pipeline::{Pipeline, read_definition, remove_directory, targets};
@@ -158,13 +158,28 @@ impl Pipelines {
 
     /// Opens a local pipeline that was just closed, with this definition.
     pub(crate) fn reopen_local(&self, definition: &Definition) -> Result<Arc<Hosted>, Vec<Problem>> {
+        self.reopen(definition, lacks_room)
+    }
+
+    /// Like [`reopen_local`](Self::reopen_local), but fails at once if the files are still damaged. The
+    /// caller repeats its repair then, and must not hold the change lock for seconds each time.
+    pub(crate) fn reopen_repaired(&self, definition: &Definition) -> Result<Arc<Hosted>, Vec<Problem>> {
+        self.reopen(definition, |problems| lacks_room(problems) || has_damage(problems))
+    }
+
+    /// Tries to open a local pipeline until the time is up, or until `is_lasting` holds for its problems.
+    fn reopen(
+        &self,
+        definition: &Definition,
+        is_lasting: fn(&[Problem]) -> bool,
+    ) -> Result<Arc<Hosted>, Vec<Problem>> {
         let directory = self.directory.join(&definition.name);
         let deadline = Instant::now() + REOPEN_TIMEOUT;
         loop {
             match Pipeline::new(&directory, definition.clone(), &self.kinds()) {
                 Ok(pipeline) => return Ok(self.add(pipeline)),
                 // Retry, because the old journal is closed asynchronously on its own thread.
-                Err(problems) if Instant::now() < deadline && !lacks_room(&problems) => {
+                Err(problems) if Instant::now() < deadline && !is_lasting(&problems) => {
                     std::thread::sleep(REOPEN_INTERVAL);
                 }
                 Err(problems) => {

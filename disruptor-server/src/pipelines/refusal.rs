@@ -59,6 +59,11 @@ pub(super) fn lacks_room(problems: &[Problem]) -> bool {
     matches!(problems, [only] if only.cause == ProblemCause::NoRoom)
 }
 
+/// Whether a damaged file is among the problems.
+pub(crate) fn has_damage(problems: &[Problem]) -> bool {
+    problems.iter().any(|problem| problem.cause == ProblemCause::Damage)
+}
+
 pub(super) fn needs_cluster() -> Problem {
     Problem::new("the pipeline is replicated, but this server isn't part of a cluster")
         .at("/consistency")

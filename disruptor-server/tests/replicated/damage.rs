@@ -7,6 +7,7 @@ use disruptor_journal::tools::{Patch, Salvage};
 use serde_json::{Value, json};
 use testkit::{until, within};
 
+use super::rig::Trio;
 use crate::client::Json;
 use crate::{A, B, ORDERS, PUBLISH, Pair};
 
@@ -91,5 +92,26 @@ fn a_replica_gets_its_damaged_dead_letters_again_and_counts_the_repair() {
         pair.promote(B, "orders");
         assert_eq!(pair.get(B, &format!("{ORDERS}/dead")).expect(200).lines().len(), 3);
         assert!(!pair.has_alert(B, "damaged"));
+    });
+}
+
+#[test]
+fn outputs_that_are_still_damaged_after_a_repair_are_repaired_again() {
+    within("outputs that are still damaged after a repair are repaired again", || {
+        let mut trio = Trio::started();
+        // Each output is synced before the next one exists, and so has a frame of its own.
+        for count in 1..=5 {
+            trio.add(0, 1_000_000 + count);
+            trio.outputs(2, count);
+        }
+        let expected = trio.outputs(0, 5);
+        trio.stop(2);
+        let segment = trio.data(2).join("sum-outputs/stream/journal/00000000000000000001.segment");
+        for (_, total) in [expected[1], expected[3]] {
+            flip_bit_in(&segment, &total.to_string());
+        }
+        trio.start(2);
+        trio.wait_for_phase(2, "standby");
+        assert_eq!(trio.outputs(2, 5), expected);
     });
 }

@@ -23,7 +23,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use disruptor_api::ProblemCause;
 use disruptor_api::Retention;
 use disruptor_engine::replica::Mirror;
 use disruptor_engine::{BoxError, Sequence, Stream, files};
@@ -36,7 +35,7 @@ use super::repair::{Cure, DONOR_INTERVAL, Repairer};
 use super::stage_progress::{StageProgress, export_groups};
 use crate::cluster::{Cluster, describe};
 use crate::pipeline::Pipeline;
-use crate::pipelines::Hosted;
+use crate::pipelines::{Hosted, has_damage};
 use crate::services::{LogAccess, LogState, OutputsState, ServiceHost, outputs_name};
 use crate::util::log;
 
@@ -143,16 +142,22 @@ impl Keeper {
         }
         self.host.replica.set_outputs_problem(error.clone().or_else(|| self.open.problem()));
         self.logged = error;
-        if !std::mem::take(&mut self.open.is_busy) {
+        let is_busy = std::mem::take(&mut self.open.is_busy);
+        if self.repairer.has_closed_outputs() {
+            // A repair has failed. Each attempt to open the outputs reads their files under the change lock.
+            thread::sleep(DONOR_INTERVAL);
+        } else if !is_busy {
             thread::sleep(TURN_INTERVAL);
         }
     }
 
     /// Examines the outputs, and then serves, repairs or replaces them.
     fn check(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
-        self.repairer.reopen(cluster)?;
+        // Outputs that stay closed may need another repair, so a failure doesn't end the turn yet.
+        let reopened = self.repairer.reopen(cluster);
         let name = outputs_name(&self.host.name);
         let Some(outputs) = cluster.pipelines.get(&name) else { return self.check_unopened(cluster, &name) };
+        reopened?;
         let LogAccess { state, leads } = self.host.log_access();
         let mirror = Mirror::new(outputs.pipeline.stream());
         if !leads {
@@ -193,7 +198,7 @@ impl Keeper {
     fn check_unopened(&mut self, cluster: &Cluster, name: &str) -> Result<(), BoxError> {
         let Some(problems) = cluster.pipelines.failure(name) else { return Ok(()) };
         let unknown_file = Path::new("");
-        if problems.iter().any(|problem| problem.cause == ProblemCause::Damage)
+        if has_damage(&problems)
             && let Some(cure) = self.repairer.find_cure(cluster, unknown_file)
         {
             return self.repairer.repair(cluster, None, unknown_file, cure);

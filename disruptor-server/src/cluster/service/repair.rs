@@ -1,8 +1,8 @@
 //! Mends or replaces the outputs of a service.
 //!
 //! Both need the outputs closed, so each takes the change lock, closes the pipeline, changes its files, and
-//! opens it again. If a step fails, the pipeline stays closed until [`Repairer::reopen`] succeeds. Outputs
-//! are never erased: a stream that has any is moved aside.
+//! opens it again. If a step fails, the pipeline stays closed until [`Repairer::reopen`] succeeds, and is
+//! repaired again if it is still damaged. Outputs are never erased: a stream that has any is moved aside.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -153,12 +153,17 @@ impl Repairer {
         Ok(true)
     }
 
+    /// Whether a repair has closed the outputs, and they haven't been opened since.
+    pub(super) fn has_closed_outputs(&self) -> bool {
+        self.closed.is_some()
+    }
+
     /// Opens the outputs again, if a repair has closed them.
     pub(super) fn reopen(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
         if let Some(definition) = &self.closed {
             let _one_at_a_time = cluster.pipelines.lock_changes();
             if cluster.ensure_running().is_ok() && cluster.pipelines.get(&definition.name).is_none() {
-                cluster.pipelines.reopen_local(definition).map_err(|problems| describe(&problems))?;
+                cluster.pipelines.reopen_repaired(definition).map_err(|problems| describe(&problems))?;
             }
             self.closed = None;
         }
