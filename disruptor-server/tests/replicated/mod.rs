@@ -79,6 +79,28 @@ fn stopped_stages_of_the_outputs_stay_stopped_and_resume_on_the_next_leader() {
 }
 
 #[test]
+fn stages_of_the_outputs_that_a_single_server_has_stopped_stay_stopped_in_its_cluster() {
+    within("stages of the outputs that a single server has stopped stay stopped in its cluster", || {
+        let mut trio = Trio::new();
+        trio.start_with(0, json!({}));
+        trio.add(0, 1);
+        until("the stage has the output", || trio.delivered() == [(0, 1)]);
+        trio.retry(0, &format!("{OUTPUTS}/stop"), &[], "");
+        trio.stop(0);
+
+        trio.start_among(0, 1);
+        trio.promote(0);
+        trio.start(1);
+        trio.start(2);
+        trio.wait(1, OUTPUTS, |it| it["status"]["state"] == "stopped");
+        trio.promote(1);
+        trio.add(1, 2);
+        trio.outputs(1, 2);
+        assert_eq!(trio.delivered(), [(0, 1)]);
+    });
+}
+
+#[test]
 fn an_emptied_server_starts_from_a_snapshot_and_has_all_outputs() {
     within("an emptied server starts from a snapshot, and has all outputs", || {
         let mut trio = Trio::started();

@@ -57,8 +57,9 @@ fn load_groups(log: &Stream) -> Result<Vec<SavedState>, BoxError> {
 pub(super) struct StageProgress {
     progress: Vec<StoredProgress>,
     states: Vec<StoredState>,
-    /// The save counter of the outputs stream at the last export.
-    saves: u64,
+    /// The save counter of the outputs stream at the last export. It counts from the stream's opening, so the
+    /// first export includes the states whatever the counter says.
+    saves: Option<u64>,
     groups: Vec<SavedState>,
 }
 
@@ -68,7 +69,7 @@ impl StageProgress {
         let mirror = Mirror::new(outputs);
         // Read the saved states before the positions, so that no exported state is ahead of its stage's
         // exported position.
-        let saves = mirror.saves();
+        let saves = Some(mirror.saves());
         let states = if saves == self.saves { None } else { Some(mirror.states()?) };
         let progress =
             mirror.progress().into_iter().map(|it| (it.consumer, it.from, it.position, it.outcomes));
