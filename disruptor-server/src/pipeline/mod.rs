@@ -56,7 +56,7 @@ pub(crate) use flow::as_local;
 pub use kinds::StageKinds;
 use plan::Plan;
 pub use released::try_examples;
-pub(crate) use removal::{remove_directory, remove_leftovers};
+pub(crate) use removal::{is_deleted, remove_directory, remove_leftovers};
 use running::Stages;
 pub(crate) use stored::{check_definition_exists, defined_micros, read_definition, write_definition};
 

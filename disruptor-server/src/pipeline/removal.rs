@@ -24,14 +24,8 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     // Threads that are still exiting must not write to a new pipeline with the same name. The files of an
     // earlier deletion may still be there, so each gets a name of its own.
     let renamed = directory.with_extension(format!("{:016x}.{EXTENSION}", fastrand::u64(..)));
-    // Without its definition, the directory is no pipeline, even if a crash undoes the renaming.
-    let definition = directory.join(DEFINITION);
-    // A power failure must keep these steps in order, but a sync may lack a file descriptor.
-    let remove = |path: &Path| if_there(fs::remove_file(path)).map(|()| drop(files::sync_parent(path)));
-    let deleted = remove(&files::witness(&definition))
-        .and_then(|()| remove(&definition))
-        .and_then(|()| if_there(fs::rename(directory, &renamed)));
-    deleted
+    // Nothing changes before this step, so a crash leaves either a whole pipeline or none.
+    if_there(fs::rename(directory, &renamed))
         .map_err(|error| problems::file_failed(&format!("cannot remove {}", directory.display()), &error))?;
     // This needs a file descriptor, and deleting a pipeline is how an operator frees some.
     if let Err(error) = files::sync_parent(directory) {
@@ -42,22 +36,47 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     Ok(())
 }
 
+/// Whether this is a name that [`remove_directory`] gives to a deleted pipeline.
+pub(crate) fn is_deleted(name: &str) -> bool {
+    let mut parts = name.rsplit('.');
+    let is_number = |part: &str| part.len() == 16 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    parts.next() == Some(EXTENSION) && parts.next().is_some_and(is_number) && parts.next().is_some()
+}
+
 /// Finishes the deletions that an earlier run has left in a data directory.
 pub(crate) fn remove_leftovers(data: &Path) -> io::Result<()> {
     for entry in fs::read_dir(data)? {
-        let path = entry?.path();
-        // A directory with a definition is somebody's copy of a pipeline.
-        let is_renamed = path.extension().is_some_and(|extension| extension == EXTENSION);
-        if is_renamed && path.is_dir() && !path.join(DEFINITION).exists() {
+        let entry = entry?;
+        let path = entry.path();
+        // Earlier releases put no number in the name. With a definition, such a directory is somebody's copy
+        // of a pipeline.
+        let has_extension = path.extension().is_some_and(|extension| extension == EXTENSION);
+        let is_earlier_leftover = has_extension && !path.join(DEFINITION).exists();
+        let is_leftover = is_earlier_leftover || is_deleted(&entry.file_name().to_string_lossy());
+        if is_leftover && path.is_dir() {
             remove_files(path);
         }
     }
     Ok(())
 }
 
+/// Tries once to remove a renamed directory.
+fn try_to_remove(directory: &Path) -> io::Result<()> {
+    // If a power failure undid the renaming, a part of the pipeline would be back. A failed sync doesn't stop
+    // the removal, which may be what frees the disk.
+    let _ = files::sync_parent(directory);
+    // An earlier release would open a directory that has a definition, so a power failure must not bring
+    // that back. The removal needs no file descriptor, but the sync may lack one.
+    let definition = directory.join(DEFINITION);
+    if fs::remove_file(&definition).is_ok() {
+        let _ = files::sync_parent(&definition);
+    }
+    if_there(fs::remove_dir_all(directory))
+}
+
 /// Removes a renamed directory. If that fails, a thread keeps trying for a while.
 fn remove_files(directory: PathBuf) {
-    if if_there(fs::remove_dir_all(&directory)).is_ok() {
+    if try_to_remove(&directory).is_ok() {
         return;
     }
     let warn = |directory: &Path, error: io::Error| {
@@ -72,7 +91,7 @@ fn remove_files(directory: PathBuf) {
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
         for attempt in 1..=MAX_ATTEMPTS {
             thread::sleep(backoff.next_delay());
-            match if_there(fs::remove_dir_all(&path)) {
+            match try_to_remove(&path) {
                 Ok(()) => return,
                 Err(error) if attempt == MAX_ATTEMPTS => warn(&path, error),
                 Err(_) => {}
@@ -94,10 +113,25 @@ mod tests {
         for directory in ["orders.0123456789abcdef.deleted", "older.deleted", "copy.deleted", "orders"] {
             fs::create_dir_all(data.path().join(directory).join("stream")).unwrap();
         }
-        fs::write(data.path().join("copy.deleted").join(DEFINITION), "").unwrap();
+        for directory in ["orders.0123456789abcdef.deleted", "copy.deleted"] {
+            fs::write(data.path().join(directory).join(DEFINITION), "").unwrap();
+        }
         remove_leftovers(data.path()).unwrap();
         let mut left: Vec<_> = fs::read_dir(data.path()).unwrap().map(|it| it.unwrap().file_name()).collect();
         left.sort();
         assert_eq!(left, ["copy.deleted", "orders"]);
+    }
+
+    #[test]
+    fn a_deletion_that_ends_before_the_renaming_leaves_a_whole_pipeline() {
+        let data = tempfile::tempdir().unwrap();
+        // The new name is too long, so the renaming fails.
+        let directory = data.path().join("a".repeat(250));
+        let definition = directory.join(DEFINITION);
+        fs::create_dir(&directory).unwrap();
+        fs::write(&definition, "").unwrap();
+        files::add_witness(&definition);
+        remove_directory(&directory).unwrap_err();
+        assert!(definition.exists() && files::witness(&definition).exists());
     }
 }

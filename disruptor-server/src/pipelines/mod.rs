@@ -33,7 +33,7 @@ use tokio::sync::Semaphore;
 
 use self::capacity::Capacity;
 use self::opening::Unopened;
-use crate::pipeline::{Pipeline, STREAM, StageKinds, remove_leftovers};
+use crate::pipeline::{Pipeline, STREAM, StageKinds, is_deleted, remove_leftovers};
 use crate::stages::crashes::CrashWatch;
 use crate::util::lock;
 pub(crate) use directory_lock::DirectoryLock;
@@ -102,13 +102,15 @@ impl Pipelines {
         let crashes = kinds.watch_crashes(directory);
         let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
         let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
+        // A deleted pipeline whose files can't be removed yet may still have its definition.
+        let names = names.filter(|name| moved_aside_from(name).is_none() && !is_deleted(name));
         Ok(Self {
             directory: directory.to_owned(),
             crashes,
             lock,
             kinds: RwLock::new(kinds),
             open: RwLock::default(),
-            unopened: Unopened::new(names.filter(|name| moved_aside_from(name).is_none())),
+            unopened: Unopened::new(names),
             capacity: Capacity::claim(),
             failed: Mutex::default(),
             changes: Mutex::default(),
