@@ -86,6 +86,8 @@ pub(crate) struct Cluster {
     /// Every publish request takes this lock, so never block while holding it.
     replicas: Mutex<BTreeMap<String, Replica>>,
     tombstones: Mutex<Tombstones>,
+    /// Held while a log's id is recorded as the origin of a service's outputs, and while a log loses its id.
+    origins: Mutex<()>,
     /// No other lock is taken while this one is held.
     state: Mutex<State>,
 }

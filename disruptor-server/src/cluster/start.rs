@@ -59,6 +59,7 @@ impl Cluster {
             own_alerts: OnceLock::new(),
             replicas: Mutex::default(),
             tombstones: Mutex::new(tombstones),
+            origins: Mutex::default(),
             state: Mutex::new(state),
         });
         cluster.connect_pipelines();

@@ -4,6 +4,7 @@
 //! first leads alone, and only then writes the entry. Its record says `is_converting` in between, so that
 //! reconciliation finishes the conversion after a crash.
 
+use std::io;
 use std::time::Duration;
 
 use disruptor_api::{Definition, Problem};
@@ -12,10 +13,12 @@ use disruptor_cluster::replication::{REPLICATE, Role};
 use disruptor_engine::{Reader, Sequence};
 
 use crate::cluster::disk::{Record, unmark};
+use crate::cluster::service::{forget_origin, forget_progress};
 use crate::cluster::{Cluster, Replica, describe};
 use crate::inputs::share_positions;
 use crate::pipeline::write_definition;
 use crate::pipelines::Refusal;
+use crate::services::{is_log, outputs_name};
 use crate::util::lock;
 
 impl Cluster {
@@ -39,7 +42,8 @@ impl Cluster {
         self.pipelines.stop_local(&local, limit).map_err(discard_log)?;
         let directory = self.pipelines.directory().join(name);
         // The next leader may be another server, and only notes are replicated.
-        let shared = share_positions(&directory, &old, local.pipeline.stream());
+        let shared = share_positions(&directory, &old, local.pipeline.stream())
+            .and_then(|()| forget_progress(local.pipeline.stream()).map_err(io::Error::other));
         local.pipeline.stream().clone().close();
         let local_end = local.pipeline.stream().committed();
         drop(local);
@@ -58,13 +62,19 @@ impl Cluster {
             }
             Err(refusal) => refusal,
         };
-        self.undo_conversion(name, &old, local_end)?;
+        self.undo_conversion(name, listing.id, &old, local_end)?;
         Err(discard_log(refusal))
     }
 
-    /// Makes the pipeline local again. `old` is its local definition, and `local_end` is where its events
-    /// ended before the conversion.
-    fn undo_conversion(&self, name: &str, old: &Definition, local_end: Sequence) -> Result<(), Refusal> {
+    /// Makes the pipeline local again. `id` is what the conversion has drawn, `old` is the local definition,
+    /// and `local_end` is where the events ended before the conversion.
+    fn undo_conversion(
+        &self,
+        name: &str,
+        id: u64,
+        old: &Definition,
+        local_end: Sequence,
+    ) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let reported_end = self.status(name).map_or(0, |status| status.next);
         let replica = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
@@ -77,8 +87,7 @@ impl Cluster {
                 Problem::new("the conversion has failed, and can't be undone while the journal lacks events");
             return Err(Refusal::Later(problem.help("free some disk space; the server then tries again")));
         }
-        // The definition comes first. Without the record, a replicated definition would be nobody's to open.
-        if let Err(error) = write_definition(&directory, old).and_then(|()| unmark(&directory))
+        if let Err(error) = self.store_as_local(name, id, old)
             && self.has(name)
         {
             return Err(Refusal::cannot_write_to(&directory, &error));
@@ -92,6 +101,20 @@ impl Cluster {
             let _ = local.pipeline.stream().remove_consumer(REPLICATE);
         }
         Ok(())
+    }
+
+    /// Turns the files of the halted replica with this id into those of a local pipeline. After a crash, the
+    /// record either resumes the conversion with the same id, or is gone together with the id's other traces.
+    fn store_as_local(&self, name: &str, id: u64, old: &Definition) -> io::Result<()> {
+        let directory = self.pipelines.directory().join(name);
+        // A service's keeper may be in the middle of a turn, and would record the origin again.
+        let _origins = lock(&self.origins);
+        if is_log(old) {
+            forget_origin(&self.pipelines.stream_directory(&outputs_name(name)), id)?;
+        }
+        // Without the record, a replicated definition would be nobody's to open, so the record goes last.
+        write_definition(&directory, old)?;
+        unmark(&directory)
     }
 
     /// Returns why a local pipeline can't be converted while the list has its name.

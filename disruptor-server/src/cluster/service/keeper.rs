@@ -37,7 +37,7 @@ use crate::cluster::{Cluster, describe};
 use crate::pipeline::Pipeline;
 use crate::pipelines::{Hosted, has_damage};
 use crate::services::{LogAccess, LogState, OutputsState, ServiceHost, outputs_name};
-use crate::util::log;
+use crate::util::{lock, log};
 
 const TURN_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -365,8 +365,11 @@ impl Keeper {
     fn misfit(&mut self, turn: &Turn<'_>) -> Result<Option<&'static str>, BoxError> {
         let Turn { cluster, log, state, leads, .. } = *turn;
         let outputs = turn.outputs.stream();
-        if state == LogState::Restored && !has_origin(log, outputs)? {
-            return Ok(Some("it was computed from a log that has been replaced"));
+        if state == LogState::Restored {
+            let _origins = lock(&cluster.origins);
+            if !has_origin(log, outputs)? {
+                return Ok(Some("it was computed from a log that has been replaced"));
+            }
         }
         let open = &mut self.open;
         let marker = outputs.directory().join(DIVERGED);

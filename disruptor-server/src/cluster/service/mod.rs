@@ -22,4 +22,6 @@ mod stage_progress;
 
 pub(super) use channels::relay;
 pub(super) use keeper::Keeper;
+pub(super) use origin::forget_origin;
 pub(crate) use stage_progress::export_groups;
+pub(super) use stage_progress::forget_progress;

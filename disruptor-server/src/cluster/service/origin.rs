@@ -1,8 +1,8 @@
 //! The files beside a service's outputs that say which log they were computed from, and whether they are
 //! wrong.
 
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 use disruptor_cluster::replication::{copy_id, moved_aside};
 use disruptor_engine::{BoxError, Stream, files};
@@ -27,6 +27,7 @@ fn origin_of(log: &Path) -> Result<String, BoxError> {
 
 /// Returns whether the outputs were computed from this replica of the log. Outputs without a recorded origin
 /// are new, or come from the local log that was converted, so this replica is recorded as their origin.
+/// The caller holds the cluster's lock `origins`.
 pub(super) fn has_origin(log: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
     let expected = origin_of(log.directory())?;
     let path = outputs.directory().join(ORIGIN);
@@ -35,6 +36,21 @@ pub(super) fn has_origin(log: &Stream, outputs: &Stream) -> Result<bool, BoxErro
         files::replace(&path, expected.as_bytes())?;
     }
     Ok(is_same_origin(&fs::read(path)?, &expected))
+}
+
+/// Removes the origin of these outputs if it is the log with this id, which is becoming local again. The
+/// next conversion gives that log another id, although its events stay the same.
+pub(in crate::cluster) fn forget_origin(outputs: &Path, id: u64) -> io::Result<()> {
+    let path = outputs.join(ORIGIN);
+    let recorded = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        read => read?,
+    };
+    if !recorded.starts_with(format!("{id} ").as_bytes()) {
+        return Ok(());
+    }
+    fs::remove_file(&path)?;
+    files::sync_parent(&path)
 }
 
 /// Whether a recorded origin still names the log. It doesn't if the log's id has changed, or if a replica was
@@ -52,4 +68,21 @@ pub(super) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
     let (Ok(recorded), Ok(expected)) = (fs::read(outputs.join(ORIGIN)), origin_of(log)) else { return false };
     let is_wrong = outputs.join(DIVERGED).exists() || acceptance::is_outdated(log, outputs).unwrap_or(true);
     copy_id(log) == Some(id) && is_same_origin(&recorded, &expected) && !is_wrong
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_undone_conversion_removes_only_the_origin_that_names_its_log() {
+        let outputs = tempfile::tempdir().unwrap();
+        let path = outputs.path().join(ORIGIN);
+        forget_origin(outputs.path(), 17).unwrap();
+        fs::write(&path, "17 ").unwrap();
+        forget_origin(outputs.path(), 1).unwrap();
+        assert!(path.exists(), "these outputs come from another log");
+        forget_origin(outputs.path(), 17).unwrap();
+        assert!(!path.exists());
+    }
 }

@@ -13,7 +13,7 @@
 use std::sync::Mutex;
 
 use disruptor_engine::replica::{Mirror, Progress, SavedState};
-use disruptor_engine::{BoxError, Sequence, Stream};
+use disruptor_engine::{BoxError, Error, Sequence, Stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -45,6 +45,15 @@ pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result<(), BoxE
     let groups: Vec<StoredState> = groups.map(|it| (it.consumer, it.next, it.bytes)).collect();
     let mut stored: Vec<StoredState> = load(log, GROUPS_NOTE)?;
     save(log, GROUPS_NOTE, &mut stored, groups)
+}
+
+/// Removes the notes from a local log, where an undone conversion may have left them. The stages may have run
+/// since, and the next leader would take them back to the notes.
+pub(in crate::cluster) fn forget_progress(log: &Stream) -> Result<(), Error> {
+    for note in [PROGRESS_NOTE, STATES_NOTE, GROUPS_NOTE] {
+        log.remove_consumer(&format!("_note-{note}"))?;
+    }
+    Ok(())
 }
 
 fn load_groups(log: &Stream) -> Result<Vec<SavedState>, BoxError> {
