@@ -1,27 +1,82 @@
 //! Handles the backlogs of existing stages when a pipeline's definition changes.
+//!
+//! A removed stage may lose its consumer only once the new definition is stored. But then that definition no
+//! longer tells the stage's consumer from any other. So a copy of the old one stays until the consumers are
+//! gone, and every opening of the pipeline looks for it.
 
 use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
 
 use disruptor_api::Definition;
-use disruptor_engine::{Error, Stream};
+use disruptor_engine::{Error, Stream, system};
 
 use super::flow::{Flow, JOURNAL, REPLICATE};
+use super::stored::{keep_previous, read_previous, remove_previous, write_definition};
 use crate::util::log;
 
-/// Removes the consumers of stages that are gone, and logs each backlog that the change affects.
-pub(super) fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Result<(), Error> {
-    // Take the old stage names from the flow as well, because custom stages appear only there.
-    let graph = old.flow.as_deref().and_then(|flow| disruptor_topology::parse(flow).ok()).unwrap_or_default();
-    let in_flow = graph.stages().map(|stage| graph.name(stage));
-    let old_stages: BTreeSet<&str> = in_flow.chain(old.stages.keys().map(String::as_str)).collect();
+/// Stores a definition in place of `before`. [`finish`] must follow, now or when the pipeline is next opened.
+pub(crate) fn replace_definition(
+    directory: &Path,
+    before: Option<&Definition>,
+    new: &Definition,
+) -> io::Result<()> {
+    if let Some(before) = before
+        && before != new
+        && !stage_names(before).is_subset(&stage_names(new))
+    {
+        keep_previous(directory, before)?;
+    }
+    write_definition(directory, new)
+}
+
+/// Finishes the change from `before`, and any earlier one that was interrupted. A failure doesn't undo the
+/// change, because some stages of the old definition may have lost their positions already.
+pub(super) fn finish(
+    directory: &Path,
+    stream: &Stream,
+    before: Option<Definition>,
+    new: &Definition,
+    flow: &Flow,
+) {
+    let mut earlier: Vec<_> = read_previous(directory).into_iter().chain(before).collect();
+    earlier.dedup();
+    for old in earlier.iter().filter(|old| *old != new) {
+        if let Err(error) = apply(stream, old, new, flow) {
+            log(format_args!(
+                "warning: a removed stage of `{}` holds retention back until the next start: {}",
+                new.name,
+                system::explain(&error)
+            ));
+            return;
+        }
+    }
+    remove_previous(directory);
+}
+
+/// Returns the names of the stages that lose their consumers if another definition lacks them.
+fn stage_names(definition: &Definition) -> BTreeSet<String> {
+    // Take the names from the flow as well, because custom stages appear only there.
+    let flow = definition.flow.as_deref();
+    let graph = flow.and_then(|flow| disruptor_topology::parse(flow).ok()).unwrap_or_default();
+    let in_flow = graph.stages().map(|stage| graph.name(stage).to_owned());
+    let mut names: BTreeSet<String> = in_flow.collect();
     // The built-in stages keep their consumers, but a local pipeline may define its own stage `replicate`.
-    let is_stage = |name: &str| name != JOURNAL && (name != REPLICATE || old.stages.contains_key(name));
+    names.remove(JOURNAL);
+    names.remove(REPLICATE);
+    names.extend(definition.stages.keys().cloned());
+    names
+}
+
+/// Removes the consumers of stages that are gone, and logs each backlog that the change affects.
+fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Result<(), Error> {
+    let old_stages = stage_names(old);
     let pipeline = &new.name;
     for consumer in stream.consumers() {
         let name = consumer.name.as_str();
         let lag = consumer.lag;
         let position = consumer.position;
-        if !old_stages.contains(name) || !is_stage(name) {
+        if !old_stages.contains(name) {
             continue;
         }
         let backlog = format!("its backlog of {lag} events from sequence {position} on");

@@ -47,6 +47,7 @@ use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
 use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream};
 
+pub(crate) use change::replace_definition;
 pub(crate) use control::{STAGES_NOTE, STOPPED};
 pub(crate) use definition::problems as own_problems;
 pub(crate) use examples::run_examples;
@@ -169,7 +170,7 @@ impl Pipeline {
         kinds: &StageKinds,
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
-        write_definition(directory, &definition).map_err(|error| {
+        replace_definition(directory, before.as_ref(), &definition).map_err(|error| {
             let context = format!("cannot write {}", directory.join(DEFINITION).display());
             vec![problems::file_failed(&context, &error)]
         })?;
@@ -188,10 +189,7 @@ impl Pipeline {
             kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
         // Remove the consumers of old stages only after everything else has succeeded. If the change fails,
         // the old definition is restored, and its stages still need their positions.
-        if let Some(before) = before.filter(|before| *before != definition) {
-            change::apply(&stream, &before, &definition, &plan.flow)
-                .map_err(|error| vec![problems::stream_failed(&error)])?;
-        }
+        change::finish(directory, &stream, before, &definition, &plan.flow);
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
         // Attach the service only if the directory has the pipeline's name. A copy under another name, such

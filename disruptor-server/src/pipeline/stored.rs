@@ -13,6 +13,9 @@ use super::{DEFINITION, Pipeline, problems};
 use crate::inputs::export_positions;
 use crate::stages;
 
+/// A copy of the last definition, while the stages that only it had may still have consumers.
+const PREVIOUS: &str = "previous.json";
+
 pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
     let help = "correct or restore this file, or make the server's user its owner; the pipeline's events are \
                 intact";
@@ -64,6 +67,28 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
     }
     files::add_witness(&path);
     Ok(())
+}
+
+/// Stores a definition that is about to be replaced, unless an earlier change is still unfinished.
+pub(super) fn keep_previous(directory: &Path, definition: &api::Definition) -> io::Result<()> {
+    let path = directory.join(PREVIOUS);
+    if path.exists() {
+        return Ok(());
+    }
+    let sealed = files::seal(stages::to_stored(definition)?.as_bytes());
+    // The definition contains secrets.
+    files::replace_with_mode(&path, &sealed, 0o600)
+}
+
+/// Returns what [`keep_previous`] has stored, unless that is missing or unreadable.
+pub(super) fn read_previous(directory: &Path) -> Option<api::Definition> {
+    let text = files::read_sealed(&directory.join(PREVIOUS)).ok()?;
+    serde_json::from_slice(&text).ok()
+}
+
+pub(super) fn remove_previous(directory: &Path) {
+    // If the file stays, the next opening finds that nothing is left to do.
+    let _ = fs::remove_file(directory.join(PREVIOUS));
 }
 
 /// Fails if a directory has lost its definition.

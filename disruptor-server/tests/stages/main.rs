@@ -431,6 +431,30 @@ fn stopped_stages_continue_when_they_start_again() {
 }
 
 #[test]
+fn a_removed_stage_whose_consumer_has_stayed_loses_it_when_the_pipeline_is_next_opened() {
+    within("a removed stage whose consumer has stayed loses it when the pipeline is next opened", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let kinds = StageKinds::default();
+        let pipeline = create(scratch.path(), "name: orders\nstages: {check: {filter: . > 1}}", &kinds);
+        publish(&pipeline, ["1".to_owned()]);
+        settle(&pipeline);
+        assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
+        drop(pipeline);
+
+        // A consumer's directory is renamed to this name before it is removed.
+        let obstacle = scratch.path().join("stream/consumers/.removed");
+        fs::write(&obstacle, "").expect("written");
+        drop(Pipeline::create(scratch.path(), definition("name: orders"), &kinds));
+        assert!(scratch.path().join("stream/consumers/check").exists());
+        fs::remove_file(&obstacle).expect("removed");
+
+        let pipeline = Pipeline::open(scratch.path(), &kinds).expect("opened");
+        assert!(pipeline.stream().consumers().is_empty());
+        assert!(!scratch.path().join("previous.json").exists());
+    });
+}
+
+#[test]
 fn mistakes_in_a_definition_have_file_line_and_remedy() {
     let text = "\
 name: orders

@@ -16,7 +16,7 @@ use crate::cluster::disk::{Record, unmark};
 use crate::cluster::service::{forget_origin, forget_progress};
 use crate::cluster::{Cluster, Replica, describe};
 use crate::inputs::share_positions;
-use crate::pipeline::write_definition;
+use crate::pipeline::{read_definition, replace_definition};
 use crate::pipelines::Refusal;
 use crate::services::{is_log, outputs_name};
 use crate::util::lock;
@@ -112,8 +112,9 @@ impl Cluster {
         if is_log(old) {
             forget_origin(&self.pipelines.stream_directory(&outputs_name(name)), id)?;
         }
+        let replicated = read_definition(&directory).ok();
         // Without the record, a replicated definition would be nobody's to open, so the record goes last.
-        write_definition(&directory, old)?;
+        replace_definition(&directory, replicated.as_ref(), old)?;
         unmark(&directory)
     }
 
