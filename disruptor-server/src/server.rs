@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 
 use crate::app::{App, Policy};
 use crate::builder::Builder;
+use crate::config::Config;
 use crate::observe::Watch;
 use crate::pipelines::Opener;
 use crate::signals::{HangUps, Request, Signals};
@@ -119,8 +120,31 @@ impl Server {
     /// Open connections continue, unless the token of their current request has lost its permission.
     ///
     /// # Errors
-    /// Returns an [`Error`], and changes nothing, if the configuration is invalid.
+    /// Returns an [`Error`], and changes nothing, if the configuration is invalid. Also returns one if a new
+    /// pipeline can't be created, as on a full disk. All settings have been applied then.
     pub fn reload(&self) -> Result<(), Error> {
+        let config = self.reload_settings()?;
+        self.add_pipelines(config)
+    }
+
+    /// Like [`reload`](Self::reload), but logs what has become of the configuration.
+    fn reload_and_log(&self) {
+        let config = match self.reload_settings() {
+            Ok(config) => config,
+            Err(error) => {
+                log(format_args!("kept the old configuration: {error}"));
+                return;
+            }
+        };
+        match self.add_pipelines(config) {
+            Ok(()) => log(format_args!("reloaded the configuration")),
+            Err(error) => log(format_args!("reloaded the settings, but not all pipelines: {error}")),
+        }
+    }
+
+    /// Reads the configuration, and applies either all of its settings or none. They don't wait for the new
+    /// pipelines, because a full disk must not keep a revoked token valid.
+    fn reload_settings(&self) -> Result<Config, Error> {
         let Running { app, builder, .. } = self.running();
         let (config, kinds) = read_config(builder)?;
         if !self.address.ip().is_loopback() && config.server.tokens.is_empty() {
@@ -131,10 +155,16 @@ impl Server {
         memory::set_limit(&app.memory, config.options.memory);
         app.observer.scrubs.configure(config.options.scrub);
         app.pipelines.set_kinds(kinds);
-        create_pipelines(app, config)?;
-        log_failures(app);
         app.reload(policy, acceptor);
-        Ok(())
+        Ok(config)
+    }
+
+    /// Creates the pipelines that are new in the configuration, and logs those that can't be opened.
+    fn add_pipelines(&self, config: Config) -> Result<(), Error> {
+        let app = &self.running().app;
+        let created = create_pipelines(app, config);
+        log_failures(app);
+        created
     }
 
     /// Waits for SIGINT or SIGTERM, and then stops. SIGHUP reloads the configuration. A second signal ends
@@ -154,10 +184,7 @@ impl Server {
         let signals = Signals::listen(limit, hang_ups).map_err(Error::Start)?;
         notify(NotifyState::Ready);
         while signals.wait() == Request::Reload {
-            match self.reload() {
-                Ok(()) => log(format_args!("reloaded the configuration")),
-                Err(error) => log(format_args!("kept the old configuration: {error}")),
-            }
+            self.reload_and_log();
         }
         notify(NotifyState::Stopping);
         self.stop(limit)

@@ -429,6 +429,26 @@ fn a_reload_takes_new_pipelines_and_keeps_the_old_settings_if_the_file_is_wrong(
 }
 
 #[test]
+fn a_reload_revokes_a_token_although_a_new_pipeline_cannot_be_created() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let file = scratch.path().join("config.json");
+    let write = |config: Value| std::fs::write(&file, config.to_string()).expect("written");
+    let (old_secret, old_token) = Token::generate("old", Role::Admin).expect("a token");
+    let (new_secret, new_token) = Token::generate("new", Role::Admin).expect("a token");
+    write(json!({"server": {"tokens": [old_token]}}));
+    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(&file);
+    let server = builder.start().expect("started");
+    // A file takes the place of the pipeline's directory.
+    std::fs::write(scratch.path().join("data/audit"), "").expect("written");
+    write(json!({"server": {"tokens": [new_token]}, "pipelines": [{"name": "audit"}]}));
+    server.reload().expect_err("the pipeline can't be created");
+    for (secret, status) in [(old_secret, 401), (new_secret, 200)] {
+        let header = format!("Authorization: Bearer {secret}");
+        call(server.address(), "GET /api/v1/disruptor", &[&header], b"").expect(status);
+    }
+}
+
+#[test]
 fn metrics_and_health_show_each_pipeline() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());
