@@ -24,7 +24,7 @@ mod restoring;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, TryLockError, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -173,7 +173,11 @@ impl Pipelines {
 
     /// Like [`lock_changes`](Self::lock_changes), but returns `None` during a change.
     pub(crate) fn try_lock_changes(&self) -> Option<MutexGuard<'_, ()>> {
-        self.changes.try_lock().ok()
+        match self.changes.try_lock() {
+            Ok(guard) => Some(guard),
+            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        }
     }
 
     /// Guards a step whose caller must hold the change lock. It can't tell which thread holds the lock.
