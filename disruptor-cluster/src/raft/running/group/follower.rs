@@ -33,6 +33,8 @@ impl Group {
                     None => continue,
                 }
             }
+            // A standby's stream refuses events by itself, and with the right reason.
+            run.refuse_events(None);
             let leader = following.borrow_and_update().clone();
             let committed = run.store.stream.committed();
             let is_removed = leader.view().is_some_and(|view| !view.is_member);

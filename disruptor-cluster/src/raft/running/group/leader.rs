@@ -76,8 +76,6 @@ struct Leadership {
     progress_at: Instant,
     /// When the last applied entry changed.
     applied_at: Instant,
-    /// Why the stream refuses events.
-    refusal: Option<String>,
 }
 
 /// What a leader finds at the beginning of a turn.
@@ -158,7 +156,6 @@ impl Leadership {
             applied: None,
             progress_at: now,
             applied_at: now,
-            refusal: None,
         }
     }
 
@@ -238,19 +235,6 @@ impl Leadership {
         self.handover.filter(|handover| is_finished || turn.now >= handover.until)
     }
 
-    /// Makes the stream refuse events for this reason, or accept them again. While a job reads the stream,
-    /// the next turn has to repeat this.
-    fn refuse_events(&mut self, reason: Option<String>) {
-        if reason != self.refusal
-            && let Ok(source) = self.replica.machine.source.try_lock()
-        {
-            if let Some(source) = &*source {
-                source.refuse_events(reason.clone());
-            }
-            self.refusal = reason;
-        }
-    }
-
     /// Waits until the proposing task ends, which must be running.
     async fn proposals_end(&mut self) -> io::Result<()> {
         let task = self.proposing.as_mut().expect("it runs");
@@ -286,7 +270,7 @@ impl Group {
             }
             let rival = replica.rival(&self.node);
             let prevailing = rival.as_ref().filter(|it| it.prevails).map(|it| it.alert.clone());
-            leadership.refuse_events(prevailing.or_else(|| replica.lack_of_room(&turn.members)));
+            run.refuse_events(prevailing.or_else(|| replica.lack_of_room(&turn.members)));
             let is_serving = *serving.borrow_and_update() == Some(true);
             // A replica can lose its term before it serves, and must then ask again.
             if is_serving {
@@ -448,7 +432,7 @@ impl Group {
         let (prevailing, warning) = match rival {
             Some(rival) if rival.prevails => (Some(rival.alert), None),
             Some(rival) => (None, Some(rival.alert)),
-            None => (None, leadership.refusal.clone()),
+            None => (None, run.refusal.clone()),
         };
         let is_cut_off = turn.now - leadership.majority_at >= settings.lease;
         let lacks_majority = is_cut_off || is_serving && !leadership.is_followed(&turn);

@@ -34,6 +34,8 @@ pub(super) struct Run<'a> {
     pub(super) is_restored: bool,
     /// Since when the host has had a problem.
     pub(super) host_problem: Option<Instant>,
+    /// Why the stream refuses events. The stream outlasts a leadership in which it hasn't served.
+    pub(super) refusal: Option<String>,
     /// The index after the log's last entry at the last turn.
     known_end: u64,
     active_until: Instant,
@@ -73,6 +75,7 @@ impl<'a> Run<'a> {
             has_resolved: false,
             is_restored: false,
             host_problem: None,
+            refusal: None,
             known_end: 0,
             active_until: Instant::now() + ACTIVE_TIME,
             resolving: None,
@@ -93,6 +96,19 @@ impl<'a> Run<'a> {
             && state.installing.is_none()
             && !state.is_partial
             && state.applied.next == self.store.stream.committed()
+    }
+
+    /// Makes the stream refuse events for this reason, or accept them again. While a job reads the stream,
+    /// the next turn has to repeat this.
+    pub(super) fn refuse_events(&mut self, reason: Option<String>) {
+        if reason != self.refusal
+            && let Ok(source) = self.replica.machine.source.try_lock()
+        {
+            if let Some(source) = &*source {
+                source.refuse_events(reason.clone());
+            }
+            self.refusal = reason;
+        }
     }
 
     /// Makes the next turns come quickly.
