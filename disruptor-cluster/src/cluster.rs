@@ -249,8 +249,8 @@ impl Cluster {
     /// of pipelines, and the streams that this node replicates.
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if any other node doesn't respond, or a chosen replica can't lead.
-    /// Repeating the call is harmless. Returns [`Error::Refused`] on NATS.
+    /// Returns [`Error::Unavailable`] if any other node doesn't respond, the best replica can't be told, or a
+    /// chosen one can't lead. Repeating the call is harmless. Returns [`Error::Refused`] on NATS.
     pub fn recover_without(&self, lost: &[String]) -> Result<Vec<Recovered>, Error> {
         self.raft("recover the cluster")?.recover(Some(lost))
     }

@@ -44,16 +44,19 @@ pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Cen
         Past::Nats(_) => census.all.max(census.named),
         Past::Raft(_) => census.all,
         Past::Nothing if census.expects_events => return Step::Lacks(census.all.saturating_sub(present)),
+        Past::Nothing if best.has_past() => census.all,
         Past::Nothing => census.needed,
     };
-    let is_best = best.replica == own.replica;
-    match best.past {
-        _ if present < needed => Step::Lacks(needed - present),
-        Past::Nothing if is_best && (present >= census.connected || census.waited >= PATIENCE) => {
-            Step::Together
-        }
-        Past::Local | Past::Nats(_) | Past::Raft(_) if is_best => Step::Alone,
-        _ => Step::Wait,
+    if present < needed {
+        Step::Lacks(needed - present)
+    } else if best.replica != own.replica {
+        Step::Wait
+    } else if best.has_past() {
+        Step::Alone
+    } else if present >= census.connected || census.waited >= PATIENCE {
+        Step::Together
+    } else {
+        Step::Wait
     }
 }
 
@@ -88,6 +91,9 @@ mod tests {
             (step(&local, &[], census), step(&blank, std::slice::from_ref(&local), census)),
             (Step::Alone, Step::Wait)
         );
+        let forgetful = replica(6, Past::Nothing, 9);
+        assert_eq!(step(&forgetful, &others, census), Step::Lacks(1));
+        assert_eq!(step(&forgetful, &[blank.clone(), replica(7, Past::Nothing, 8)], census), Step::Alone);
         assert_eq!(step(&replica(4, past, 9), &others, census), Step::Lacks(1));
         assert_eq!(step(&replica(4, past, 9), &[blank.clone(), replica(5, past, 8)], census), Step::Alone);
         assert_eq!(step(&replica(4, past, 9), &[blank, replica(5, past, 10)], census), Step::Wait);

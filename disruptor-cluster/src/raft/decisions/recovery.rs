@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::raft::formats::message::Standing;
+use crate::raft::formats::message::{Past, Standing};
 
 /// Whether exactly one history has a leader.
 pub(crate) fn is_led(all: &[Standing]) -> bool {
@@ -10,11 +10,19 @@ pub(crate) fn is_led(all: &[Standing]) -> bool {
     led.len() == 1
 }
 
+/// Whether a replica's events belong to the latest generation that any of `all` knows.
+///
+/// A replica that has lost its checkpoint has forgotten its generation. That can't be an earlier one as long
+/// as the latest is the first.
+fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
+    let latest = all.iter().filter_map(Standing::generation).max();
+    replica.generation() == latest || latest == Some(0) && replica.past == Past::Nothing
+}
+
 /// Returns the replica that has lost the least. A later log beats a longer one, as in an election. But a
 /// replica without a log may have more committed events than any log.
 pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
-    let generation = all.iter().map(Standing::generation).max()?;
-    let of_latest_generation = || all.iter().filter(|it| it.generation() == generation);
+    let of_latest_generation = || all.iter().filter(|it| is_of_latest_generation(it, all));
     let committed = of_latest_generation().map(|it| it.committed).max()?;
     of_latest_generation().max_by_key(|it| {
         let has_all_committed = it.end >= committed;
@@ -22,10 +30,16 @@ pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
     })
 }
 
+/// Returns a replica that has more events than the `best` survivor, and was left out only because its
+/// generation is unknown. Its events may have been acknowledged or replaced, and only an operator can tell.
+pub(crate) fn longer_of_unknown_generation<'a>(all: &'a [Standing], best: &Standing) -> Option<&'a Standing> {
+    let is_left_out = |it: &Standing| it.generation().is_none() && !is_of_latest_generation(it, all);
+    all.iter().find(|it| is_left_out(it) && it.end > best.end)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::formats::message::Past;
     use crate::raft::formats::types::{History, Id};
 
     #[test]
@@ -49,5 +63,27 @@ mod tests {
             best_survivor(&[logged(1, 1, 50), logged(2, 2, 40), restored(committed)]).map(|it| it.replica)
         };
         assert_eq!([40, 45, 60].map(best), [Some(2), Some(1), Some(3)]);
+    }
+
+    #[test]
+    fn a_longer_replica_without_a_checkpoint_wins_in_the_first_generation_and_is_named_in_later_ones() {
+        let choose = |generation, forgetful_end| {
+            let intact = Standing {
+                replica: 1,
+                history: Some(History::begin(1, generation)),
+                last: Some(Id { term: 1, leader: 1, index: 9 }),
+                committed: 10,
+                end: 10,
+                ..Standing::default()
+            };
+            let forgetful =
+                Standing { replica: 2, committed: forgetful_end, end: forgetful_end, ..Standing::default() };
+            let all = [intact, forgetful];
+            let best = best_survivor(&all).expect("there are two");
+            (best.replica, longer_of_unknown_generation(&all, best).map(|it| it.replica))
+        };
+        assert_eq!([choose(0, 10), choose(1, 10)], [(1, None); 2]);
+        assert_eq!(choose(0, 50), (2, None));
+        assert_eq!(choose(1, 50), (1, Some(2)));
     }
 }

@@ -182,6 +182,12 @@ impl Standing {
     pub(crate) fn generation(&self) -> Option<u64> {
         self.lineage().map(|history| history.generation)
     }
+
+    /// Whether the stream has contents that a new log must begin with. A replica that has lost its checkpoint
+    /// still has its events, but no longer knows where they come from.
+    pub(crate) fn has_past(&self) -> bool {
+        self.past != Past::Nothing || self.committed > 0
+    }
 }
 
 /// Where the contents of a replica's stream come from. A later variant outranks an earlier one.

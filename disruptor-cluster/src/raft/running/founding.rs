@@ -10,7 +10,7 @@ use super::node::Node;
 use super::replica::{Order, Replica};
 use crate::raft::decisions::founding::{Census, PATIENCE, Step, decide};
 use crate::raft::formats::edit::Founding;
-use crate::raft::formats::message::{Past, Standing};
+use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{History, Key};
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::link::lost;
@@ -111,7 +111,7 @@ impl Replica {
             return Ok(());
         }
         tracing::info!(node = own.member.name, group = self.key.name, ?founding, "founding");
-        if own.past != Past::Nothing {
+        if own.has_past() {
             self.order(Order::Reopen(Repair::Seed(founding.history, own.past.nats_epoch())));
             return std::future::pending().await;
         }

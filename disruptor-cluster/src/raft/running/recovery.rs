@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::node::Node;
 use super::replica::{Following, Replica};
-use crate::raft::decisions::recovery::{best_survivor, is_led};
+use crate::raft::decisions::recovery::{best_survivor, is_led, longer_of_unknown_generation};
 use crate::raft::formats::message::{Call, Reply, Request, Standing};
 use crate::raft::formats::types::Key;
 use crate::raft::storage::site::{HEALING_TIME, Site};
@@ -81,6 +81,21 @@ impl Replica {
             matches!(&*self.following.borrow(), Following::Leader { view, .. } if view.is_serving);
         follows_one || *self.is_serving.borrow() == Some(true)
     }
+}
+
+/// Fails if continuing from the `best` survivor may drop acknowledged events that another survivor has.
+fn check_choice(key: &Key, all: &[Standing], best: &Standing) -> io::Result<()> {
+    // The servers put their pipelines back into a list that lacks them.
+    if *key == Key::REGISTRY {
+        return Ok(());
+    }
+    let Some(longer) = longer_of_unknown_generation(all, best) else { return Ok(()) };
+    Err(io::Error::other(format!(
+        "{key} ends at {} on `{}`, and at {} on `{}`, whose replica doesn't know which history it belongs \
+         to; run `disruptor cluster resolve {}` on the server whose events you want to keep, and then \
+         repeat this",
+        best.end, best.member.name, longer.end, longer.member.name, key.name
+    )))
 }
 
 /// The names of the other nodes that take part in a recovery.
@@ -269,6 +284,7 @@ impl Node {
         self.check_lost(&site.key, lost).await?;
         let this = self.replica(&site.key)?;
         let best = best_survivor(&all).expect("this replica is one");
+        check_choice(&site.key, &all, best)?;
         tracing::debug!(group = site.key.name, node = best.member.name, end = best.end, "chose a survivor");
         if best.replica == this.id {
             this.resolve(self).await?;
@@ -315,6 +331,7 @@ impl Node {
             }
             let Some(best) = best_survivor(&all) else { continue };
             self.check_lost(&key, &plan.lost).await?;
+            check_choice(&key, &all, best)?;
             plan.survivors.extend(all.iter().map(|it| Survivor {
                 name: key.name.clone(),
                 node: it.member.name.clone(),

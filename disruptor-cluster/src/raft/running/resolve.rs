@@ -16,9 +16,11 @@ impl Replica {
         self.endpoint.identity.note_lost_peers();
         let mut all = self.survey().await;
         let own = self.standing();
+        // A replica that has lost its checkpoint has forgotten its cluster, whose histories it must replace.
+        let lineage = own.lineage().or_else(|| all.iter().find_map(Standing::lineage));
         let cluster = match self.key == Key::REGISTRY {
-            true => own.lineage().map_or_else(|| fastrand::u64(..), |it| it.cluster),
-            false => node.cluster_id().or(own.lineage().map(|it| it.cluster)).ok_or_else(lost)?,
+            true => lineage.map_or_else(|| fastrand::u64(..), |it| it.cluster),
+            false => node.cluster_id().or(lineage.map(|it| it.cluster)).ok_or_else(lost)?,
         };
         all.push(own);
         let generation =

@@ -85,6 +85,16 @@ pub(super) struct Image {
     pub(super) birth: u64,
 }
 
+impl Image {
+    /// Changes a bit of the file with this path in the data directory.
+    pub(super) fn damage(&self, file: &str) {
+        let path = self.directory.join(file);
+        let mut bytes = fs::read(&path).expect("read");
+        bytes[0] ^= 1;
+        fs::write(path, bytes).expect("written");
+    }
+}
+
 pub(super) struct Servers {
     pub(super) network: Arc<Network>,
     pub(super) running: BTreeMap<String, Server>,
@@ -98,7 +108,7 @@ pub(super) struct Servers {
     root: tempfile::TempDir,
 }
 
-fn key() -> Key {
+pub(super) fn key() -> Key {
     Key::new("orders", 1)
 }
 

@@ -11,12 +11,14 @@ use tracing_subscriber::layer::SubscriberExt;
 
 use super::machines::Disk;
 use super::seeded::{own_seed, run_again};
-use super::servers::Servers;
+use super::servers::{Servers, key};
 use crate::raft::formats::message::{Call, Protocol, Reply};
 use crate::raft::formats::types::{Ballot, Id, Key, Member};
 use crate::replication::Role;
 
 const PEERS: [&str; 3] = ["a", "b", "c"];
+
+const LIST_CHECKPOINT: &str = "node/list/raft/checkpoint";
 
 fn seeds(default: Range<u64>) -> Range<u64> {
     let Ok(text) = std::env::var("SEEDS") else { return testkit::seeds(default) };
@@ -421,5 +423,44 @@ fn a_survivor_recovers_alone_and_new_servers_join_it() {
         let node = servers.running[lost().next().expect("two are lost")].node.clone();
         let recovered = node.recover(None).await.expect("recovered");
         assert_eq!(recovered.iter().map(|it| &it.node).collect::<Vec<_>>(), [&survivor; 2]);
+    });
+}
+
+#[test]
+fn a_recovery_continues_from_the_survivor_with_all_events_although_its_checkpoints_are_damaged() {
+    simulate(0..1, async |servers| {
+        let lost = servers.leader().expect("a server leads");
+        let others: Vec<_> = PEERS.into_iter().filter(|name| *name != lost).collect();
+        let behind = servers.crash(others[0]);
+        servers.work(Duration::from_secs(2)).await;
+        servers.rest(Duration::from_secs(2)).await;
+        servers.crash(&lost);
+        let damaged = servers.crash(others[1]);
+        damaged.damage(LIST_CHECKPOINT);
+        damaged.damage("orders/raft/checkpoint");
+        servers.start(others[0], &PEERS, behind);
+        servers.start(others[1], &PEERS, damaged);
+        servers.rest(Duration::from_secs(2)).await;
+        let node = servers.running[others[0]].node.clone();
+        let recovered = node.recover(Some(std::slice::from_ref(&lost))).await.expect("recovered");
+        let stream = recovered.iter().find(|it| it.name == key().name).expect("it had no leader");
+        assert_eq!(stream.node, others[1]);
+        let disk = servers.empty_disk();
+        servers.start(&lost, &PEERS, disk);
+    });
+}
+
+#[test]
+fn the_list_keeps_its_events_although_its_checkpoint_is_damaged_on_all_servers() {
+    simulate(0..1, async |servers| {
+        servers.rest(Duration::from_secs(2)).await;
+        for (name, image) in PEERS.map(|name| (name, servers.crash(name))) {
+            image.damage(LIST_CHECKPOINT);
+            servers.start(name, &PEERS, image);
+        }
+        servers.heal().await;
+        let node = &servers.running["a"].node;
+        node.refresh_list().await.expect("the list has a leader");
+        assert!(node.registry.founding(&key()).is_some());
     });
 }
