@@ -236,7 +236,7 @@ impl Node {
         match command {
             Some(Command::Promote(limit)) => self.asks_until = until(limit),
             Some(Command::Leave(limit)) => self.leaves_until = Some(until(limit)),
-            Some(Command::Resolve) => self.resolves_until = Some(until(RESOLVE_TIMEOUT)),
+            Some(Command::Resolve(asked_at)) => self.resolves_until = Some(asked_at + RESOLVE_TIMEOUT),
             // The checkpoint is the only such file, and a change of the log rewrites it.
             Some(Command::Scrub) => {}
             Some(Command::Stop(_) | Command::Restart(_)) | None => return true,

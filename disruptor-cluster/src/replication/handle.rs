@@ -45,8 +45,9 @@ pub(crate) enum Command {
     Restart(Duration),
     /// Like `Stop`, and also leave the voters.
     Leave(Duration),
-    /// Become the leader with this replica's history, regardless of the other replicas' histories.
-    Resolve,
+    /// Become the leader with this replica's history, regardless of the other replicas' histories. It
+    /// has the time of the request, because a node whose disk hangs may read it hours later.
+    Resolve(tokio::time::Instant),
     /// Check the files beside the stream.
     Scrub,
 }
@@ -118,7 +119,7 @@ impl Replication {
     /// for 15 s.
     pub fn ask_to_resolve(&self) {
         self.details.send_modify(|details| details.is_resolving = true);
-        if self.commands.try_send(Command::Resolve).is_err() {
+        if self.commands.try_send(Command::Resolve(tokio::time::Instant::now())).is_err() {
             self.details.send_modify(|details| details.is_resolving = false);
         }
     }

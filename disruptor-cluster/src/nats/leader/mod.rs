@@ -436,7 +436,7 @@ impl<'a> Leading<'a> {
                 self.node.handle_command(command);
                 self.begin_end(None, limit, Next::Open);
             }
-            Some(Command::Resolve) | None => {
+            Some(Command::Resolve(_)) | None => {
                 let stops = self.node.handle_command(command);
                 return Some(if stops { Next::Stop } else { self.after_end() });
             }

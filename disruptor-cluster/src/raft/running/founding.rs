@@ -12,7 +12,7 @@ use crate::raft::decisions::founding::{Census, PATIENCE, Step, decide};
 use crate::raft::formats::edit::Founding;
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{History, Key};
-use crate::raft::storage::store::Repair;
+use crate::raft::storage::store::{Repair, Seed};
 use crate::raft::transport::link::lost;
 
 /// A node that could found a cluster alone first gives the nodes of an existing one time to dial it.
@@ -112,7 +112,8 @@ impl Replica {
         }
         tracing::info!(node = own.member.name, group = self.key.name, ?founding, "founding");
         if own.has_past() {
-            self.order(Order::Reopen(Repair::Seed(founding.history, own.past.nats_epoch())));
+            let seed = Seed { history: founding.history, term: own.past.nats_epoch(), deadline: None };
+            self.order(Order::Reopen(Repair::Seed(seed)));
             return std::future::pending().await;
         }
         if self.machine.log.adopt(founding.history) == founding.history {

@@ -1,13 +1,20 @@
 //! Makes one replica's history authoritative, at an operator's request.
 
 use std::io;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::node::Node;
 use super::replica::{Order, Replica};
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{History, Key};
-use crate::raft::storage::store::Repair;
+use crate::raft::storage::store::{Repair, Seed};
 use crate::raft::transport::link::lost;
+
+/// How long a replica has to open again for its new history. A full or hung disk can delay that for hours,
+/// while the other replicas return and acknowledge events that the new history would replace.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Replica {
     /// Makes this replica the only voter of a history that replaces all others.
@@ -27,7 +34,12 @@ impl Replica {
             all.iter().filter_map(Standing::lineage).map(|it| it.generation + 1).max().unwrap_or(1);
         let term = all.iter().map(|it| it.past.nats_epoch().max(it.vote.term)).max();
         tracing::debug!(group = self.key.name, generation, "this replica becomes authoritative");
-        self.order(Order::Reopen(Repair::Seed(History::begin(cluster, generation), term.unwrap_or(0))));
+        let seed = Seed {
+            history: History::begin(cluster, generation),
+            term: term.unwrap_or(0),
+            deadline: Some(Instant::now() + REOPEN_TIMEOUT),
+        };
+        self.order(Order::Reopen(Repair::Seed(seed)));
         Ok(())
     }
 }

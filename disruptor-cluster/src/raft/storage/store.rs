@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use disruptor_engine::replica::{self, NoteWatch, Source, WriteAhead};
 use disruptor_engine::{Sequence, Stream, files, lock};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::file::read_file;
 use super::log::Log;
@@ -35,8 +36,17 @@ pub(crate) enum Repair {
     Forget(&'static str),
     /// The stream is moved aside, and an empty one begins at this sequence.
     Restart(Sequence),
-    /// The replica begins this history as its only voter, after this term.
-    Seed(History, u64),
+    Seed(Seed),
+}
+
+/// A history that a replica begins as its only voter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Seed {
+    pub(crate) history: History,
+    /// The history begins after this term.
+    pub(crate) term: u64,
+    /// Set if the history replaces another one. A replica that opens later doesn't begin it.
+    pub(crate) deadline: Option<Instant>,
 }
 
 /// A line for the application's log.

@@ -464,3 +464,23 @@ fn the_list_keeps_its_events_although_its_checkpoint_is_damaged_on_all_servers()
         assert!(node.registry.founding(&key()).is_some());
     });
 }
+
+#[test]
+fn requests_to_resolve_that_a_hung_disk_has_held_up_replace_no_history() {
+    simulate(0..1, async |servers| {
+        let leader = servers.leader().expect("a server leads");
+        let follower = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
+        let history =
+            |servers: &Servers| servers.running[follower].node.replica(&key()).expect("it is open").history();
+        let before = history(servers);
+        servers.running[follower].machine.disk.send_replace(Disk::Hung);
+        // The replica hangs while it closes for the first request, so it doesn't read the second.
+        for _ in 0..2 {
+            servers.running[follower].replication.ask_to_resolve();
+            servers.work(Duration::from_secs(1)).await;
+        }
+        servers.rest(Duration::from_secs(60)).await;
+        servers.heal().await;
+        assert_eq!(history(servers), before);
+    });
+}

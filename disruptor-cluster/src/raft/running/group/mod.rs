@@ -199,8 +199,9 @@ impl Group {
         let until = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
         match command {
             Some(Command::Promote(limit)) => self.wishes.promote = until(limit),
-            Some(Command::Resolve) => {
-                self.wishes.resolve = until(RESOLVE_TIMEOUT);
+            Some(Command::Resolve(asked_at)) if asked_at.elapsed() >= RESOLVE_TIMEOUT => {}
+            Some(Command::Resolve(asked_at)) => {
+                self.wishes.resolve = Some(asked_at + RESOLVE_TIMEOUT);
                 self.site.let_give_up();
             }
             Some(Command::Scrub) => self.wishes.scrub = true,

@@ -17,7 +17,7 @@ use crate::raft::formats::message::Report;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::running::node::Node;
 use crate::raft::running::replica::{Following, Order, Raft, Replica, SUPERSEDED};
-use crate::raft::storage::store::{Line, Repair, Store};
+use crate::raft::storage::store::{Line, Repair, Seed, Store};
 use crate::raft::transport::network::Network;
 use crate::raft::transport::watchers::Watchers;
 use crate::replication::repair::Part;
@@ -80,15 +80,15 @@ impl Group {
         host_has_stream: &mut bool,
     ) -> io::Result<Next> {
         let node = Arc::clone(&self.node);
-        if let Repair::Seed(history, term) = repair {
-            store.seed(&self.site, history, term, &node.endpoint.settings.node).await?;
-            self.lines.push(format!("this server continues alone from event {}", store.stream.committed()));
-        }
+        let has_resolved = match repair {
+            Repair::Seed(seed) => self.begin_history(store, seed).await?,
+            Repair::Nothing | Repair::Forget(_) | Repair::Restart(_) => false,
+        };
         let (orders, received) = mpsc::unbounded_channel();
         let replica = Arc::new(self.start_raft(store, orders).await?);
         let raft = replica.raft.clone();
         let mut run = Run::new(&node, store, replica, received, disk);
-        run.has_resolved = matches!(repair, Repair::Seed(..));
+        run.has_resolved = has_resolved;
         self.start_tasks(&mut run);
         let stream = store.stream.clone();
         *host_has_stream = true;
@@ -108,6 +108,18 @@ impl Group {
         // An error means that openraft has panicked, and has printed why.
         let _ = raft.shutdown().await;
         result
+    }
+
+    /// Makes the replica the only voter of a new history. Returns false if it is too late for that.
+    async fn begin_history(&mut self, store: &Store, seed: Seed) -> io::Result<bool> {
+        if seed.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            let line = "this server doesn't continue alone, because its replica has opened too late";
+            self.lines.push(line.to_owned());
+            return Ok(false);
+        }
+        store.seed(&self.site, seed.history, seed.term, &self.node.endpoint.settings.node).await?;
+        self.lines.push(format!("this server continues alone from event {}", store.stream.committed()));
+        Ok(true)
     }
 
     async fn start_raft(&self, store: &Store, orders: mpsc::UnboundedSender<Order>) -> io::Result<Replica> {
