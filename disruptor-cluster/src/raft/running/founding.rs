@@ -116,7 +116,7 @@ impl Replica {
             self.order(Order::Reopen(Repair::Seed(seed)));
             return std::future::pending().await;
         }
-        if self.machine.log.adopt(founding.history) == founding.history {
+        if self.machine.log.adopt_with_first_entry(founding.history) == founding.history {
             // It fails if another founder's vote has arrived first.
             let _ = self.raft.initialize(founding.voters.clone()).await;
             let _ = tokio::time::timeout(PATIENCE, self.wait_until(|| self.vote().is_won)).await;

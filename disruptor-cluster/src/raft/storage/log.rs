@@ -271,6 +271,18 @@ impl Log {
         history
     }
 
+    /// Like [`adopt`](Self::adopt), for a founder. The history shares the write of the first entry, which has
+    /// the members. After a crash, a history without them would keep every replica from founding the group.
+    pub(crate) fn adopt_with_first_entry(&self, history: History) -> History {
+        let mut state = self.state();
+        if let Some(own) = state.history {
+            return own;
+        }
+        state.history = Some(history);
+        state.unwritten.push(Record::History(history));
+        history
+    }
+
     /// Starts a job that writes the unwritten records, unless one is running. That keeps votes and entries in
     /// order. `callback` gets the result after the sync.
     fn submit(&self, mut state: MutexGuard<'_, State>, callback: Callback) {

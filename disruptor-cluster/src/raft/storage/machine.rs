@@ -257,8 +257,10 @@ impl Shared {
             return Err(io::Error::other("the journal doesn't take the events"));
         }
         let mut log = self.log.state();
-        let history = log.history;
-        let vote = log.vote;
+        // A founder's history and vote must not be stored without its first entry, which has the members.
+        let has_begun = log.end > 0 || applied.last.is_some();
+        let history = if has_begun { log.history } else { stored.history };
+        let vote = if has_begun { log.vote } else { stored.vote };
         let first_needed = log.first_needed_record(applied.last);
         let log_end = log.end;
         drop(log);

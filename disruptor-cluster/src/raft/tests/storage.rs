@@ -9,7 +9,8 @@ use tokio::runtime::Handle;
 use super::machines::Network;
 use super::servers::{options, settings};
 use crate::raft::Key;
-use crate::raft::formats::types::Types;
+use crate::raft::formats::message::Past;
+use crate::raft::formats::types::{History, Types};
 use crate::raft::running::node::Node;
 use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::Machine;
@@ -38,4 +39,24 @@ async fn the_storage_passes_the_suite_of_openraft() {
     let (node, _list) =
         Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
     Suite::test_all(Builder(node)).await.expect("passed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_founder_that_stops_before_its_first_entry_has_no_history() {
+    let directory = tempfile::tempdir().expect("created");
+    let machine = Arc::<Network>::default().boot("a", 0);
+    let (node, _list) =
+        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
+    let storage = Arc::clone(&node.storage);
+    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let history = History::begin(1, 0);
+    assert_eq!(store.machine.log.adopt_with_first_entry(history), history);
+    assert!(store.machine.log.state().writing_since.is_none());
+    store.close(|| ());
+
+    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    assert_eq!(store.machine.log.state().history, None);
+    assert_eq!(store.past, Past::Nothing);
+    store.close(|| ());
 }
