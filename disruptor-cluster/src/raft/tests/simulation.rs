@@ -484,3 +484,30 @@ fn requests_to_resolve_that_a_hung_disk_has_held_up_replace_no_history() {
         assert_eq!(history(servers), before);
     });
 }
+
+#[test]
+fn a_replica_catches_up_from_the_next_leader_if_the_disk_of_the_first_hangs() {
+    simulate(0..1, async |servers| {
+        let leader = servers.leader().expect("a server leads");
+        let behind = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
+        let image = servers.crash(behind);
+        // The leader purges the entries that the absent replica lacks.
+        servers.work(Duration::from_secs(5)).await;
+        servers.start(behind, &PEERS, image);
+        // Each step of the catch-up then lasts for many ticks.
+        servers.running[behind].machine.disk.send_replace(Disk::Crawling);
+        let node = servers.running[behind].node.clone();
+        let is_installing = || node.replica(&key()).is_ok_and(|it| it.machine.state().installing.is_some());
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(120);
+        while !is_installing() {
+            assert!(tokio::time::Instant::now() < deadline, "the replica gets no snapshot");
+            servers.rest(Duration::from_millis(1)).await;
+        }
+        servers.running[&leader].machine.disk.send_replace(Disk::Hung);
+        servers.running[behind].machine.disk.send_replace(Disk::Healthy);
+        while servers.leader().is_none_or(|next| next == leader) {
+            assert!(tokio::time::Instant::now() < deadline, "the two healthy servers commit nothing");
+            servers.work(Duration::from_millis(200)).await;
+        }
+    });
+}

@@ -13,10 +13,12 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use disruptor_engine::Sequence;
 
-use super::link::{Link, decode_reply, unexpected};
+use super::link::{Link, Pending, decode_reply, unexpected};
 use crate::raft::formats::message::{Call, Consumers, Fetch, Reply, Request};
 use crate::raft::formats::types::{Events, History, Key};
 use crate::raft::storage::catch_up::PAGE_BYTES;
@@ -26,6 +28,9 @@ use crate::raft::storage::wal::closed;
 /// A limit of bytes with which a read returns as few events as it can.
 const FEWEST_BYTES: usize = 0;
 
+/// While a reply is due, the origin is asked this often whether it still leads.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// A leader's stream, and the connection to it.
 pub(crate) struct Origin {
     pub(crate) link: Arc<Link>,
@@ -34,6 +39,36 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
+    fn send(&self, call: Call) -> Pending {
+        self.link.call(&Request::Group(self.key.clone(), Some(self.history), call))
+    }
+
+    /// Waits for the encoded reply to a call, for as long as the origin leads.
+    ///
+    /// A slow link or disk may need any time, so there is no timeout. But pings keep the connection alive
+    /// even if the origin's disk hangs, and this replica takes nothing from the next leader while it waits.
+    async fn call(&self, call: Call) -> io::Result<Bytes> {
+        tokio::select! {
+            biased;
+            reply = self.send(call).raw() => reply,
+            () = self.wait_until_deposed() => {
+                Err(io::Error::other("the other server doesn't send its replica, and no longer leads"))
+            }
+        }
+    }
+
+    /// Returns once the origin no longer leads. It responds to a survey without its disk.
+    async fn wait_until_deposed(&self) {
+        loop {
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            let reply = self.send(Call::Survey { is_first: false }).await;
+            let leads = matches!(reply, Ok(Reply::Standing(standing)) if standing.is_leader);
+            if !leads {
+                return;
+            }
+        }
+    }
+
     /// Passes the leader's reply to a job that may wait for the disk. Decoding a large reply takes long, too.
     async fn fetch<T: Send + 'static>(
         &self,
@@ -41,8 +76,7 @@ impl Origin {
         fetch: Fetch,
         job: impl FnOnce(&Shared, Reply) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let request = Request::Group(self.key.clone(), Some(self.history), Call::Fetch(fetch));
-        let reply = self.link.call(&request).raw().await?;
+        let reply = self.call(Call::Fetch(fetch)).await?;
         let decode_and_run = move |machine: &Shared| {
             if machine.state().is_closed {
                 return Err(closed());
@@ -70,7 +104,7 @@ impl Origin {
             Ok(own.get(last).is_some_and(|own| Some(own) == theirs.0.get(last)))
         };
         // A new leader may not have applied all committed events yet.
-        self.link.call(&Request::Group(self.key.clone(), Some(self.history), Call::ReadIndex)).await?;
+        decode_reply(&self.call(Call::ReadIndex).await?)?;
         // The other history's retention may have removed more than the leader's.
         let own_first = machine.unblock(|machine| machine.read(|source| source.first_stored())).await?;
         if own_first > self.first_sequence(machine).await? {
