@@ -218,7 +218,23 @@ impl Replication {
             // The node drops the status's sender when it stops.
             while status.changed().await.is_ok() {}
         };
-        let limit = limit + Duration::from_secs(1);
+        let limit = limit.saturating_add(Duration::from_secs(1));
         self.block_on(async || tokio::time::timeout(limit, ended).await.is_ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_can_be_stopped_without_a_limit() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("built");
+        for stop in [Replication::stop, Replication::stop_for_restart, Replication::leave] {
+            let (replication, commands, status_publisher) = Replication::new(runtime.handle().clone(), None);
+            drop(commands);
+            drop(status_publisher);
+            assert!(stop(replication, Duration::MAX));
+        }
     }
 }

@@ -8,12 +8,16 @@ use super::{Content, End, Leading};
 use crate::nats::node::Next;
 use crate::nats::record::Record;
 
+/// The most time that a leader takes to step down. A limit without an end would overflow its deadline.
+const MAX_END_TIME: Duration = Duration::from_secs(3600);
+
 impl Leading<'_> {
     /// Begins to step down: stops accepting events, and gives the pending ones up to `limit` to reach the
     /// log. `to` names the next leader, and `then` is what this node does afterwards. During a step-down, a
     /// further call can only change `then` to a stop.
     pub(super) fn begin_end(&mut self, to: Option<String>, limit: Duration, then: Next) {
-        let end = self.end.get_or_insert(End { to, until: Instant::now() + limit, then });
+        let until = Instant::now() + limit.min(MAX_END_TIME);
+        let end = self.end.get_or_insert(End { to, until, then });
         if then == Next::Stop {
             end.then = then;
         }
