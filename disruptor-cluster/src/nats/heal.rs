@@ -33,8 +33,8 @@ enum Cure {
 }
 
 impl Node {
-    /// Repairs the closed stream, if it is damaged. Returns true if the repair has reset the stream, to fetch
-    /// it again, so that a pending truncation or reset is obsolete.
+    /// Repairs the closed stream, if it is damaged. Returns true if the stream is to be fetched again, so
+    /// that a pending truncation or reset is obsolete.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let damaged_checkpoint = NatsCheckpoint::find_damaged(self.directory());
         let damage = if damaged_checkpoint.is_none() { self.healing.damage() } else { None };
@@ -69,7 +69,7 @@ impl Node {
         self.host.log(&repair);
         self.status_publisher.details.send_modify(|details| details.add_repair(&repair));
         self.healing.note_repair();
-        Ok(matches!(cure, Cure::Refetch) && damage.is_some())
+        Ok(matches!(cure, Cure::Refetch))
     }
 
     /// Fills a gap if it can, and otherwise returns what the replica may give up. Without `damage`, the

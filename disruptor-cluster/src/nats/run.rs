@@ -46,6 +46,9 @@ impl Node {
             self.set_aside("it belongs to another pipeline with the same name")?;
         }
         let prepared = match *pending {
+            // An attempt that has failed halfway may have moved the journal aside. As after a restart, the
+            // next join finds out whether the stream must still be cut.
+            Next::Cut(_) if !self.directory.join("journal").exists() => Ok(()),
             Next::Cut(to) => self.cut(to),
             Next::Reset(from) => self.reset(from),
             Next::Open | Next::Lead | Next::Stop => Ok(()),
