@@ -350,6 +350,35 @@ fn two_halves_of_a_cluster_join_again_after_a_partition() {
 }
 
 #[test]
+fn a_change_whose_requests_a_partition_has_swallowed_is_copied_afterwards() {
+    let mut network = Network::new(1);
+    network.complete(12);
+    let session = network.nodes[11].identity().session;
+    let has_change = |network: &Network, number: usize| {
+        network.nodes[number].copies().get(session).is_some_and(|copy| !copy.pipelines().is_empty())
+    };
+    let is_request = |mut packet: &[u8]| {
+        Head::read(&mut packet, &Formats::default().reads).is_ok_and(|head| head.kind == Kind::AskServices)
+    };
+    network.nodes[11].services_mut().set(Pipeline::new("orders", Role::Leader)).unwrap();
+    // A packet takes longer than a step, so the partition begins before the first request is answered.
+    let asker = loop {
+        assert!(network.now < Duration::from_secs(60), "no node asks for the change");
+        network.recorded = Some(Vec::new());
+        network.run(Duration::from_micros(50));
+        let sent = network.recorded.take().unwrap();
+        if let Some((from, ..)) = sent.iter().find(|(_, to, packet)| *to == 11 && is_request(packet)) {
+            break *from;
+        }
+    };
+    network.parts[asker + 1..].fill(1);
+    network.run(Duration::from_secs(30));
+    assert!(!has_change(&network, asker));
+    network.parts.fill(0);
+    network.run_until("the copy stays stale", |network| has_change(network, asker));
+}
+
+#[test]
 fn a_node_whose_process_was_stopped_comes_back() {
     let mut network = Network::new(1);
     network.complete(5);

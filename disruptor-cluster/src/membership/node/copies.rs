@@ -18,8 +18,8 @@ use crate::membership::traffic::Refused;
 /// How many parts a node requests per gossip interval. This bounds the traffic when many nodes change.
 const MAX_PARTS_PER_ROUND: usize = 64;
 
-/// How many unanswered requests a node sends to a peer before it gives up. The peer's next update resets the
-/// count.
+/// How many unanswered requests a node sends to a peer before it gives up. The peer's next update or gossip
+/// packet makes it begin again.
 const MAX_ATTEMPTS: u8 = 10;
 
 /// The broadcast type that announces the latest change number of a node's pipeline list.
@@ -130,6 +130,14 @@ impl Copies {
     /// Records the latest change number that a node reports.
     pub(super) fn record_change(&mut self, session: u64, last: u64) {
         self.news.with(|latest| latest.grow(session, last));
+    }
+
+    /// Schedules a request if a node's copy lacks its change `last`. The number need not be news, because an
+    /// earlier request may have been given up.
+    pub(super) fn request_if_behind(&mut self, session: u64, last: u64, now: Duration) {
+        if self.copies.get(&session).is_some_and(|copy| copy.ask().have < last) {
+            self.open.entry(session).or_insert(Open { next: now, tries: 0 });
+        }
     }
 
     /// Switches to this node's new session.

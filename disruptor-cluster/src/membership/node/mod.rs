@@ -240,6 +240,7 @@ impl Node {
         }
         self.settle();
         self.copies.record_change(head.from, last);
+        self.copies.request_if_behind(head.from, last, self.now);
         Ok(())
     }
 
