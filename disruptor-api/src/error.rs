@@ -258,6 +258,8 @@ pub enum ProblemCause {
     DiskError,
     /// The pipeline's stream is damaged.
     Damage,
+    /// The disk has reported an I/O error for a read of the stream. That may be damage, or may pass.
+    Unreadable,
 }
 
 impl Problem {

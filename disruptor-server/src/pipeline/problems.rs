@@ -10,25 +10,32 @@ use rustix::io::Errno;
 /// Returns the problem of a pipeline whose stream can't be opened.
 pub(super) fn unopened(error: &Error) -> Problem {
     let Some(damage) = error.damage() else { return stream_failed(error) };
+    let cause = match cause_of_stream(error) {
+        ProblemCause::DiskError => ProblemCause::Unreadable,
+        _ => ProblemCause::Damage,
+    };
     let problem = Problem::new(damage.message).help("check the disk");
-    build!(Problem { cause: ProblemCause::Damage, ..problem })
+    build!(Problem { cause, ..problem })
 }
 
 pub(super) fn stream_failed(error: &Error) -> Problem {
-    use disruptor_journal::Error as JournalError;
-    let cause = match error {
-        Error::Io { error, .. } | Error::Journal(JournalError::Io { source: error, .. }) => cause_of(error),
-        // The OS has refused to start a thread.
-        Error::Thread(_) | Error::Journal(JournalError::Helper(_)) => ProblemCause::NoRoom,
-        _ => ProblemCause::Other,
-    };
-    build!(Problem { cause, ..Problem::new(system::explain(error)) })
+    build!(Problem { cause: cause_of_stream(error), ..Problem::new(system::explain(error)) })
 }
 
 /// `context` says what has failed, such as "cannot write FILE".
 pub(super) fn file_failed(context: &str, error: &io::Error) -> Problem {
     let text = format!("{context}: {}", system::explain(error));
     build!(Problem { cause: cause_of(error), ..Problem::new(text) })
+}
+
+fn cause_of_stream(error: &Error) -> ProblemCause {
+    use disruptor_journal::Error as JournalError;
+    match error {
+        Error::Io { error, .. } | Error::Journal(JournalError::Io { source: error, .. }) => cause_of(error),
+        // The OS has refused to start a thread. A helper that has panicked can't be told from that.
+        Error::Thread(_) | Error::Journal(JournalError::Helper(_)) => ProblemCause::NoRoom,
+        _ => ProblemCause::Other,
+    }
 }
 
 fn cause_of(error: &io::Error) -> ProblemCause {
@@ -51,5 +58,13 @@ mod tests {
         assert_eq!(cause("orders", Errno::NOSPC), ProblemCause::NoRoom);
         assert_eq!(cause("orders", Errno::IO), ProblemCause::DiskError);
         assert_eq!(cause(&io::Error::from(Errno::IO).to_string(), Errno::ACCESS), ProblemCause::Other);
+    }
+
+    #[test]
+    fn a_failed_read_is_told_from_lasting_damage() {
+        let unread = Error::Io { action: "read", path: "orders".into(), error: Errno::IO.into() };
+        assert_eq!(unopened(&unread).cause, ProblemCause::Unreadable);
+        let damaged = Error::Damaged { path: "orders".into(), reason: "its checksum is wrong" };
+        assert_eq!(unopened(&damaged).cause, ProblemCause::Damage);
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
             return Err(vec![problem.help("correct or restore this file; the pipeline's events are intact")]);
         }
         Err(error) => {
-            let problem = problems::file_failed(&format!("{name}: cannot open the file"), &error);
+            let problem = problems::file_failed(&format!("{name}: cannot read the file"), &error);
             return Err(vec![problem.help(help)]);
         }
     };

@@ -225,7 +225,8 @@ impl Pipelines {
     /// operator, who may be in the middle of restoring the files.
     pub(crate) fn retry_after_disk_errors(&self) {
         for (name, problems) in self.failures() {
-            if !problems.iter().any(|problem| problem.cause == ProblemCause::DiskError) {
+            let may_pass = |cause| matches!(cause, ProblemCause::DiskError | ProblemCause::Unreadable);
+            if !problems.iter().any(|problem| may_pass(problem.cause)) {
                 continue;
             }
             let Some(_one_at_a_time) = self.try_lock_changes() else { return };

@@ -59,9 +59,9 @@ pub(super) fn lacks_room(problems: &[Problem]) -> bool {
     matches!(problems, [only] if only.cause == ProblemCause::NoRoom)
 }
 
-/// Whether a damaged file is among the problems.
+/// Whether a damaged or unreadable file is among the problems.
 pub(crate) fn has_damage(problems: &[Problem]) -> bool {
-    problems.iter().any(|problem| problem.cause == ProblemCause::Damage)
+    problems.iter().any(|problem| matches!(problem.cause, ProblemCause::Damage | ProblemCause::Unreadable))
 }
 
 pub(super) fn needs_cluster() -> Problem {
