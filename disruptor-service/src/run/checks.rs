@@ -31,7 +31,14 @@ pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result
     let is_proof = |_, entry: Entry<'_>| match entry {
         Entry::Hashes(record) => hashes::end_of(record.bytes) > sequence,
         Entry::Channel(ChannelEntry::Delivered { handled, .. }) => handled > sequence,
-        _ => false,
+        Entry::Call { .. }
+        | Entry::Tick
+        | Entry::Snapshot
+        | Entry::SnapshotHash(_)
+        | Entry::Version(_)
+        | Entry::Session(..)
+        | Entry::Received(_)
+        | Entry::Channel(ChannelEntry::Resume { .. }) => false,
     };
     Ok(log.find(sequence, is_proof)?.is_some() || effect_beyond(log, sequence)?.is_some())
 }

@@ -42,8 +42,8 @@ pub fn is_internal(event: &Event<'_>) -> bool {
 
 /// An entry of the log.
 ///
-/// The matches that a new kind may concern have no wildcard, so the compiler points to them. It can't point to
-/// [`decode_internal`](Self::decode_internal).
+/// The matches that a new kind may concern have no wildcard, so the compiler points to them. One is in this
+/// file's test, which checks [`decode_internal`](Self::decode_internal).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry<'a> {
     Call {
@@ -356,6 +356,35 @@ impl<'a> Entry<'a> {
                 payload.extend_from_slice(sender.as_bytes());
                 (Some(RESUME), payload)
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns an example of the kind after this one. The match makes a new kind join the chain.
+    fn next_example(entry: Entry<'_>) -> Option<Entry<'static>> {
+        Some(match entry {
+            Entry::Tick => Entry::Snapshot,
+            Entry::Snapshot => Entry::SnapshotHash(SnapshotHash { next: 1, build: 2, hash: 3 }),
+            Entry::SnapshotHash(_) => Entry::Version(4),
+            Entry::Version(_) => Entry::Session(SessionEntry::Open { client: 5 }, None),
+            Entry::Session(..) => Entry::Received(b"pairs"),
+            Entry::Received(_) => {
+                Entry::Channel(ChannelEntry::Delivered { target: "a", count: 6, handled: 7 })
+            }
+            Entry::Channel(_) => return None,
+            Entry::Call { .. } | Entry::Hashes(_) => unreachable!("they need their event's other fields"),
+        })
+    }
+
+    #[test]
+    fn each_internal_entry_is_decoded_as_it_was_written() {
+        for entry in std::iter::successors(Some(Entry::Tick), |entry| next_example(*entry)) {
+            let (kind, payload) = entry.encode();
+            assert_eq!(Entry::decode_internal(kind.expect("a kind"), &payload, None), Some(entry));
         }
     }
 }

@@ -35,7 +35,7 @@ impl<R> Gate<R> {
     /// Writes one of the service's own entries without blocking.
     pub(crate) fn append(&self, entry: Entry<'_>, time: SystemTime) -> Result<Receipt, CallError> {
         let (kind, payload) = entry.encode();
-        let mut message = Message::new(&payload).time(time);
+        let mut message = message(&payload, entry.caller()).time(time);
         if let Entry::Hashes(Record { scheduled: Some(hash), .. }) = entry {
             message = message.version(hash);
         }
@@ -44,7 +44,7 @@ impl<R> Gate<R> {
         }
         let mut inner = lock(&self.inner);
         let receipt = inner.log.as_mut().ok_or(CallError::Closed)?.try_publish(message)?;
-        if entry == Entry::Tick {
+        if entry.can_change_state() {
             inner.last_change = Some(receipt.clone());
         }
         Ok(receipt)
@@ -120,7 +120,7 @@ impl<R> Gate<R> {
             return Err(CallError::Busy);
         }
         let receipt = inner.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(events)?;
-        if are_messages {
+        if entries.iter().any(Entry::can_change_state) {
             inner.last_change = Some(receipt.clone());
         }
         Ok(receipt)
