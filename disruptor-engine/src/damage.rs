@@ -51,8 +51,8 @@ struct Found {
 const MAX_REPAIRS: usize = 100;
 
 impl Findings {
-    /// Records damage. The first certain damage is kept, whereas a file that may only be torn gives way to a
-    /// later report.
+    /// Records damage, unless definite damage is known already. An earlier report of a file that a crash may
+    /// merely have torn is replaced.
     pub(crate) fn report(&self, damage: Damage) {
         let mut found = lock(&self.0);
         found.reports += 1;
@@ -84,6 +84,7 @@ impl Findings {
         }
     }
 
+    /// Clears the known damage if a crash could have caused it. Definite damage stays.
     pub(crate) fn forget_torn(&self) {
         lock(&self.0).damage.take_if(|damage| damage.may_be_torn);
     }

@@ -187,7 +187,8 @@ impl DeadLetters {
         Ok(letters)
     }
 
-    /// Returns a batch with the event of the dead letter with this number.
+    /// Returns a batch that holds only the failed event of the dead letter with this number. The event has
+    /// its original sequence.
     pub(crate) fn event(&self, number: Sequence) -> Result<Batch, ConsumeError> {
         let mut letters = self.stream.consumer(Start::At(number));
         let letter = letters.try_next()?.ok_or(ConsumeError::Closed { sequence: number })?;
@@ -203,8 +204,9 @@ impl DeadLetters {
         self.wait(&receipt)
     }
 
-    /// Waits until a dead letter is committed, but fails if its journal is broken. A damaged journal is
-    /// repaired only after the stream has closed, which a waiting consumer would prevent.
+    /// Waits until a dead letter is committed, and returns its number. Fails instead of waiting if the
+    /// journal of the dead letters is broken: that journal is repaired only after the stream has closed,
+    /// which a waiting consumer would prevent.
     fn wait(&self, receipt: &Receipt) -> Result<Sequence, Error> {
         receipt.wait_unless_broken().map_err(|error| match self.stream.unavailable() {
             Some(reason) => self.failed(&std::io::Error::other(reason)),
@@ -277,7 +279,8 @@ impl DeadLetters {
     }
 }
 
-/// Returns the consumer's name and its event.
+/// Splits a stored dead letter into the name of the consumer that failed, and the event with the reason.
+/// Returns `None` if the payload is malformed.
 fn split<'a>(letter: &Event<'a>) -> Option<(&'a str, Failed<'a>)> {
     let mut fields = Fields(letter.payload());
     let sequence = fields.i64()?;

@@ -108,6 +108,8 @@ impl RaftSettings {
         Ok(())
     }
 
+    /// Fails if the address isn't on loopback and there are no `secrets`, without which connections have no
+    /// TLS.
     fn check_protected(&self, address: SocketAddr) -> Result<(), Error> {
         if address.ip().is_loopback() || !self.secrets.is_empty() {
             return Ok(());
@@ -160,7 +162,8 @@ impl RaftSettings {
         found.first().copied().ok_or_else(|| invalid_setting("peers", own, "use a host name that resolves"))
     }
 
-    /// Fails if the node would listen on the address of its name, and this machine doesn't have that.
+    /// Fails if this node's host name has resolved to an address of another machine, on which the node can't
+    /// listen. The check is skipped if `bind` is set, or if `peers` gives this node an IP address.
     fn check_local(&self, address: SocketAddr) -> Result<(), Error> {
         let own = &self.peers[&self.node];
         if self.bind.is_some() || own.parse::<SocketAddr>().is_ok() {

@@ -65,7 +65,8 @@ impl Backlog {
         Ok(())
     }
 
-    /// Returns the queue to which new updates are appended.
+    /// Returns the queue to which new updates are appended. While dead letters remain to be read, that is
+    /// `after_letters`, so that no position is sent before the dead letters of the events that it has passed.
     fn queue(&mut self) -> &mut VecDeque<Update> {
         self.after_letters.as_mut().unwrap_or(&mut self.updates)
     }
@@ -74,6 +75,7 @@ impl Backlog {
     fn add_letters(&mut self, source: &Source, size: usize) -> Result<bool, Error> {
         let page = Letters::read(source, self.dead_letters)?;
         for bytes in page.stored {
+            // A dead letter is sent in chunks like a state, with its number in `next`.
             let letter = SavedState { consumer: String::new(), next: self.dead_letters, bytes };
             self.updates.extend(StatePart::whole(letter).split(size).map(Update::DeadLetter));
             self.dead_letters += 1;
@@ -89,8 +91,8 @@ impl Backlog {
         size: usize,
         keep: u64,
     ) {
-        // A large state would push events out of the log before standbys have read them. They would have to
-        // catch up from the leader, which is worth it only if clients wait for the state.
+        // A large state would push events out of the log before standbys have read them, and the standbys
+        // would have to catch up from the leader. So a large state is sent only if clients wait for it.
         states.retain(|SavedState { consumer, bytes, .. }| {
             self.too_large.remove(consumer);
             let fits = bytes.len() as u64 <= keep / 4 || is_awaited(consumer);
@@ -99,8 +101,9 @@ impl Backlog {
             }
             fits
         });
-        // A service advances its hold after a snapshot. Standbys that lack the snapshot still need the events
-        // before it, so their retention must keep those events.
+        // A hold is a position that only keeps retention from removing events, and a service advances its
+        // hold after a snapshot. Standbys that lack the snapshot still need the events before it, so no hold
+        // is sent while a state is too large.
         progress.retain(|it| self.too_large.is_empty() || !it.consumer.starts_with(HOLD_PREFIX));
         self.add_progress(progress.into_iter().flat_map(|it| it.split(size / 2)).collect(), size);
         // The log rejects a record that exceeds its retention.

@@ -93,7 +93,8 @@ impl Replication {
         Status { role: Role::Standby, leader: None, url: None, problem, ..status }
     }
 
-    /// Whether the node's thread has stopped renewing a status that says that all is well.
+    /// Whether the node's thread seems to hang: its last status says that the stream is available, but it
+    /// hasn't renewed that status in time. This is always false on Raft, which has no `StatusLease`.
     fn is_blocked(&self) -> bool {
         let is_stale =
             self.lease.as_ref().is_some_and(|lease| lock(&lease.renewed).elapsed() > lease.lifetime);
@@ -127,7 +128,7 @@ impl Replication {
     /// Makes the replica check and repair the files that it keeps beside the stream. A
     /// [`Scrub`](disruptor_engine::Scrub) checks the stream itself. The call returns immediately.
     pub fn scrub(&self) {
-        // A replica that is too busy for this gets another call later.
+        // Skip the scrub if other commands are waiting. A replica that is so busy gets another call later.
         if self.commands.capacity() == self.commands.max_capacity() {
             let _ = self.commands.try_send(Command::Scrub);
         }

@@ -45,7 +45,8 @@ pub(crate) fn find_gap(journal: &Path, damage: &Damage) -> io::Result<Option<Gap
     Salvage::open(journal).and_then(|salvage| salvage.find_gap(&damage.path)).map_err(io::Error::other)
 }
 
-/// Returns a page of a journal's intact events, which is empty if the first one is lost.
+/// Returns up to about `PAGE_BYTES` of a journal's intact events, beginning at `from`. The batch is empty if
+/// the event `from` is lost.
 pub(crate) fn salvage_events(journal: &Path, from: Sequence) -> io::Result<Batch> {
     let mut batch = Batch::default();
     batch.begin(from);
@@ -61,7 +62,8 @@ pub(crate) fn begin_patch(journal: &Path, gap: Gap) -> io::Result<Patch> {
     Salvage::open(journal).and_then(|salvage| Patch::begin(salvage, gap)).map_err(io::Error::other)
 }
 
-/// Adds those of another replica's events that come next and lie below `end`. Fails if there are none.
+/// Appends the events of `batch`, which another replica has sent, from the patch's next sequence up to `end`.
+/// Fails if that adds no event.
 pub(crate) fn add_events(patch: &mut Patch, batch: &Batch, end: Sequence) -> io::Result<()> {
     let next = patch.next_sequence();
     let events: Vec<_> = (next..end).map_while(|sequence| batch.get(sequence)).collect();

@@ -108,6 +108,8 @@ impl StatusPublisher {
         self.status.subscribe()
     }
 
+    /// Shows this damage in the details, or clears it. A file that a crash may merely have torn doesn't count
+    /// as damage.
     pub(crate) fn publish_damage(&self, damage: Option<&Damage>) {
         let message = damage.filter(|damage| !damage.may_be_torn).map(|damage| &damage.message);
         if self.details.borrow().damage.as_ref() != message {

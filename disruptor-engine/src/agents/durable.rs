@@ -79,8 +79,9 @@ fn control_for(event: &Event<'_>, agent: &str) -> Option<Control> {
 }
 
 impl<M: MessageType> Durable<M> {
-    /// Carries out a control message, if it is for this agent. A pause is deferred until it has been resumed,
-    /// which keeps the position before it.
+    /// Carries out a control message, if it is for this agent. A pause returns `Taken::Deferred` until a
+    /// later message has resumed the agent. The position thus stays before the pause, so the agent is still
+    /// paused after a restart.
     fn obey(&mut self, event: &Event<'_>) -> Taken {
         match control_for(event, &self.setup.settings.name) {
             Some(Control::Pause) if self.resumed != Some(event.sequence) => {

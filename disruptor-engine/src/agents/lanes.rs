@@ -34,6 +34,8 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
+    /// Whether publishers must go through the lanes, because the engine has an urgent publisher or is
+    /// stopping.
     #[inline]
     pub(super) fn are_used(&self) -> bool {
         self.are_used.load(Ordering::Relaxed)

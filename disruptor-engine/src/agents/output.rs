@@ -87,7 +87,8 @@ impl<M: MessageType> Output<M> {
         }
     }
 
-    /// Prepares for the next message of a stream.
+    /// Prepares for the next message of a durable agent. During a replay, the agent's outputs are dropped,
+    /// because they are already in the log.
     #[inline]
     pub(super) fn begin(&mut self, is_replay: bool) {
         self.is_replay = is_replay;
@@ -108,6 +109,7 @@ impl<M: MessageType> Output<M> {
              `EngineBuilder::ring`",
             self.room
         );
+        // If the outbox is full too, replace the text of `PublishError::Full` with one that names the fix.
         let reason = if self.outbox.len() < self.room {
             reason
         } else {

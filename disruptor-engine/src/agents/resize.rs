@@ -28,6 +28,7 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     // The number of stateful workers can't change. The exception is if no worker has handled a message yet,
     // as after a first start that was interrupted while it created the workers.
     let has_state = old.iter().any(|worker| worker.snapshot().is_some());
+    // Events before a consumer's start count as expired, so only the other counts show any work.
     let has_handled =
         || old.iter().filter_map(|worker| worker.counts()).any(|(_, counts)| counts.total() > counts.expired);
     if has_state && has_handled() {

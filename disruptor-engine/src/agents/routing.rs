@@ -95,8 +95,8 @@ impl<M: MessageType> Route<M> {
         self.own.clear();
     }
 
-    /// Like [`settle`](Self::settle), for the messages below this position. A later one awaits its retry, and
-    /// no other worker will take it.
+    /// Like [`settle`](Self::settle), for the messages below this position. A later message that this worker
+    /// has taken must stay in `own`, because it awaits its retry, and no other worker will take it.
     pub(super) fn settle_before(&mut self, position: Sequence) {
         self.own.retain(|sequence| *sequence >= position);
     }

@@ -87,7 +87,9 @@ impl State {
             if !self.core.consumers.has(&named) {
                 continue;
             }
-            // These positions only hold back retention, and may have advanced since the states were read.
+            // The positions of groups and holds only keep retention from removing events, and may have
+            // advanced since the states were read. So they are limited to the first event that those states
+            // may need.
             let limit = match self.groups.get(&named.name) {
                 Some(needed) => *needed,
                 None if named.is_group() => continue,
@@ -139,6 +141,7 @@ impl Events {
     #[must_use]
     pub fn of(stream: &Stream, range: Range<Sequence>) -> Self {
         let mut consumer = stream.consumer(Start::At(range.start));
+        // `read` loads batches directly, and so skips the step in which a consumer applies its `Start`.
         consumer.next = range.start;
         Self { consumer: Some(consumer), end: range.end.min(stream.committed()) }
     }
@@ -170,8 +173,8 @@ impl Events {
 }
 
 impl Stream {
-    /// Returns the sequence below which retention has removed the events. Anything else that removes the
-    /// oldest events raises only the [first sequence](Self::first_sequence).
+    /// Returns the sequence below which retention has removed the events. This is less than the [first
+    /// sequence](Self::first_sequence) if something other than retention has removed the events in between.
     ///
     /// # Errors
     /// Fails like [`first_sequence`](Self::first_sequence).

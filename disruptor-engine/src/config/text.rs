@@ -43,7 +43,8 @@ pub(super) fn place(text: &str, at: usize) -> (u32, u32) {
     (before.matches('\n').count() as u32 + 1, before[line_start..].chars().count() as u32 + 1)
 }
 
-/// Returns the byte at a line and column.
+/// Returns the byte offset of a line and column, both counted from 1. The column counts characters. A place
+/// beyond the text gives the text's length.
 pub(super) fn offset(text: &str, line: usize, column: usize) -> usize {
     let mut start = 0;
     for _ in 1..line {

@@ -26,7 +26,9 @@ impl Consumer {
         (self.core.signal.committed(), self.core.synced())
     }
 
-    /// See [`WriteAhead::checked`](crate::replica::WriteAhead::checked). It is empty without such a log.
+    /// Returns the committed calls whose outputs a leading service has checked; see
+    /// [`WriteAhead::checked`](crate::replica::WriteAhead::checked). The range is empty if the stream has no
+    /// write-ahead log.
     #[must_use]
     pub fn checked(&self) -> Range<Sequence> {
         self.core.unwritten.as_ref().map_or(0..0, |unwritten| unwritten.checked())

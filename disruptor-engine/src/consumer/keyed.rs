@@ -27,7 +27,8 @@ impl KeyFilter {
         Event::key_of(stored) == Some(self.key.as_bytes())
     }
 
-    /// Frees the hits. This is necessary whenever the consumer moves back.
+    /// Forgets the results of the last index lookup, and frees their memory. This is necessary whenever the
+    /// consumer moves back, because those results lack the earlier events.
     pub(super) fn clear(&mut self) {
         self.hits = VecDeque::new();
         self.end = 0;

@@ -125,6 +125,7 @@ impl Stream {
 
 impl Consumer {
     pub(crate) fn new(core: Arc<StreamCore>, start: Start) -> Self {
+        // Sync any events that a publisher lets linger, because this consumer may want them.
         core.hurry();
         Self {
             takes_batches: !core.has_confirmer(),
@@ -219,8 +220,9 @@ impl Consumer {
         self.take(|consumer| consumer.limit() > consumer.next)
     }
 
-    /// Takes the next event if it is in memory already, and `parse` accepts it. Unlike
-    /// [`try_next`](Self::try_next), this is small enough to keep the event in registers.
+    /// Takes the next event if it is in memory already, and `parse` accepts it. `None` means only that this
+    /// fast path doesn't apply, and consumes no event. Unlike [`try_next`](Self::try_next), this is small
+    /// enough to keep the event in registers.
     #[doc(hidden)]
     #[inline(always)]
     pub fn next_if<'a, T>(&'a mut self, parse: impl FnOnce(Event<'a>) -> Option<T>) -> Option<T> {
@@ -275,7 +277,8 @@ impl Consumer {
         self.current().map(Some)
     }
 
-    /// The slow path of `take`, for when the next batch must be found or a position updated.
+    /// The slow path of `take`, for when the next batch must be found or a position updated. Returns true
+    /// once the next event for this consumer is the current one, and false if `wait` finds no event.
     fn take_slowly(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<bool, ConsumeError> {
         loop {
             self.begin()?;
@@ -401,7 +404,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Whether everything before this event is handled.
+    /// Whether this is a named consumer whose position is exactly `next`, so that it has confirmed all
+    /// earlier events.
     fn has_handled(&self, next: Sequence) -> bool {
         self.named.as_ref().is_some_and(|named| named.position() == Some(next))
     }

@@ -22,7 +22,9 @@ pub(crate) enum Found {
 }
 
 impl Consumer {
-    /// Reads the next event if one is available. This skips no events, and doesn't move the position.
+    /// Moves past the next event, and returns what is already known about it. Returns `None` if no event is
+    /// available. Unlike `next`, this doesn't skip timers and withheld events, and doesn't advance the named
+    /// consumer's position, which is left to the supervisor.
     #[inline]
     pub(crate) fn read_next(&mut self, named: &Named) -> Result<Option<Found>, ConsumeError> {
         let sequence = self.next;

@@ -17,6 +17,8 @@ use crate::replication::Host;
 /// A definition has at most 2 MiB, and escaping it can make it several times as long.
 const MAX_EDIT_BYTES: usize = 16 << 20;
 
+/// Returns the options of the stream that holds the list. That stream has no window of recent events or ids,
+/// and doesn't stop writing to leave disk space free.
 pub(crate) fn options() -> Options {
     Options::new().ring(256).window(0).id_window(0).max_event(MAX_EDIT_BYTES).leave_free(0)
 }
@@ -39,7 +41,8 @@ pub(super) struct Folded {
 }
 
 impl Folded {
-    /// Applies an edit. `new` has the revision and the time for a slot that the edit changes.
+    /// Applies an edit. A `Put` is ignored unless it names the pipeline's current revision, and only a
+    /// group's first founding counts. `new` has the revision and the time for a slot that the edit changes.
     fn apply(&mut self, edit: Edit, new: Slot) {
         match edit {
             Edit::Put { name, listing, revision } => {
@@ -80,8 +83,8 @@ impl Host for Arc<Registry> {
 }
 
 impl Registry {
-    /// Folds all committed events. Returns whether the list then includes the events below `end`, and false
-    /// if its replica is closed. This may wait for the disk.
+    /// Applies the committed edits that the list doesn't include yet. Returns whether the list then includes
+    /// all events below `end`, and false if the list's replica is closed. This may wait for the disk.
     pub(super) fn fold(&self, end: Sequence) -> io::Result<bool> {
         let _reading = lock(&self.reading);
         let next = lock(&self.folded).next;

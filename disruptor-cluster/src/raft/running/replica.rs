@@ -114,7 +114,8 @@ impl Replica {
         self.machine.log.state().vote.unwrap_or_default()
     }
 
-    /// Returns the vote under which this replica is Raft's leader.
+    /// Returns the vote under which this replica is Raft's leader. Returns `None` if the replica doesn't
+    /// lead, or is about to close.
     pub(crate) fn leading(&self) -> Option<Ballot> {
         let leads = self.raft.is_leader() && self.is_serving.borrow().is_some();
         let vote = self.vote();
@@ -142,8 +143,10 @@ impl Replica {
             .collect()
     }
 
-    /// Whether the replica must stay out of Raft, because its disk may have forgotten something. A sole voter
-    /// has nobody to mislead, unless peers have joined it since the copy was made.
+    /// Whether the replica must stay out of Raft, because its disk may be a copy that lacks votes or entries.
+    /// A sole voter is exempt, because no other replica relies on it. But peers may have joined since the
+    /// copy was made, so the settings must name no other peer, or an operator must have declared the peers
+    /// lost.
     pub(crate) fn is_in_doubt(&self) -> bool {
         // The disk has given up its id, and this run is about to end. The replica's id may be its original's.
         if self.disk != self.endpoint.identity.id() {
@@ -163,8 +166,8 @@ impl Replica {
         writes.into_iter().flatten().any(|since| since.elapsed() >= MAX_WRITE_TIME)
     }
 
-    /// Returns this replica's reply to a survey. Until it has joined a history, its former logs count as its
-    /// log.
+    /// Returns this replica's reply to a survey. Until the replica has joined a history, the reply also
+    /// counts the events that were salvaged from the logs of its former ids, because a recovery can use them.
     pub(crate) fn standing(&self) -> Standing {
         let log = self.machine.log.state();
         let salvaged = if log.history.is_none() { self.salvaged } else { None };
@@ -217,7 +220,8 @@ impl Replica {
         self.endpoint.survey(&self.key, self.history(), is_first).await
     }
 
-    /// Connects to the replica on this disk, in order to copy its stream.
+    /// Connects to the replica on this disk, in order to copy its stream. Fails if `history` is `None`,
+    /// because each request for the copy names the history.
     pub(crate) async fn origin(&self, disk: DiskId, history: Option<History>) -> io::Result<Origin> {
         let link = self.endpoint.bulk(&*self.endpoint.peers.get(disk)?).await?;
         Ok(Origin { link, key: self.key.clone(), history: history.ok_or_else(closed)? })

@@ -27,6 +27,7 @@ fn refusal(error: impl ToString) -> Reply {
     Reply::Refused(error.to_string())
 }
 
+/// Decodes a request from another node, carries it out, and sends the reply. Errors are sent as refusals.
 pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, request }: Incoming) {
     let world = &*node.endpoint.world;
     let reply = match postcard::from_bytes(&request) {
@@ -141,7 +142,8 @@ impl Replica {
         })
     }
 
-    /// Whether applying keeps up with the commits, and a full disk hasn't left too many events in memory.
+    /// Whether this follower may take more entries. It may not while too many committed entries wait to be
+    /// applied, or while its disk is full and too many events are only in memory.
     fn has_room_for_entries(&self) -> bool {
         let applied = self.machine.state().applied.last;
         let log = self.machine.log.state();
@@ -152,9 +154,12 @@ impl Replica {
             && (self.report.borrow().has_room || self.machine.stream.unwritten_bytes() < MAX_UNSTORED_BYTES)
     }
 
+    /// Converts another replica's request for a vote into openraft's type. `is_transfer` says that a leader
+    /// is handing over to the candidate. The request may then end that leader's lease, during which this
+    /// replica would refuse its vote.
     fn vote_request(&self, vote: Ballot, last: Option<Id>, is_transfer: bool) -> VoteRequest<Types> {
-        // The message doesn't name the leader that hands over, but a successor stands in the term after that
-        // leader's. So it may end the lease of an earlier term, and never that of a newer leader.
+        // The message doesn't name the leader that hands over, but its successor is a candidate in the next
+        // term. So the request may end the lease of an earlier term, and never that of a newer leader.
         let own = self.vote();
         let ends_lease = is_transfer && own.term < vote.term;
         VoteRequest {
@@ -176,7 +181,7 @@ impl Replica {
                 refusal("the replica is catching up")
             }
             Protocol::Append { vote, previous, entries, committed, checked } => {
-                // It concerns only committed events, so it holds even if its sender no longer leads.
+                // `checked` covers only committed events, so it is valid even if the sender no longer leads.
                 self.machine.stream.set_checked(checked);
                 let prev_log_id = previous.map(Into::into);
                 let leader_commit = committed.map(Into::into);

@@ -29,7 +29,8 @@ pub(crate) struct Returning {
 pub(crate) struct Returns(Mutex<BTreeMap<Key, Returning>>);
 
 impl Returns {
-    /// Makes a group wait for the leader of this term, which is on this disk, and forgets expired waits.
+    /// Records that the replica on `disk`, which led the group in `term`, is reopening and will stand again.
+    /// The group leaves the election to that replica for `RETURN_TIME`. This also removes expired records.
     pub(crate) fn expect(&self, key: Key, disk: DiskId, term: u64) {
         let now = Instant::now();
         let mut all = lock(&self.0);
@@ -37,7 +38,8 @@ impl Returns {
         all.insert(key, Returning { disk, term, until: now + RETURN_TIME });
     }
 
-    /// Asks all replicas to wait for this node's. One that doesn't hear of it may win, which costs only a
+    /// Tells all connected nodes, and this one, to leave the group's next election to this node's replica,
+    /// which has led in `term`. A replica that misses the message may win instead, which costs only a
     /// handover.
     pub(crate) async fn announce(&self, endpoint: &Endpoint, key: &Key, term: u64) {
         self.expect(key.clone(), endpoint.identity.id(), term);
@@ -46,7 +48,8 @@ impl Returns {
         join_all(peers.iter().map(|peer| timeout(endpoint.settings.lease, peer.link.call(&request)))).await;
     }
 
-    /// Returns the leader that a group waits for, unless its server has gone.
+    /// Returns the former leader to which the group leaves its election. Returns `None` if there is none, if
+    /// the wait has expired, or if that leader's server is no longer connected.
     pub(crate) fn awaited(&self, endpoint: &Endpoint, key: &Key) -> Option<Returning> {
         let returning = *lock(&self.0).get(key)?;
         let is_here = returning.disk == endpoint.identity.id() || endpoint.peers.get(returning.disk).is_ok();

@@ -14,7 +14,9 @@ use crate::raft::formats::types::Key;
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Returns this leader's rival, or else a rival of the whole cluster that stops this side.
+    /// Returns a conflicting history, if one concerns this replica. A pipeline's leader returns the rival
+    /// that its own surveys have found. Failing that, the result is the rival of the list of pipelines, but
+    /// only if that rival prevails, so that this node must take no events.
     pub(crate) fn rival(&self, node: &Node) -> Option<Rival> {
         let own = lock(&self.rival).clone();
         if own.is_some() && self.key != Key::REGISTRY && self.leading().is_some() {
@@ -24,8 +26,9 @@ impl Replica {
         lock(&list.rival).clone().filter(|it| it.prevails)
     }
 
-    /// Keeps the replica's rival current, by surveys while a connected node doesn't follow it. Runs for as
-    /// long as a replica of the list does, and for as long as any other replica leads.
+    /// Keeps `self.rival` up to date. While some connected node doesn't follow this replica, it surveys the
+    /// nodes repeatedly, because that node may have another history. On a replica of the list, this runs for
+    /// as long as the replica does. On any other replica, it runs for as long as the replica leads.
     pub(crate) async fn keep_looking_for_rivals(self: Arc<Self>) {
         let mut peers = self.endpoint.peers.connected.subscribe();
         let mut watchers = self.watchers.subscribe();
@@ -49,7 +52,8 @@ impl Replica {
                 }
                 *lock(&self.rival) = find(&self.key, &own, &others);
                 if others.iter().any(|other| has_replaced(other, &own)) {
-                    // The responses have the higher vote. This fails only if openraft has stopped.
+                    // A newer leader exists. The replies to a heartbeat carry its higher vote, which makes
+                    // this leader step down. The trigger fails only if openraft has stopped.
                     let _ = self.raft.trigger().heartbeat().await;
                 }
             }

@@ -20,8 +20,9 @@ use crate::raft::storage::site::Site;
 use crate::raft::world::World;
 use crate::replication::{Host, Replication};
 
-/// openraft's timers stay off, because with thousands of groups they would cost a core. The connections
-/// detect failures instead, and `election` then ends the lease, which therefore needs no end of its own.
+/// Returns openraft's settings, with its timers off, because with thousands of groups they would cost a core.
+/// The connections detect a failed leader instead, and the module `election` then ends that leader's lease.
+/// So a lease needn't expire, and lasts for 50 years.
 fn config() -> Config {
     const YEAR_MILLIS: u64 = 365 * 24 * 3_600_000;
     let config = Config {

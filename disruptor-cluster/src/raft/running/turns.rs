@@ -29,7 +29,8 @@ impl Turns {
         self.started + Duration::from_millis((now_millis / interval_millis + 1) * interval_millis)
     }
 
-    /// Returns how often an idle group looks at its host, which can't announce a change.
+    /// Returns how often an idle group polls its `Host`, which has no way to announce a change. The interval
+    /// grows with the number of groups, to limit the node's wake-ups.
     pub(crate) fn idle_interval(&self) -> Duration {
         (IDLE_TURN_INTERVAL * *self.groups.borrow() as u32).clamp(MIN_IDLE_INTERVAL, MAX_IDLE_INTERVAL)
     }

@@ -108,6 +108,8 @@ impl Replica {
         self.machine.unblock(suspend).await;
     }
 
+    /// Stores a checkpoint. A failure is only logged. A follower then asks its leader for the oldest event,
+    /// and lets retention remove the earlier ones, in case the disk is full.
     async fn store_checkpoint(&self) {
         let Err(error) = self.machine.unblock(Shared::checkpoint).await else { return };
         // The log keeps the entries, and the next turn tries again.
@@ -124,7 +126,8 @@ impl Replica {
         }
     }
 
-    /// Purges the entries below `end`. Those that a present follower lacks stay, unless the log `is_large`.
+    /// Purges the entries below the index `end`. Entries that a present follower still lacks are kept, unless
+    /// the log takes too much memory (`is_large`).
     async fn purge(&self, end: u64, is_large: bool) {
         let is_waited_for =
             |id| !is_large && self.watchers.borrow().get(&id).is_some_and(|it| it.is_present());

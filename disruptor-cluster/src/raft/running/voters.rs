@@ -23,8 +23,8 @@ const ABSENCE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPS_REMOVED_AS_LEARNERS: bool = false;
 
 impl Replica {
-    /// Returns how long a replica hasn't followed this leader, which began at `since`. Returns `None` if it
-    /// follows now, or is the leader.
+    /// Returns for how long a replica hasn't followed this leader, counted at most from `since`, when this
+    /// leader began to lead. Returns `None` if the replica follows now, or is the leader.
     pub(crate) fn absence(&self, id: ReplicaId, since: Instant) -> Option<Duration> {
         match self.watchers.borrow().get(&id) {
             _ if id == self.id => None,
@@ -47,7 +47,8 @@ impl Replica {
                 // openraft lets a leader that has removed itself change nothing more.
                 return;
             }
-            // The list goes first, so a change that a pipeline shows is complete.
+            // The voters of the list of pipelines change first, so a change that shows in a pipeline is
+            // complete. The list has two sets of voters during a change, and counts as unknown meanwhile.
             let listed = node.replica(&Key::REGISTRY).map(|it| it.committed_members()).ok();
             let listed = listed.filter(|it| it.voters.len() == 1);
             let role = if self.key == Key::REGISTRY {
@@ -138,6 +139,7 @@ impl Replica {
         };
         let mut names = BTreeSet::new();
         for (id, voter) in committed.voting() {
+            // A vote that is being added or removed is missing from one of these sets, and doesn't count.
             let is_settled = committed.voters.iter().chain(&latest.voters).all(|voters| voters.contains(&id));
             if is_settled && id == self.id {
                 names.insert(own.name.clone());
@@ -148,7 +150,9 @@ impl Replica {
         names.into_iter().collect()
     }
 
-    /// On the list's leader, takes the vote of a server that doesn't respond. Repeating this is harmless.
+    /// On the leader of the list of pipelines, removes the server with this name from the voters. Fails if
+    /// that server is this one, or is connected. Repeating the call is harmless. The reply has the list's
+    /// committed sequence.
     pub(crate) async fn remove_voter(&self, name: &str) -> io::Result<Reply> {
         if name == self.endpoint.settings.node || self.endpoint.peers.named(name).is_some() {
             return Err(io::Error::other("it is running, so run `disruptor cluster leave` against it"));

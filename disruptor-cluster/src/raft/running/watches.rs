@@ -35,7 +35,9 @@ impl Drop for Leaving<'_> {
 }
 
 impl Replica {
-    /// Counts the caller as a follower, until the view differs from the one that it knows.
+    /// On a leader, holds a follower's call open, and counts the caller as present meanwhile. Replies with
+    /// the leader's `View` and committed sequence as soon as that view differs from `known`, the caller's
+    /// last one. Fails if this replica doesn't lead, or if a newer call replaces this one.
     pub(super) async fn hold_watch(
         &self,
         caller: &Member,
@@ -69,7 +71,7 @@ impl Replica {
             let is_reached = self.endpoint.peers.get(caller.disk).is_ok();
             let view = View { is_serving, is_member: self.members().all.contains_key(&id), is_reached };
             if is_reached && known.is_some_and(|known| !known.is_reached) {
-                // The first greeting found no connection.
+                // The first heartbeat couldn't be sent, because this node had no connection to the follower.
                 self.greet(id).await?;
             }
             if Some(view) != known {
@@ -86,7 +88,8 @@ impl Replica {
         Err(not_leader())
     }
 
-    /// Returns the end of this leader's events, as soon as the follower falls behind.
+    /// On a leader, holds a follower's call open until that follower has lacked a committed entry for
+    /// `LAG_INTERVAL`. Then replies with the leader's committed sequence. Fails if this replica doesn't lead.
     pub(super) async fn hold_lag_watch(&self, follower: ReplicaId) -> io::Result<Reply> {
         let mut applied = self.machine.next.subscribe();
         let mut serving = self.is_serving.subscribe();

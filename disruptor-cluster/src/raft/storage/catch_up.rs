@@ -59,7 +59,9 @@ impl Shared {
         self.read(|source| source.all_states().map(|all| all.iter().map(fingerprint).collect()))
     }
 
-    /// Adds a page of the leader's events. `oldest` is the first event that the leader still has.
+    /// Commits a page of the leader's events to this stream. `oldest` is the first event that the leader
+    /// still has. If the page begins after this stream's end, this fails and sets `restart_at`, so that the
+    /// stream is replaced with an empty one that begins there.
     pub(crate) fn add_page(&self, batch: &Arc<Batch>, oldest: Sequence) -> io::Result<()> {
         if batch.first() > self.stream.committed() {
             tracing::debug!(first = batch.first(), "the leader's events begin after this stream's end");
@@ -68,7 +70,7 @@ impl Shared {
                 "the leader's retention has removed events that this replica lacks",
             ));
         }
-        // The earlier page was written while this one was fetched.
+        // Wait until the journal has the previous page, which it could write while this one was fetched.
         let started = Instant::now();
         while !self.stream.flush(batch.first()) {
             if started.elapsed() >= ROOM_TIMEOUT || self.state().is_closed {

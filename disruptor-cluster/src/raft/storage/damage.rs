@@ -32,19 +32,22 @@ impl Site {
         Ok(Diagnosis { part, checkpoint, gap })
     }
 
-    /// Takes the last resort, which drops the damaged part. Returns the words that follow "this replica" in
-    /// the line for the application's log. `is_recovery` says that an operator has allowed it.
+    /// Drops the damaged part of the replica, as the last resort. Returns the words that follow "this
+    /// replica" in the line for the application's log. `is_recovery` says that an operator has allowed the
+    /// loss.
     pub(crate) fn give_up(&self, diagnosis: &Diagnosis, is_recovery: bool) -> io::Result<String> {
         let path = match &diagnosis.part {
             Part::Events => return self.cut(is_recovery),
-            // Only an empty replica gets the leader's timers, unless its own log still has them all.
+            // A catch-up copies the leader's timers only into an empty stream, so the whole stream must go.
+            // With a blank checkpoint that isn't needed, because the replica's own log still has all timers.
             Part::Timers if !is_recovery && !diagnosis.checkpoint.is_blank() => return self.begin_again(),
             Part::Timers => self.directory.join("timers"),
             Part::DeadLetters => self.directory.join("dead"),
             Part::Consumer(name) => self.directory.join("consumers").join(name),
         };
-        // The vote goes first, because nothing else shows afterwards that the part is missing. Before the
-        // first checkpoint, the log brings the part back, and may have entries that a majority needs.
+        // Give up the vote first, by taking a new id, because nothing else shows afterwards that the part is
+        // missing. Before the first checkpoint, the replica keeps its id: its log brings the part back, and
+        // may have entries that a majority needs.
         if !diagnosis.checkpoint.is_blank() {
             self.write_checkpoint(&diagnosis.checkpoint.renewed())?;
         }
@@ -55,9 +58,10 @@ impl Site {
         Ok(format!("does without it until it has caught up; it is now in {}", move_aside(&path)?.display()))
     }
 
-    /// Cuts the journal at its damage. If the journal then lacks what the checkpoint covers, [`Site::open`]
-    /// takes the replica's vote. If its oldest events are lost, the whole stream is moved aside instead,
-    /// unless the journal `may_begin_later`.
+    /// Cuts the journal at its damage, and returns words for the log as `give_up` does. If the journal then
+    /// lacks events that the checkpoint covers, [`Site::open`] gives the replica a new id, so it loses its
+    /// vote. If the oldest events are lost, the whole stream is moved aside instead, unless `may_begin_later`
+    /// is set.
     fn cut(&self, may_begin_later: bool) -> io::Result<String> {
         let journal = self.directory.join("journal");
         let truncation = match Truncation::plan(&journal, None) {
@@ -78,7 +82,8 @@ impl Site {
         Ok(format!("gets the events from {end} on again; it keeps the old ones as *.cut"))
     }
 
-    /// Moves the whole stream aside, so that the next opening begins an empty replica.
+    /// Moves the whole stream aside, so that the replica is empty when it next opens. Returns words for the
+    /// log as `give_up` does.
     fn begin_again(&self) -> io::Result<String> {
         Ok(format!("is fetched again; the old one is in {}", move_aside(&self.directory)?.display()))
     }

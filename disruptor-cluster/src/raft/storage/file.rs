@@ -12,7 +12,8 @@ use crate::raft::formats::types::encode;
 
 const FORMAT: u8 = 1;
 
-/// Replaces a file with the CRC-32C of the rest, the format, and the value.
+/// Replaces a file atomically. The file consists of a CRC-32C of all later bytes, one byte for the format's
+/// version, and the encoded value.
 pub(crate) fn write_file(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let mut bytes = encode(value, vec![0, 0, 0, 0, FORMAT]);
     let checksum = crc32c::crc32c(&bytes[4..]);

@@ -65,7 +65,7 @@ impl Lineage {
         self.boots.last().copied().unwrap_or(Stamp { boot: 0, count: 0 })
     }
 
-    /// Returns the count after that of all stamps.
+    /// Returns the count for the next stamp, which is one more than the highest count so far.
     fn next_count(&self) -> u64 {
         self.boots.iter().map(|stamp| stamp.count + 1).max().unwrap_or(1)
     }
@@ -77,6 +77,7 @@ impl Lineage {
         }
     }
 
+    /// Records a new start of the node, with a random boot id. Only the last `MAX_BOOTS` starts are kept.
     fn reboot(&mut self) {
         self.boots.push(Stamp { boot: fastrand::u64(..), count: self.next_count() });
         self.boots.drain(..self.boots.len().saturating_sub(MAX_BOOTS));
@@ -146,6 +147,7 @@ impl Identity {
         let mut stored =
             known.clone().unwrap_or(Stored { lineage: Lineage::new(), birth, seen: BTreeMap::new() });
         stored.lineage.reboot();
+        // A copied directory gets the count 0, so that peers don't take its stamp for the original's.
         if stored.birth.zip(birth).is_some_and(|(stored, actual)| stored != actual) {
             stored.lineage.set_count(0);
         }
@@ -179,7 +181,8 @@ impl Identity {
         lock(&self.stored).lineage.stamp()
     }
 
-    /// Returns false if a peer's disk has forgotten something that it has told us.
+    /// Returns false if a peer's disk is an outdated copy, because it lacks a stamp that this node has seen
+    /// from that disk. Otherwise remembers the peer's current stamp, and returns true.
     pub(crate) fn admit(&self, peer: &Lineage) -> bool {
         let seen = lock(&self.stored).seen.get(&peer.disk).copied();
         let is_current = seen.is_none_or(|seen| peer.includes(seen));
@@ -205,6 +208,7 @@ impl Identity {
         lock(&self.vouchers).insert(peer);
     }
 
+    /// Whether `disk` is this one, or belongs to a peer that has found nothing wrong with this disk's stamps.
     pub(crate) fn is_vouched_by(&self, disk: DiskId) -> bool {
         disk == self.id() || lock(&self.vouchers).contains(&disk)
     }
@@ -217,18 +221,21 @@ impl Identity {
         *lock(&self.has_lost_peers) = true;
     }
 
-    /// Whether the directory's birth time shows that it is a copy, and nothing has settled that yet.
+    /// Whether the directory is a copy, as its changed birth time shows, and the node hasn't yet decided
+    /// whether it keeps its id or takes a new one.
     pub(crate) fn is_in_doubt(&self) -> bool {
         lock(&self.stored).birth.zip(self.birth).is_some_and(|(stored, actual)| stored != actual)
     }
 
+    /// Accepts the directory's present birth time as its own, so that it no longer counts as a copy. Wakes
+    /// `keep_stamping`, which stores that.
     pub(crate) fn end_doubt(&self) {
         lock(&self.stored).birth = self.birth;
         self.is_urgent.notify_one();
     }
 
-    /// Takes a new id, if the disk still has the `outdated` one. The next stamp stores it. After a crash
-    /// before that, the same evidence leads here again.
+    /// Gives the disk a new id, unless its id is no longer `outdated`. The new id is stored with the next
+    /// stamp. After a crash before that, the node finds out again that its disk is a copy.
     pub(crate) fn renew(&self, outdated: DiskId) {
         if self.id() == outdated {
             let lineage = Lineage::new();

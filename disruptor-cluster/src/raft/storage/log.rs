@@ -112,8 +112,8 @@ impl State {
         self.entries.back().map(|held| held.entry.log_id.into()).or(self.purged)
     }
 
-    /// Returns how long a write takes. The first one counts while it still runs, because after a start all
-    /// groups write at once.
+    /// Returns how long the last write took. Until the first write has finished, returns how long that one
+    /// has been running, because after a start all groups write at once, and that may be slow.
     pub(crate) fn write_time(&self) -> Duration {
         self.write_time.or_else(|| self.writing_since.map(|since| since.elapsed())).unwrap_or_default()
     }
@@ -271,8 +271,9 @@ impl Log {
         history
     }
 
-    /// Like [`adopt`](Self::adopt), for a founder. The history shares the write of the first entry, which has
-    /// the members. After a crash, a history without them would keep every replica from founding the group.
+    /// Like [`adopt`](Self::adopt), for the replica that founds the group. This starts no write, so the
+    /// history reaches the disk together with the first entry, which names the members. If a crash left a
+    /// history without members, no replica could found the group any more.
     pub(crate) fn adopt_with_first_entry(&self, history: History) -> History {
         let mut state = self.state();
         if let Some(own) = state.history {

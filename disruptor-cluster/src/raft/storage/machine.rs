@@ -111,7 +111,8 @@ impl State {
         Self { checkpointed: applied.last, snapshot, applied, is_partial, ..Self::default() }
     }
 
-    /// Returns the latest point at which a checkpoint may lie.
+    /// Returns what the next checkpoint may cover. That is everything applied so far, unless a value has
+    /// arrived only in part: then it is what was applied before that value's first chunk.
     pub(crate) fn settled(&self) -> &Applied {
         self.unfinished.as_ref().map_or(&self.applied, |value| &value.before)
     }
@@ -160,6 +161,8 @@ impl Applied {
         }
     }
 
+    /// Wraps this in openraft's snapshot type. `copy_stream` is set for a snapshot from another replica, and
+    /// fetches that replica's events and consumers when the snapshot is installed.
     pub(crate) fn into_snapshot(self, copy_stream: Option<CopyStream>) -> Snapshot {
         let last_membership = self.stored_members();
         let meta = openraft::SnapshotMeta { last_log_id: self.last.map(Into::into), last_membership };
@@ -206,7 +209,8 @@ impl Shared {
     /// Stores a dead letter that the leader has sent.
     pub(crate) fn add_dead_letter(&self, stored: &[u8]) -> io::Result<()> {
         let number = self.consumers.add_dead_letter(stored).map_err(io::Error::other)?;
-        // If this replica becomes the leader, it sends all dead letters beyond the count.
+        // The count covers the oldest dead letters that are known to be replicated, so it must not skip a
+        // number. If this replica becomes the leader, it sends all dead letters beyond the count.
         let count = &mut self.state().applied.dead_letters;
         if number == *count {
             *count += 1;
@@ -234,7 +238,9 @@ impl Shared {
         }
     }
 
-    /// Returns the consumers to their committed positions. `names` are those that the new leader has.
+    /// Undoes the changes to the consumers that were never committed, when a new leader begins. Removes the
+    /// groups and notes that aren't among that leader's `names`, and resets the consumers to their committed
+    /// positions.
     fn undo_uncommitted(&self, names: &[String]) -> io::Result<()> {
         self.keep_only(names)?;
         let positions = self.state().applied.positions.clone();
@@ -338,8 +344,8 @@ impl Machine {
             (state.leading.is_some(), state.applied.next)
         };
         match &content {
-            // A leader steps down when openraft rejects one of its batches, but the next may have got
-            // through.
+            // A leader steps down when openraft rejects one of its batches, but its next batch may already be
+            // in the log. That batch doesn't continue the stream, so it is skipped.
             Content::Change(Change::Events(events)) if events.0.first() != next => {
                 tracing::warn!(
                     ?events,

@@ -28,7 +28,9 @@ pub(crate) struct SalvagedEnd {
 }
 
 impl Site {
-    /// Responds to a damaged replica. A journal has only committed events, so any intact one will do.
+    /// Reads the events, dead letters or consumer's files that another replica wants for repairing its own. A
+    /// journal has only committed events, so any replica of the same history can supply them. A consumer's
+    /// files are refused if this replica is behind.
     pub(crate) fn salvage(&self, history: History, wanted: Wanted) -> io::Result<Reply> {
         let checkpoint = self.checkpoint()?;
         if checkpoint.lineage() != Some(history) {
@@ -50,7 +52,9 @@ impl Site {
         Ok(Reply::Events(Events(Arc::new(repair::salvage_events(&journal, from)?)), from))
     }
 
-    /// Returns the events from `next` on in the logs of the ids that the replica had before.
+    /// Searches the logs of this replica's former ids for events that continue the stream at `next`. Returns
+    /// those of the log whose events end in the latest entry, or `None` if no log has any. `replica` is the
+    /// current id.
     pub(crate) fn salvage_logs(&self, replica: ReplicaId, next: Sequence) -> Option<Salvaged> {
         let old = self.logs().into_iter().filter(|log| !log.ends_with(log_name(replica)));
         old.filter_map(|log| continuation(wal::salvage(&log), next)).max_by_key(|it| it.end)

@@ -92,6 +92,7 @@ impl Site {
         *lock(&self.gives_up_until) = Some(Instant::now() + 2 * HEALING_TIME);
     }
 
+    /// Whether a recent `let_give_up` still allows the replica to drop a damaged part.
     pub(crate) fn may_give_up(&self) -> bool {
         lock(&self.gives_up_until).is_some_and(|until| Instant::now() < until)
     }
@@ -104,7 +105,8 @@ impl Site {
         }
     }
 
-    /// Returns the directories of the logs that can be listed.
+    /// Returns the directories of this replica's logs, under its current and former ids. Errors in listing
+    /// them are ignored.
     pub(crate) fn logs(&self) -> Vec<PathBuf> {
         let entries = fs::read_dir(self.raft()).into_iter().flatten().flatten();
         let logs = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("log-"));

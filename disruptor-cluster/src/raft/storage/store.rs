@@ -95,7 +95,8 @@ impl Site {
         Ok(machine.log.wal().is_damaged(&self.raft().join(log_name(checkpoint.replica))))
     }
 
-    /// Opens the files. `report` gets the lines for the application's log.
+    /// Carries out `repair`, and opens the replica's files. A directory that belongs to another pipeline with
+    /// the same name is first moved aside. `report` gets the lines for the application's log.
     pub(crate) fn open(&self, repair: Repair, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
         self.repair_replica_file(&mut |repair| report(Line::Repair(repair)))?;
         let replica_file = NatsCheckpoint::stored(&self.directory).map_err(io::Error::other)?;
@@ -235,8 +236,9 @@ impl Site {
         Ok(aside)
     }
 
-    /// Replaces the stream with an empty one that begins at `first`. The replica keeps its id and its log,
-    /// because a majority may need its vote. After a crash in between, it begins with a new id instead.
+    /// Replaces the stream with an empty one that begins at `first`. The old stream is moved aside, or
+    /// removed if it is blank. The replica keeps its id and its log, because a majority may need its vote. If
+    /// the process crashes midway, the replica starts with a new id instead.
     fn restart(&self, first: Sequence, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let stored = self.checkpoint()?;
         let old = self.open_stream()?;

@@ -125,8 +125,9 @@ impl Wal {
         let disk_bytes = disk.map_or(u64::MAX, |it| it.f_blocks.saturating_mul(it.f_frsize));
         let options =
             Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail).keep_from(from);
-        // Its progress file shows whether a damaged last record was durable, and so perhaps acknowledged.
         let options = options.retention(Retention::Size(KEPT_BYTES.min(disk_bytes / 64)));
+        // The journal's progress file shows whether a damaged last record was durable, and so perhaps
+        // acknowledged.
         let mut opened = options.clone().open_suspended(directory);
         if let Err(error) = &opened
             && error.damaged_file().is_some_and(|path| bridge_gap(directory, path, from).unwrap_or(false))
@@ -238,7 +239,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Whether a suspended log wouldn't open again. A busy log soon replaces its files anyway.
+    /// Whether damage would keep this suspended log from opening again. An open log isn't checked, because a
+    /// busy log soon replaces its files anyway.
     pub(crate) fn is_damaged(&self, directory: &Path) -> bool {
         let check = || Reader::open_checked(directory, Check::Tail);
         matches!(self.files, Some(Files::Suspended(_)))

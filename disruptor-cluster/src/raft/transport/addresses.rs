@@ -21,8 +21,9 @@ pub(crate) struct Learned {
 }
 
 impl Learned {
-    /// A copy of the directory on another machine gets no addresses, so that a cloned cluster doesn't dial
-    /// its original. A damaged file is rewritten once the addresses are learned again.
+    /// Reads the stored addresses. There are none if the file was written by a node whose address wasn't
+    /// `own`, so that a cloned cluster doesn't dial its original. A missing or damaged file gives none
+    /// either, and is rewritten once the addresses are learned again.
     pub(crate) fn read(directory: &Path, own: &str) -> Self {
         let stored = read_file::<Self>(&directory.join(FILE)).ok().flatten();
         let empty = || Self { own: own.to_owned(), peers: BTreeMap::new() };

@@ -126,17 +126,19 @@ struct Appends<'a, S> {
 }
 
 impl<S> Appends<'_, S> {
-    /// Sends a request, and adds it to the flights. The request leaves out the commit if one was announced
-    /// recently and another request is sure to follow.
+    /// Sends an append request, and adds it to `flights`, where it awaits its reply. The request leaves out
+    /// the leader's commit if one was announced recently and another request is sure to follow.
     fn send(&mut self, request: AppendEntriesRequest<Types>) {
         let vote = request.vote.into();
         let bytes = request.entries.iter().map(content_bytes).sum();
         let is_bulk = request.entries.iter().any(|entry| content_bytes(entry) >= BULK_BYTES);
         let now = Instant::now();
-        // The commit of this request's own entries causes another request, so the last commit is announced.
+        // If this request has uncommitted entries, their commit will cause another request, which can
+        // announce the commit instead.
         let is_uncommitted = request.entries.last().map(|it| it.log_id) > request.leader_commit;
         let delay = if is_bulk { BULK_COMMIT_DELAY } else { COMMIT_DELAY };
         let log = &self.client.network.log;
+        // A trailing follower's next entries wait for `delay`, unless it is behind or this request is large.
         if let Some(trailing) = &mut self.trailing {
             let has_all =
                 request.entries.last().is_some_and(|it| Some(it.log_id.into()) == log.state().last());
@@ -169,7 +171,8 @@ impl<S> Appends<'_, S> {
         self.trailing.as_ref()?.until
     }
 
-    /// Ends the oldest flight with its reply, and decides whether the follower trails.
+    /// Removes the oldest request from `flights`, and converts its reply for openraft. Also decides whether
+    /// the follower trails, which means that it gets its entries less often because commits don't need it.
     fn settle(&mut self, reply: io::Result<Reply>) -> io::Result<AppendResult<Types>> {
         let Flight { vote, acknowledged, bytes, .. } = self.flights.pop_front().expect("it has replied");
         self.bytes -= bytes;
@@ -188,7 +191,8 @@ impl<S> Appends<'_, S> {
                 }
                 Ok(Ok(last.map(Into::into)))
             }
-            // openraft must not hear of this: it would panic, or count on a replica that forgets.
+            // The follower has lost entries that it had acknowledged, and is told to take a new id. openraft
+            // must not see this conflict: it would panic, or rely on a replica that forgets.
             Reply::Conflict(id) if id.index < acknowledged => {
                 drop(self.client.send(&self.link, Protocol::Forgot));
                 Err(io::Error::other("the follower has lost entries that it had acknowledged"))
@@ -214,6 +218,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
                 && this.bytes < MAX_IN_FLIGHT_BYTES
                 && let Poll::Ready(Some(request)) = this.input.poll_next_unpin(context)
             {
+                // A request without entries is held back briefly, since one with entries may replace it.
                 if request.entries.is_empty() {
                     let due = this.held.take().map_or_else(|| Instant::now() + COMMIT_DELAY, |held| held.due);
                     this.held = Some(Held { request, due });

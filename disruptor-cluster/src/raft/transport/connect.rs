@@ -140,7 +140,7 @@ impl Endpoint {
         if greeting.is_outdated {
             self.identity.renew(own.lineage.disk);
         }
-        // An outdated peer learns that when it dials this node.
+        // If the peer's disk is the outdated one, the peer is told so when it dials this node.
         if !self.identity.admit(&greeting.lineage) || own.lineage.disk != self.identity.id() {
             return Err(io::Error::other("one of the two disks is an outdated copy"));
         }
@@ -158,8 +158,8 @@ impl Endpoint {
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
         if peer.lineage.disk == self.identity.id() {
-            // A clone that knows it is a copy gives way. Otherwise, the other nodes tell it from its
-            // original.
+            // If this node knows that its directory is the copy, it takes a new id. Otherwise, the other
+            // nodes tell the clone from its original.
             if peer.name != self.settings.node && self.identity.is_in_doubt() {
                 self.identity.renew(peer.lineage.disk);
             }
@@ -208,7 +208,7 @@ impl Endpoint {
         let running = Arc::clone(&link);
         self.spawn(async move {
             let settle = |number, reply| running.settle(number, reply);
-            // It ends with the peer's entry, unless a transfer still uses it.
+            // Close the connection once the `Peer` is dropped, and no transfer uses the link any more.
             let is_unused = async {
                 while Arc::strong_count(&running) > 1 {
                     tokio::time::sleep(BULK_TIMEOUT).await;
@@ -261,7 +261,8 @@ impl Endpoint {
         self.add_address(&peer.address);
         self.peers.update(&peer.address, |it| {
             it.heard = Some(Instant::now());
-            // An outdated pair would otherwise wake each other without end.
+            // Dial the peer back at once, unless it is outdated. Two nodes that refuse each other would
+            // otherwise make each other dial without a pause.
             if !is_outdated {
                 it.retry.notify_one();
             }

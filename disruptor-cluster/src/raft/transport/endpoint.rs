@@ -80,7 +80,8 @@ impl Endpoint {
     }
 
     /// Asks all connected nodes about their replicas of a group, and returns the replies that arrive within a
-    /// lease. The survey that `is_first` in a search for a leader makes those replicas search, too.
+    /// lease. `is_first` marks the first survey of a search for a leader, which prompts those replicas to
+    /// look for a leader, too.
     pub(crate) async fn survey(&self, key: &Key, history: Option<History>, is_first: bool) -> Vec<Standing> {
         let peers = self.peers.all();
         let request = Request::Group(key.clone(), history, Call::Survey { is_first });
@@ -97,12 +98,14 @@ impl Endpoint {
         if causes.is_empty() { problem } else { format!("{problem} ({})", causes.join("; ")) }
     }
 
+    /// Whether this is the learned address of a node that may still belong to the cluster.
     pub(super) fn has_member_at(&self, address: &str) -> bool {
         let learned = lock(&self.learned).peers.clone();
         learned.into_iter().any(|(disk, known)| known == address && (self.may_be_member)(disk))
     }
 
-    /// Stores the addresses of the members that the settings lack. Runs for as long as the node does.
+    /// Keeps a file with those addresses of the cluster's members that aren't in the settings, so that this
+    /// node finds them after a restart. Runs for as long as the node does.
     pub(super) async fn keep_learning(self: Arc<Self>) {
         let mut connected = self.peers.connected.subscribe();
         let mut stored = lock(&self.learned).clone();

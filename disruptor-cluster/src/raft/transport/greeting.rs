@@ -48,11 +48,12 @@ pub(crate) async fn read_greeting(socket: &mut Socket) -> io::Result<Greeting> {
         io::Error::new(ErrorKind::InvalidData, reason)
     };
     let mut head = [0; 12];
-    // One byte shows a TLS record, whose sender waits for a response.
+    // Check each byte as it arrives. A peer that speaks TLS waits for a response, and its first byte already
+    // differs from `MAGIC`.
     for (index, byte) in head.iter_mut().enumerate() {
         *byte = socket.read_u8().await?;
         if MAGIC.get(index).is_some_and(|magic| magic != byte) {
-            // Let the other side find out, too.
+            // Send `MAGIC`, so that the peer notices the mismatch, too.
             let _ = socket.write_all(&MAGIC).await;
             return Err(foreign());
         }

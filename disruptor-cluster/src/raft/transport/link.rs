@@ -77,7 +77,8 @@ impl Link {
         self.has_output.notify_one();
     }
 
-    /// Sends a request at once, so calls arrive in their order.
+    /// Queues a request, and returns the future of its reply. The request is queued even before that future
+    /// is polled, so requests arrive in the order of the calls. On a closed link, the future fails.
     pub(crate) fn call(&self, request: &Request) -> Pending {
         let (sender, reply) = oneshot::channel();
         let mut state = lock(&self.state);

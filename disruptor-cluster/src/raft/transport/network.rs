@@ -105,7 +105,8 @@ impl Client {
         self.send(&*self.link()?, message).await.and_then(|reply| self.check(reply))
     }
 
-    /// Passes a reply on, unless it says that this replica's history has been replaced.
+    /// Returns the reply, unless it says that this replica's history has been replaced. In that case, calls
+    /// `on_superseded` and fails.
     pub(super) fn check(&self, reply: Reply) -> io::Result<Reply> {
         if matches!(reply, Reply::Superseded) {
             (self.network.on_superseded)();
@@ -200,7 +201,8 @@ impl NetSnapshot<Types> for Client {
             let is_present =
                 |all: &BTreeMap<_, Watcher>| all.get(&self.target).is_some_and(Watcher::is_present);
             if !is_present(&self.network.watchers.borrow()) {
-                // Fail once the follower is back, so that openraft sends the snapshot of that time.
+                // The follower is absent. Wait for its return and then fail, so that openraft retries with a
+                // current snapshot instead of this one.
                 let _ = self.network.watchers.subscribe().wait_for(is_present).await;
                 return Err(lost());
             }

@@ -43,10 +43,11 @@ impl Origin {
         self.link.call(&Request::Group(self.key.clone(), Some(self.history), call))
     }
 
-    /// Waits for the encoded reply to a call, for as long as the origin leads.
+    /// Sends a call to the origin, and waits for the encoded reply. Fails if the origin stops leading first.
     ///
-    /// A slow link or disk may need any time, so there is no timeout. But pings keep the connection alive
-    /// even if the origin's disk hangs, and this replica takes nothing from the next leader while it waits.
+    /// There is no timeout, because a slow link or disk may need any time. But the wait must end somehow:
+    /// pings keep the connection alive even if the origin's disk hangs, and this replica takes nothing from
+    /// the next leader while it waits.
     async fn call(&self, call: Call) -> io::Result<Bytes> {
         tokio::select! {
             biased;
@@ -57,7 +58,8 @@ impl Origin {
         }
     }
 
-    /// Returns once the origin no longer leads. It responds to a survey without its disk.
+    /// Returns once the origin no longer leads, or can't be reached. This asks with a survey, to which the
+    /// origin can respond even while its disk hangs.
     async fn wait_until_deposed(&self) {
         loop {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
@@ -69,7 +71,8 @@ impl Origin {
         }
     }
 
-    /// Passes the leader's reply to a job that may wait for the disk. Decoding a large reply takes long, too.
+    /// Fetches data from the leader, and passes the reply to `job` on a thread that may block. The reply is
+    /// decoded on that thread too, because decoding a large one takes long.
     async fn fetch<T: Send + 'static>(
         &self,
         machine: &Machine,
@@ -94,8 +97,9 @@ impl Origin {
         self.fetch(machine, Fetch::Events(0, FEWEST_BYTES), first).await
     }
 
-    /// Whether this stream is the beginning of the leader's. Each event includes its time, so streams that
-    /// have diverged never match again, and comparing the last event is enough.
+    /// Whether the leader's stream continues this replica's, so that the replica can keep its events. Each
+    /// event includes its time, so streams that have diverged never match again, and comparing the last event
+    /// is enough. Also returns false if this replica lacks old events that the leader still has.
     pub(crate) async fn continues(&self, machine: &Machine) -> io::Result<bool> {
         let last = machine.stream.committed() - 1;
         let compare = move |machine: &Shared, reply| {
@@ -105,7 +109,7 @@ impl Origin {
         };
         // A new leader may not have applied all committed events yet.
         decode_reply(&self.call(Call::ReadIndex).await?)?;
-        // The other history's retention may have removed more than the leader's.
+        // While the two were apart, this replica's retention may have removed more than the leader's.
         let own_first = machine.unblock(|machine| machine.read(|source| source.first_stored())).await?;
         if own_first > self.first_sequence(machine).await? {
             return Ok(false);
@@ -113,7 +117,8 @@ impl Origin {
         self.fetch(machine, Fetch::Events(last, FEWEST_BYTES), compare).await
     }
 
-    /// Returns the copy as a part of a snapshot, for the machine that installs it.
+    /// Returns a function that copies the leader's stream into a state machine. A snapshot carries that
+    /// function, and the state machine calls it when it installs the snapshot.
     pub(crate) fn into_copy(self) -> CopyStream {
         Box::new(move |machine| Box::pin(async move { self.copy_to(&machine).await }))
     }

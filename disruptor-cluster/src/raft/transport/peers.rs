@@ -43,6 +43,7 @@ impl Peers {
         self.connected.borrow().values().find(|peer| peer.member.disk == disk).cloned().ok_or_else(lost)
     }
 
+    /// Returns the connected peers. A peer that is connected under several addresses appears once.
     pub(crate) fn all(&self) -> Vec<Arc<Peer>> {
         let connected = self.connected.borrow();
         let by_disk: BTreeMap<_, _> = connected.values().map(|peer| (peer.member.disk, peer)).collect();

@@ -32,7 +32,8 @@ impl Os {
         Self { listener, tls, runtime, resolved: Mutex::default(), has_accepted: AtomicBool::new(false) }
     }
 
-    /// Updates [`Self::resolved`].
+    /// Resolves a `HOST:PORT`, and stores the result in [`Self::resolved`]. A failure keeps the earlier
+    /// result.
     async fn look_up(&self, address: &str) -> io::Result<()> {
         let failed =
             |error| io::Error::new(io::ErrorKind::NotFound, format!("its name doesn't resolve: {error}"));
@@ -58,7 +59,8 @@ impl World for Os {
                 ));
             }
             let open = async move {
-                // In turn, an address that swallows packets would use up the time of the others.
+                // Try all addresses at once. One by one, an address that drops packets would use up the time
+                // of the others.
                 let attempts = found.into_iter().map(|address| TcpStream::connect(address).boxed());
                 let (socket, _) = select_ok(attempts).await.map_err(|error| lookup_error.unwrap_or(error))?;
                 socket.set_nodelay(true)?;
@@ -74,7 +76,8 @@ impl World for Os {
     fn obstacle(&self) -> Option<String> {
         let own = self.listener.local_addr().ok()?.ip();
         let has_remote_peer = lock(&self.resolved).values().flatten().any(|it| !it.ip().is_loopback());
-        // A proxy on this machine may pass the connections on.
+        // Once a connection has been accepted, loopback is no obstacle: a proxy on this machine may pass the
+        // connections on.
         let is_hidden = own.is_loopback() && has_remote_peer && !self.has_accepted.load(Ordering::Relaxed);
         is_hidden.then(|| {
             format!(

@@ -63,6 +63,7 @@ impl Tls {
     }
 }
 
+/// Derives an Ed25519 key pair from a secret. The raw public key takes the place of a certificate.
 fn key(secret: &Secret) -> CertifiedKey {
     let der =
         PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], &secret.derive(b"disruptor-cluster raft")].concat());

@@ -106,12 +106,14 @@ impl NatsCheckpoint {
         self.term.as_ref().map_or(Ballot { generation: 0, epoch: self.epoch() }, |term| term.ballot)
     }
 
-    /// Returns the ballot of this replica's [`History`](term::History).
+    /// Returns the ballot of the latest established term that this replica has caught up with, which ranks
+    /// its [`History`](term::History). That may be an earlier term than the last one that it has accepted.
     pub(crate) fn rank(&self) -> Ballot {
         if self.term.is_some() { self.rank } else { self.ballot() }
     }
 
-    /// Returns `None` if the replica has never had a leader on NATS.
+    /// Returns the key by which replicas that come from NATS are compared. Its `end` is 0 until `ending_at`
+    /// sets it. Returns `None` if the replica has never had a leader on NATS.
     pub(crate) fn nats_rank(&self) -> Option<NatsRank> {
         let leader = self.leader.as_ref()?;
         let Ballot { generation, epoch } = self.rank();
@@ -130,8 +132,9 @@ impl NatsCheckpoint {
         self.rank() == self.ballot()
     }
 
-    /// Returns the number of the last record that this replica has applied in the term of its rank. Notes and
-    /// changes of the voters add no events, so only this number shows which replica has them.
+    /// Returns the number of the last log record that this replica has applied in the term that `rank`
+    /// returns. Notes and changes of the voters add no events, so only this number shows which replica has
+    /// them.
     pub(crate) fn record(&self) -> u64 {
         if self.is_ranked() { self.log } else { self.ranked_log }
     }
@@ -144,7 +147,8 @@ impl NatsCheckpoint {
         }
     }
 
-    /// Reads the file in this directory, or starts a new replica of this log.
+    /// Reads `replica.json` in this directory. If the file is missing, creates it for a new replica of the
+    /// log `id`.
     pub(crate) fn read(directory: &Path, id: u64) -> Result<Self, Error> {
         match Self::stored(directory)? {
             Some(stored) => Ok(stored),
@@ -152,7 +156,8 @@ impl NatsCheckpoint {
         }
     }
 
-    /// Starts a new replica of this log, in place of whatever the file has.
+    /// Writes `replica.json` for a new replica of the log `id`, with a random instance. Any existing file is
+    /// replaced.
     pub(crate) fn create(directory: &Path, id: u64) -> Result<Self, Error> {
         let new = Self { instance: fastrand::u64(1..), id, ..Self::default() };
         new.write(directory)?;

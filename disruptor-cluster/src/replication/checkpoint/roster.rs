@@ -17,7 +17,7 @@ pub(crate) struct Roster {
 }
 
 impl Roster {
-    /// Returns a roster whose votes go by name.
+    /// Returns a roster without instances, so any replica counts as a voter if its node has one of the names.
     pub(crate) fn named(names: Vec<String>) -> Self {
         Self { names, instances: BTreeMap::new() }
     }
@@ -30,35 +30,40 @@ impl Roster {
         self.names.iter().any(|name| name == node)
     }
 
-    /// Whether this replica is a voter.
+    /// Whether the replica with this node name and instance is a voter. If the instance is unknown to the
+    /// caller or to the roster, the name alone decides.
     pub(crate) fn has(&self, node: &str, instance: Option<u64>) -> bool {
         self.has_name(node) && self.instances.get(node).zip(instance).is_none_or(|(known, it)| *known == it)
     }
 
-    /// Whether this replica is a voter, and the roster records all that is known about it.
+    /// Whether the roster has this node's name and, if `instance` is given, that instance too. Unlike `has`,
+    /// this is false if the roster has yet to record the instance.
     pub(crate) fn records(&self, node: &str, instance: Option<u64>) -> bool {
         self.has_name(node) && instance.is_none_or(|it| self.instances.get(node) == Some(&it))
     }
 
-    /// Whether the vote of this node's name belongs to another replica than the one that it has now.
+    /// Whether `node` is a voter's name, but the roster has another instance for it, as after the node's disk
+    /// was emptied.
     pub(crate) fn is_lost(&self, node: &str, instance: u64) -> bool {
         self.has_name(node) && !self.has(node, Some(instance))
     }
 
-    /// Whether a voter runs an earlier version, or its instance isn't recorded yet.
+    /// Whether the instance of some voter is missing. Either that voter runs an earlier version, which
+    /// reports none, or its instance isn't recorded yet.
     pub(crate) fn has_earlier_version(&self) -> bool {
         self.instances.len() < self.names.len()
     }
 
-    /// Returns the name under which this replica became a voter, if its node has another name now. The
-    /// replica may also be a clone of that voter.
+    /// Returns the name under which this replica became a voter, if its node has another name now. A copy of
+    /// a voter's directory has the same instance, so this can't tell a renamed voter from its clone.
     pub(crate) fn former_name(&self, node: &str, instance: Option<u64>) -> Option<&str> {
         let (voter, _) = self.instances.iter().find(|(_, known)| Some(**known) == instance)?;
         if self.has(node, instance) { None } else { Some(voter.as_str()) }
     }
 
-    /// Gives each voter the name that `current` returns for its present one. A voter whose name is taken in
-    /// this way gets the name that was given up, so every vote stays with its replica.
+    /// Returns the roster with the voters renamed. `current` maps a name in the roster to the name that this
+    /// voter's node has now, or to `None` if it knows none. If another voter has the new name, the two swap
+    /// names, so every vote stays with its replica.
     pub(crate) fn renamed<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Self {
         let mut names = self.names.clone();
         for (index, voter) in self.names.iter().enumerate() {
@@ -72,7 +77,8 @@ impl Roster {
         Self { instances: names.iter().zip(&self.names).filter_map(instance).collect(), names }
     }
 
-    /// Adds a voter, or gives the vote of its name to this replica.
+    /// Adds `node` to the voters, unless it is one already. If `instance` is given, the node's vote belongs
+    /// to that replica from now on.
     pub(crate) fn with(mut self, node: &str, instance: Option<u64>) -> Self {
         if !self.has_name(node) {
             self.names.push(node.to_owned());

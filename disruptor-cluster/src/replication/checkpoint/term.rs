@@ -70,7 +70,9 @@ pub(crate) struct Term {
 }
 
 impl Term {
-    /// Whether a replica with this history and last record may accept the term before a majority has.
+    /// Whether a replica with this history and last record may accept the term before a majority has. It may
+    /// if the term's leader, when elected, was at least as far as the replica, or if there are too few voters
+    /// for a quorum.
     pub(crate) fn admits(&self, history: History, record: u64) -> bool {
         self.voters.len() < MIN_QUORUM_VOTERS
             || (history, record) <= (self.basis, self.basis_record.unwrap_or(u64::MAX))
@@ -106,8 +108,9 @@ pub(crate) struct Divergence {
 }
 
 impl Divergence {
-    /// Whether this term comes from a resolve after the replica's last term began. The operator of an earlier
-    /// resolve didn't know about the replica's events.
+    /// Whether the term with this ballot ends the divergence. An operator must have resolved the stream after
+    /// the last term that the diverged replica had accepted began. The operator of an earlier resolve didn't
+    /// know about that replica's events.
     pub(crate) fn is_resolved_by(&self, ballot: Ballot) -> bool {
         ballot.generation > self.ballot.generation.max(self.ballot.epoch)
     }

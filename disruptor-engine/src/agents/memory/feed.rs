@@ -186,7 +186,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         Ok(())
     }
 
-    /// Handles the message at the poller's position, and ends the batch if an urgent one waits.
+    /// Handles the message at the poller's position, unless the agent has already handled it as an urgent
+    /// one. Returns `Break` to end the batch, if an urgent message waits or this one controls the agent.
     #[inline(never)]
     fn handle_in_order(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
         let is_done = self.place.overtaking.as_mut().is_some_and(|overtaking| overtaking.arrive(sequence));
@@ -206,7 +207,9 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         Ok(())
     }
 
-    /// Handles a message that may be sampled, filtered or dead-lettered, or that controls the agent.
+    /// Handles a message with all the checks that the fast path omits: the message may be a latency sample,
+    /// filtered out, dead-lettered, or a control message. Returns `Break` for a control message for this
+    /// agent, which is left in `self.control`.
     fn handle_unusual(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
         const NEXT: ControlFlow<()> = ControlFlow::Continue(());
         if self.begun == 0 {

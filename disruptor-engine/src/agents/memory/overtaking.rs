@@ -23,7 +23,9 @@ pub(crate) struct Overtaking {
 }
 
 impl Overtaking {
-    /// Returns the urgent message to handle before the message at `position`.
+    /// Returns the urgent message to handle before the message at `position`. Returns `None` if there is
+    /// none, if too many have overtaken in a row, or if it would overtake a failed message or a control
+    /// message for this agent.
     pub(super) fn next(&self, notes: &Notes, agent: &str, position: Sequence) -> Option<Sequence> {
         let from = self.done.back().map_or(position, |last| position.max(last + 1));
         let urgent = notes.next_urgent(from)?;
@@ -40,6 +42,7 @@ impl Overtaking {
         self.done.binary_search(&sequence).is_ok()
     }
 
+    /// Records that the agent has handled this urgent message early, so that `arrive` skips it later.
     pub(super) fn finish_urgent(&mut self, sequence: Sequence) {
         assert!(self.done.back().is_none_or(|last| *last < sequence), "urgent messages keep their order");
         self.done.push_back(sequence);

@@ -80,6 +80,7 @@ impl Notes {
         self.last_control.fetch_max(sequence, Ordering::Relaxed);
     }
 
+    /// Marks the message at this sequence as urgent, and forgets the urgent messages that have left the ring.
     pub(crate) fn add_urgent(&self, sequence: Sequence) {
         let mut urgent = lock(&self.urgent);
         urgent.insert(sequence);
@@ -104,7 +105,8 @@ impl Notes {
             && lock(&self.controls).range(sequences).any(|(_, (controlled, _))| controlled == agent)
     }
 
-    /// Records the first message in the chain of causes of a message that an agent publishes.
+    /// Records that the message at `sequence`, which an agent publishes, descends from the message `root`,
+    /// the first in its chain of causes.
     pub(crate) fn add_root(&self, sequence: Sequence, root: Sequence) {
         let caused = &self.roots[sequence as usize % self.roots.len()];
         caused.root.store(root, Ordering::Relaxed);
