@@ -154,9 +154,11 @@ impl App {
 
     /// Applies new settings to subsequent requests, and a new certificate to subsequent connections.
     pub(crate) fn reload(&self, settings: Policy, acceptor: Acceptor) {
+        // A stage's error must not reveal the names of other pipelines to a token with a limited scope.
         self.pipelines.kinds().hide_names(settings.has_scopes());
         *self.acceptor.write().unwrap_or_else(PoisonError::into_inner) = acceptor;
         *self.settings.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(settings);
+        // The next forwarded request reads the CA certificates again.
         self.connections.reset();
         self.reloads.send_replace(());
     }
@@ -178,6 +180,7 @@ impl App {
 
     /// Ends all open event streams, and makes every connection close after its current request.
     pub(crate) fn stop(&self) {
+        // Clients can't reconnect to a stopping server, so their sessions must not time out meanwhile.
         for service in self.pipelines.kinds().services.all() {
             service.backend.hold_sessions();
         }

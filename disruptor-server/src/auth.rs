@@ -110,7 +110,8 @@ impl Grant {
         Self { name, role, sha256, pipelines, issuer: false, user: None }
     }
 
-    /// Returns the grant that everyone has on a server without tokens. It issues the tickets of users there.
+    /// Returns the grant that everyone has on a server without tokens: the role `admin` for all pipelines. On
+    /// such a server, this grant counts as the issuer of users' tickets.
     pub(crate) fn open() -> Self {
         Self::new(Token { name: String::new(), role: Role::Admin, sha256: String::new() }, None)
     }
@@ -119,7 +120,8 @@ impl Grant {
         self.issuer || self.role == Role::Admin
     }
 
-    /// Returns what the holder of a ticket that this token has issued for a user may do.
+    /// Returns the grant for a request with a user's ticket that this token has issued. The grant covers only
+    /// `service`, has at most the role `write`, and can't issue tickets for users.
     pub(crate) fn for_user(&self, user: &str, service: &str, expiry: SystemTime) -> Self {
         let pipelines = Some(vec![service.to_owned()]);
         let user = Some((Caller::user(user), expiry));

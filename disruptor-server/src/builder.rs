@@ -93,7 +93,8 @@ impl Builder {
         self
     }
 
-    /// Equivalent to [`definition`](Self::definition).
+    /// Like [`definition`](Self::definition), but takes the frozen `Definition` type that programs written
+    /// against an earlier release use.
     pub fn pipeline(self, definition: crate::released::Definition) -> Self {
         self.definition(definition.into())
     }

@@ -57,7 +57,8 @@ impl Client {
         now.duration_since(self.since).as_secs() as u32
     }
 
-    /// Whether the request count belongs to the second that contains `now`.
+    /// Whether the client's last request was counted in the same second as `now`, so that its count still
+    /// matters for the rate limit.
     fn has_called_at(&self, now: Instant) -> bool {
         // Relaxed: as in `allow`.
         self.second.load(Ordering::Relaxed) == self.second_of(now)
@@ -74,7 +75,7 @@ impl Client {
         per_second.saturating_sub(earlier_requests).min(requests)
     }
 
-    /// Returns when the count starts again.
+    /// Returns when this client's next second begins, in which its rate limit allows requests again.
     pub(crate) fn next_second(&self, now: Instant) -> Instant {
         self.since + Duration::from_secs(u64::from(self.second_of(now)) + 1)
     }

@@ -60,8 +60,10 @@ fn is_cloud_event(data: &[u8]) -> bool {
             .is_ok_and(|it| [it.specversion, it.id, it.source, it.r#type].iter().all(Option::is_some))
 }
 
-/// Returns the media type of an event's data, if its publisher declared one. A map, a program or a corrected
-/// dead letter replaces the data but keeps the attributes, so the declared type counts only if it still fits.
+/// Returns the media type of an event's data, or `None` if its publisher declared none. A map, a program or a
+/// corrected dead letter replaces the data but keeps the attributes, so the declared type may no longer fit.
+/// The result is then `application/json` for JSON data, and `None` for other data that was declared as a
+/// CloudEvent.
 pub(crate) fn content_type<'a>(event: &Event<'a>) -> Option<&'a str> {
     let declared = event.attribute(Attributes::CONTENT_TYPE)?;
     if declared == CLOUD_EVENT && !is_cloud_event(event.payload()) {

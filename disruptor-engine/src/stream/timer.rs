@@ -142,7 +142,8 @@ impl Timers {
         }
     }
 
-    /// Reads the file, and rewrites it if it is damaged. Returns its size.
+    /// Verifies the timer file, and returns its size in bytes. A damaged file is rewritten from memory, and
+    /// the result is then 0.
     pub(crate) fn scrub(&self, findings: &Findings) -> Result<u64, Error> {
         match files::verify(&self.path) {
             Err(error) if error.damage().is_some() => {
@@ -167,8 +168,9 @@ impl Timers {
         if pending.file_has_timers || !pending.set.is_empty() { pending.saved } else { Sequence::MAX }
     }
 
-    /// Processes an event from the journal while the stream is being opened. The event may set a timer, or
-    /// show that a timer has fired.
+    /// Adds the timer that a stored event sets, or removes the timer that published the event. This is called
+    /// for the journal's events while the stream is being opened, and for events that are copied from
+    /// elsewhere.
     pub(crate) fn replay(&self, event: &Event<'_>, stored: &[u8]) {
         let mut pending = lock(&self.pending);
         if let Some(due) = event.due() {
@@ -181,7 +183,8 @@ impl Timers {
         }
     }
 
-    /// Adds a timer whose own event isn't committed yet.
+    /// Remembers the timer that the event `stored` sets, if any. The event isn't committed yet, so the timer
+    /// can't fire until `commit` activates it.
     pub(crate) fn add(&self, sequence: Sequence, stored: &[u8]) {
         if let Some(due) = Event::decode(sequence, stored).and_then(|event| event.due()) {
             lock(&self.pending).new.push(NewTimer { sequence, due, stored: stored.into() });
@@ -198,7 +201,8 @@ impl Timers {
         self.save()
     }
 
-    /// Processes an event that was replicated from the leader. Only the leader fires timers.
+    /// Passes an event from the leader or from a backup to `replay`, so that this stream has the same pending
+    /// timers. Only the leader fires timers.
     pub(crate) fn copy(&self, sequence: Sequence, stored: &[u8]) {
         if let Some(event) = Event::decode(sequence, stored)
             && event.has_fields()
@@ -288,6 +292,8 @@ impl Timers {
         drop(pending);
         files::replace_checksummed(&self.path, &bytes)?;
         if has_timers {
+            // With a witness, a later loss of the file is noticed, and isn't taken for a stream without
+            // timers.
             files::add_witness(&self.path);
         }
         let mut pending = lock(&self.pending);
@@ -328,7 +334,8 @@ impl Work {
         Self { next_due, must_save: pending.has_many_unsaved() }
     }
 
-    /// Returns the time until there is something to do, if the file was last saved at `saved_at`.
+    /// Returns the time until a timer is due or the file must be saved, or `None` if neither is pending.
+    /// `saved_at` is when the file was last saved.
     fn time_left(self, saved_at: Instant) -> Option<Duration> {
         let until_timer = self.next_due.map(|due| due.duration_since(SystemTime::now()).unwrap_or_default());
         if !self.must_save {

@@ -20,6 +20,8 @@ const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) struct MayLinger(AtomicBool);
 
 impl MayLinger {
+    /// Records that an event has lingered, which means that its sync was allowed to wait. The flag is never
+    /// cleared.
     #[inline]
     pub(super) fn set(&self) {
         if !self.get() {
@@ -55,6 +57,7 @@ impl Future for Room {
         if Pin::new(&mut self.changed).poll(context).is_ready() {
             return Poll::Ready(());
         }
+        // Events that linger keep their room in the queue until they are synced, so sync them now.
         self.core.hurry();
         // The end of a sync wakes `changed`, so no timer is needed.
         let is_syncing = matches!(&*self.core.state(), State::Open(queue) if queue.is_busy());

@@ -76,6 +76,8 @@ impl Batches {
 }
 
 impl Window {
+    /// Creates an empty window for up to `max_bytes` of events. It won't keep a batch that is larger than
+    /// both `MIN_KEPT_BYTES` and a quarter of the budget for all windows.
     pub(crate) fn new(max_bytes: usize, account: &Account) -> Self {
         let reservation = account.empty(Use::Windows);
         let batches = Batches { list: VecDeque::new(), bytes: 0, held_bytes: 0, reservation };
@@ -84,8 +86,11 @@ impl Window {
     }
 
     /// Adds a batch, and evicts the oldest batches if the window exceeds its size or the memory budget. A
-    /// consumer that already holds an evicted batch can still read it. Returns a batch that nobody needs any
-    /// more. Consumers read a batch that is too large for the budget from the files.
+    /// consumer that already holds an evicted batch can still read it. A batch that is too large for the
+    /// budget isn't added, so consumers read it from the files.
+    ///
+    /// May return a batch that was evicted or not added, if nobody else holds it, so that the caller can
+    /// reuse its buffers.
     pub(crate) fn push(&self, batch: impl Into<Arc<Batch>>) -> Option<Batch> {
         let batch = batch.into();
         if batch.size() > self.max_batch_bytes {

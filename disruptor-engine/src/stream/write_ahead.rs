@@ -175,8 +175,9 @@ impl Unwritten {
         self.lock().checked = events;
     }
 
-    /// Waits until committed events are due for the journal, and puts them into `batches`. Returns
-    /// [`Taken::End`] once the stream is closed and the log will commit nothing more.
+    /// Waits until committed events are due for the journal, puts them into `batches`, and returns
+    /// `Taken::Events`. Returns [`Taken::End`] once the stream is closed and the log will commit nothing
+    /// more, and `Taken::Nothing` if the deadline passes first.
     pub(super) fn take_committed(
         &self,
         core: &StreamCore,
@@ -230,6 +231,7 @@ impl StreamCore {
             // Joining wakes an idle stream, and shows whether its journal can still be written.
             match self.join_any() {
                 Ok(_) | Err(PublishError::Full) => {}
+                // The stream is closing, but the journal's thread is still writing its last events.
                 Err(PublishError::Closed) if !self.has_written() => {}
                 Err(_) => return self.written().min(end),
             }
@@ -238,8 +240,8 @@ impl StreamCore {
         end
     }
 
-    /// Like [`write_through`](Self::write_through), but returns the events that the journal still lacks. All
-    /// events below `end` must be committed.
+    /// Calls [`write_through`](Self::write_through), and returns the events below `end` that the journal
+    /// still lacks afterwards, which normally are none. All events below `end` must be committed.
     pub(super) fn missing_after_write_through(&self, end: Sequence) -> MissingEvents {
         if self.write_through(end) < end
             && let Some(unwritten) = &self.unwritten
@@ -252,8 +254,8 @@ impl StreamCore {
         MissingEvents { sequences: end..end, batches: Vec::new() }
     }
 
-    /// Commits a batch. A standby first adds the events that it lacks, whereas the leader has all of them
-    /// since its log took them.
+    /// Marks a batch as committed, so that readers get its events. A standby first adds the events that it
+    /// lacks. The leader already has all of them, because it has passed them to its write-ahead log.
     pub(crate) fn append_committed(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let unwritten = self.unwritten.as_ref().expect("the stream has a write-ahead log");
         let mut inner = unwritten.lock();
@@ -356,6 +358,7 @@ impl WriteAhead {
     /// and has no more. Cancelling the future loses nothing.
     pub async fn take(&self) -> Option<Vec<Arc<Batch>>> {
         let core = &self.0;
+        // Take no events while a consumer is further behind than its `hold` allows.
         let may_take = || !core.consumers.must_wait(self.unwritten().end()) || core.is_closed();
         core.signal.wait_until_async(may_take).await;
         std::future::poll_fn(|context| self.poll_take(context)).await
@@ -421,15 +424,15 @@ impl WriteAhead {
         self.0.signal.committed()
     }
 
-    /// Returns the committed calls whose outputs a leading service has checked. The log passes them on to the
-    /// standbys, which then needn't check them again.
+    /// Returns the sequences of the committed calls whose outputs the service has checked on the leader. The
+    /// write-ahead log passes this range on to the standbys, which then needn't check those calls again.
     #[doc(hidden)]
     #[must_use]
     pub fn checked(&self) -> Range<Sequence> {
         self.unwritten().checked()
     }
 
-    /// Gives a standby its leader's [`checked`](Self::checked).
+    /// Stores on a standby the range that [`checked`](Self::checked) returns on its leader.
     #[doc(hidden)]
     pub fn set_checked(&self, events: Range<Sequence>) {
         self.unwritten().set_checked(events);
@@ -441,8 +444,8 @@ impl WriteAhead {
         self.unwritten().lock().bytes
     }
 
-    /// Waits until the journal has synced the committed events below this sequence. Returns false if it can't
-    /// take them now.
+    /// Waits until the journal has synced the events below `end`, which must be committed. Returns false if
+    /// the journal can't write them now, as after a disk failure.
     #[must_use]
     pub fn flush(&self, end: Sequence) -> bool {
         self.0.write_through(end) >= end
@@ -476,7 +479,8 @@ impl WriteAhead {
         hasher.finish()
     }
 
-    /// Whether a saved state includes events that the log hasn't committed again since a crash.
+    /// Whether a consumer's saved state includes events that aren't committed yet. That can happen after a
+    /// crash, until the write-ahead log has committed those events again.
     #[must_use]
     pub fn has_state_ahead(&self) -> bool {
         let committed = Some(self.0.signal.committed());

@@ -42,7 +42,8 @@ pub(super) struct Writer {
 }
 
 impl StreamCore {
-    /// Opens a queue for this journal. Its events are written once the result [runs](Writer::run).
+    /// Creates a queue for publishers in front of this journal, and returns the writer of that queue. No
+    /// event is written until the writer [runs](Writer::run).
     pub(super) fn open_queue(self: &Arc<Self>, journal: Journal, epoch: usize) -> Writer {
         *lock(&self.tail) = journal.tail();
         self.update_retention();
@@ -67,7 +68,7 @@ impl StreamCore {
         }
     }
 
-    /// Returns how often retention is applied, if it removes anything.
+    /// Returns how often the writer applies retention, or `None` if retention has no limit by age or by size.
     pub(super) fn retention_period(&self) -> Option<Duration> {
         match self.options.retention {
             Retention::Age(age) => Some((age / 10).clamp(MIN_RETENTION_PERIOD, MAX_RETENTION_PERIOD)),
@@ -96,6 +97,8 @@ impl Writer {
         // Retention runs at once, because that may be why the stream was woken, or the disk may be full.
         let mut retention_at = period.map(|_| Instant::now());
         let mut check_at = activity.as_deref().map(Activity::next_check);
+        // If replicas share their retention, the journal only reports which events it would remove, and
+        // `propose_retention` passes that on. `expirable` is the end of those events at the last report.
         let shared_tail = if core.options.shares_retention { Some(self.journal.tail()) } else { None };
         let mut expirable = 0;
         loop {
@@ -193,6 +196,7 @@ impl Writer {
         queue.release(end);
         core.sync_to(end);
         if last_bytes < FULL_BATCH_BYTES {
+            // Leave an empty batch in `waiting`, as the buffer for the next events.
             batches.push(Batch::recycle(unused, last_bytes, last_events));
         }
         index_trigger.end_batch(core);

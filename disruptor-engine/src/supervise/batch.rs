@@ -82,8 +82,8 @@ impl<T: Task> Supervisor<T> {
         Ok(true)
     }
 
-    /// Returns the sequence before which the batch must end. It ends where a replay ends, and where the
-    /// events begin that are retried one at a time.
+    /// Returns the exclusive end of the sequences that the batch may read. A batch never crosses the end of a
+    /// replay, or the start of the events that are retried one at a time.
     #[inline]
     fn end_of_batch(&self) -> Sequence {
         let begin = self.batch.begin;
@@ -125,7 +125,8 @@ impl<T: Task> Supervisor<T> {
     }
 
     /// Like [`offer`](Self::offer), for an event that the task has already rejected, and that stays rejected.
-    /// A stateful task still replays it, because handling it may have changed the state.
+    /// A stateful task still replays the event, because handling it may have changed the state. Returns true
+    /// if the task defers the event.
     #[inline]
     fn offer_rejected(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<bool, Failure> {
         if self.has_state == Some(true) {
@@ -140,7 +141,9 @@ impl<T: Task> Supervisor<T> {
         Ok(false)
     }
 
-    /// Lets the task complete the batch, and moves the position past it, unless it is a replay.
+    /// Lets the task complete the batch, and records the events that the task rejects or dead-letters only
+    /// now. Then moves the position past the batch. A replay leaves the position alone, because its events
+    /// are counted already.
     #[inline]
     fn finish_batch(&mut self, mut tally: Tally) -> Result<(), Failure> {
         let position = self.handled.position;
@@ -190,6 +193,8 @@ impl<T: Task> Supervisor<T> {
     pub(super) fn take(&mut self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
         let event = self.consumer.current().map_err(|error| Failure::Halt(error.to_string()))?;
         self.progress.begin_message(sequence);
+        // If the task fails now, the event is blamed directly only if it is the first that the batch takes.
+        // Otherwise it is first retried in a batch of its own.
         self.batch.suspect = match self.batch.taken {
             0 => Suspect::Event(sequence),
             _ => Suspect::Among(sequence..sequence + 1),
@@ -202,6 +207,7 @@ impl<T: Task> Supervisor<T> {
     /// Records that an event is rejected or dead-lettered. The event is counted later, when a batch moves
     /// past it.
     pub(super) fn refuse(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Failure> {
+        // The consumer can refuse only its current event, so move it back to that event for a moment.
         let next = self.consumer.next;
         self.consumer.revisit(sequence).map_err(wait)?;
         match outcome {

@@ -47,9 +47,11 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Loads the task's snapshot. Returns the first event that the task's state doesn't include, or `None` if
-    /// the task is stateless. `has_state` is what the task has reported. A task may report no state while its
-    /// state is empty, and still counts as stateful if it can load a snapshot.
+    /// Loads the task's snapshot, if there is one. Returns the first event that the task's state doesn't
+    /// include, where the replay must begin, or `None` if the task is stateless.
+    ///
+    /// `has_state` is the result of `Task::start`. That may be false merely because the state is still empty,
+    /// so a task that loads a snapshot counts as stateful anyway.
     fn restore(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
         let Mark { position, counts } = self.handled;
         let snapshot = self.named.load_snapshot().map_err(|error| match error {
@@ -85,8 +87,8 @@ impl<T: Task> Supervisor<T> {
             return Ok(None);
         }
         if next > position {
-            // The snapshot is ahead of the position, because the previous run stopped between saving the
-            // snapshot and storing the position.
+            // The snapshot is ahead of the position. For example, `notice_state` saves a task's first
+            // snapshot before it stores the position, and the previous run may have stopped in between.
             self.advance(Mark { position: next, counts: counts.fit(next) });
         }
         Ok(Some(next))
@@ -101,8 +103,8 @@ impl<T: Task> Supervisor<T> {
         self.consumer.core.first_sequence().map_err(wait)
     }
 
-    /// Returns the halt for a snapshot that can't be loaded, with a remedy. `replays` says whether the task
-    /// would rebuild its state from the log if it had no snapshot.
+    /// Returns the `Failure::Halt` for a snapshot that can't be loaded. Its text tells the operator what to
+    /// do. `replays` says whether the task would rebuild its state from the log if it had no snapshot.
     fn snapshot_error(&self, reason: &str, replays: bool) -> Failure {
         let path = self.named.snapshot_path();
         let next = self.named.snapshot().unwrap_or(0);
@@ -117,7 +119,8 @@ impl<T: Task> Supervisor<T> {
         ))
     }
 
-    /// Returns the halt for a state that needs the event `wanted`, although the stream begins at `first`.
+    /// Returns the `Failure::Halt` for a task whose state needs the events from `wanted` on, although
+    /// retention has removed those below `first`.
     pub(super) fn gap_error(&self, wanted: Sequence, first: Sequence) -> Failure {
         Failure::Halt(format!(
             "the state needs events {wanted} to {}, which retention has removed; restore {} from a \
@@ -136,7 +139,7 @@ impl<T: Task> Supervisor<T> {
         )
     }
 
-    /// Returns the remedy that gives up the task's state.
+    /// Returns the advice, for an error message, on how to discard the task's state and start again.
     fn start_over(&self) -> String {
         format!("rename `{}` to start over with an empty state at the oldest event", self.named.name)
     }
@@ -151,6 +154,8 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
+    /// Saves a snapshot if enough events have passed since the last one. Stores the position if its interval
+    /// has elapsed, or if the task asks for that.
     #[inline]
     pub(super) fn checkpoint_if_due(&mut self, now: Instant) -> Result<(), Failure> {
         self.notice_state()?;
@@ -163,9 +168,11 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Saves the first snapshot of a task that returned none while its state was empty. Unlike other
-    /// snapshots, this one is saved before the position is stored. Without it, the task would appear
-    /// stateless after a restart.
+    /// Checks whether a task that seemed stateless has a state by now, and if so saves its first snapshot. A
+    /// task may return no snapshot while its state is empty.
+    ///
+    /// Unlike other snapshots, this one is saved before the position is stored. Without it, the task would
+    /// appear stateless after a restart.
     #[inline]
     fn notice_state(&mut self) -> Result<(), Failure> {
         if self.has_state == Some(false) && self.task.save().is_some() {
@@ -185,7 +192,7 @@ impl<T: Task> Supervisor<T> {
         self.store()?;
         let next = self.consumer.next;
         if self.has_state == Some(true) && next != self.snapshots.next {
-            // Only a window has events beyond the position between two batches.
+            // Between two batches, the consumer is ahead of the position only while the window has events.
             let is_covered = next <= self.stored.position || !self.window.is_empty();
             assert!(is_covered, "a snapshot is saved only after its position");
             self.save_snapshot(next)?;

@@ -40,6 +40,7 @@ impl<T: Task> Supervisor<T> {
         };
         let mut earliest = Instant::now();
         if parking.wake_ups.take().is_some() {
+            // The supervisor has just been woken, so it keeps this thread for a moment before it parks again.
             earliest += MIN_THREAD_TIME;
         }
         loop {

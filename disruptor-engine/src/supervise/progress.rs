@@ -60,6 +60,8 @@ struct Rate {
 }
 
 impl Rate {
+    /// Returns the events per second, given the total number of `handled` events so far. The rate is measured
+    /// again only if the last measurement is at least a second old.
     fn update(&mut self, handled: u64) -> u64 {
         let elapsed = self.since.elapsed();
         if elapsed >= Duration::from_secs(1) {
@@ -78,6 +80,7 @@ impl Progress {
         Self::since(name, Instant::now())
     }
 
+    /// Like `new`, but times and the first rate are measured from `started`.
     pub(crate) fn since(name: &str, started: Instant) -> Self {
         Self {
             name: name.to_owned(),
@@ -103,7 +106,8 @@ impl Progress {
         }
     }
 
-    /// Begins a batch, and returns the time in nanoseconds after the start.
+    /// Records that a batch begins at `now`. Returns that time in nanoseconds after `started`, but at least
+    /// 1, because 0 means that no batch has begun.
     #[inline]
     pub(crate) fn begin_batch(&self, now: Instant) -> u64 {
         let now = ((now - self.started).as_nanos() as u64).max(1);
@@ -121,6 +125,7 @@ impl Progress {
         Some(self.message.load(Ordering::Relaxed)).filter(|message| *message >= 0)
     }
 
+    /// Records that the batch has ended, and that no event is being handled.
     #[inline]
     pub(crate) fn end_batch(&self) {
         // Use the batch's start time instead of reading the clock again, which would slow down a busy stream.
@@ -128,6 +133,8 @@ impl Progress {
         self.message.store(-1, Ordering::Relaxed);
     }
 
+    /// Adds to the counts of the events that were passed on (`handled`), and of those that the task itself
+    /// has filtered out or rejected (`withheld`).
     #[inline]
     pub(crate) fn add(&self, handled: u64, withheld: u64) {
         self.handled.store(self.handled() + handled, Ordering::Relaxed);
@@ -148,6 +155,7 @@ impl Progress {
         self.dead.load(Ordering::Relaxed)
     }
 
+    /// Sets how many events a replay still has to read. The status includes them in the lag.
     pub(super) fn set_replaying(&self, events: Sequence) {
         self.replaying.store(events.max(0).unsigned_abs(), Ordering::Relaxed);
     }
@@ -191,6 +199,7 @@ impl Progress {
         life.errors += 1;
     }
 
+    /// Records that the agent or stage runs again after a failure.
     pub(crate) fn restart(&self) {
         let mut life = lock(&self.life);
         life.state = AgentState::Running;

@@ -46,6 +46,9 @@ impl Snapshots {
         self.taken = 0;
     }
 
+    /// Whether the task has taken `interval_events` events since the last snapshot, or the consumer, now at
+    /// `next`, has moved `MAX_SKIPPED_INTERVALS` times that far. The second condition is for a task that
+    /// skips most events, whose old snapshot would hold up retention.
     pub(super) fn is_due(&self, next: Sequence) -> bool {
         self.taken.max(next.abs_diff(self.next) / MAX_SKIPPED_INTERVALS) >= self.interval_events
     }

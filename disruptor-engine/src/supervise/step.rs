@@ -42,14 +42,17 @@ impl<T: Task> Supervisor<T> {
         self.consumer.core.signal.wait_until(deadline, || self.has_work());
     }
 
-    /// Asks the stream to keep new batches in memory, unless the task is paused.
+    /// Asks the stream to keep new batches in memory, unless the task can't take events now, because it is
+    /// paused or its window is full.
     pub(super) fn go_live(&mut self) {
         if self.awaited.is_none() && !self.window.is_full {
             self.consumer.go_live();
         }
     }
 
-    /// Whether the wait after a [`Step::Idle`] is over.
+    /// Whether the wait after a [`Step::Idle`] is over. A task with a full window waits for a report, a
+    /// paused task for the commit of the `awaited` event, and any other task for its next event or a report.
+    /// A stop or the end of the stream ends the wait too.
     pub(super) fn has_work(&self) -> bool {
         if !self.window.is_empty() && self.task.has_reports() {
             return true;
@@ -89,6 +92,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Starts the task if necessary, stores what is due, and carries out the task's next plan.
     fn work(&mut self) -> Result<Step, Failure> {
+        // A retry shows as running again at once, but a halted task only once it is past the failed event.
         if std::mem::take(&mut self.is_retrying) && self.halted_at.is_none() {
             self.progress.restart();
         }
@@ -143,10 +147,15 @@ impl<T: Task> Supervisor<T> {
         Ok(Step::Done)
     }
 
-    /// Decides how to handle a failure, and rewinds to the start of the batch.
+    /// Handles a failure of the current batch, rewinds to the start of that batch, and returns when to retry.
+    ///
+    /// If the failure blames one of several events, they are retried one at a time. If it blames a single
+    /// event that has no attempts left, that event becomes a dead letter, or halts the task in a replay.
+    /// Setting `has_state` to `None` makes the next step restart the task.
     fn recover(&mut self, failure: &Failure) -> Step {
         let batch = std::mem::take(&mut self.batch);
-        // A halt lasts until the task is past this event. With -1, the next start ends it.
+        // If the task halts, it counts as halted until it is past the event `failed_at`. That is -1 if the
+        // task hasn't started, so that a successful start ends the halt.
         let failed_at = match self.consumer.next {
             next if next > batch.begin => next - 1,
             next if self.has_state.is_some() => next,

@@ -16,7 +16,8 @@ use crate::error::ConsumeError;
 use crate::registry::Outcome;
 
 impl<T: Task> Supervisor<T> {
-    /// Takes new events, and moves the position past finished events. Returns false if nothing has changed.
+    /// Passes new events to the task, and moves the position past finished events. Returns true if the next
+    /// step should follow at once, because something has changed or a deferred event must be offered again.
     pub(super) fn slide_window(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
         let old_position = self.handled.position;
         let old_next = self.consumer.next;
@@ -135,7 +136,8 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Applies the last reports, and rewinds to the first unfinished event.
+    /// Empties the window before the supervisor stops: applies the task's last reports, and rewinds to the
+    /// first unfinished event. Does nothing if the task has yet to be started or restarted.
     pub(super) fn drain_window(&mut self) -> Result<(), Failure> {
         if self.window.is_empty() || self.has_state.is_none() {
             return Ok(());

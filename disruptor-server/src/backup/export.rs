@@ -73,11 +73,14 @@ fn unreadable(hosted: &Hosted, error: std::io::Error) -> Error {
     Error::Io { action: "back up", path: hosted.pipeline.directory().to_owned(), error }
 }
 
-/// Returns the records of the stream's bounds, the definition and the stream's state, and then the same
-/// bounds again.
+/// Returns the first part of a backup, as records: the stream's bounds, the definition, the stream's
+/// snapshots, positions and timers, and then the same bounds again. `history` has the fields of the bounds
+/// that identify the pipeline and its leader.
 pub(crate) fn state(hosted: &Hosted, history: Bounds) -> Result<Records, Error> {
     let definition = hosted.pipeline.spec();
     let stream = hosted.pipeline.stream();
+    // An earlier version recorded resent and dismissed dead letters in a file. Copy them into the stream's
+    // notes, which the backup includes.
     hosted.settled.share_file().map_err(|error| unreadable(hosted, error))?;
     let stored = stages::to_stored(definition).map_err(|error| unreadable(hosted, error.into()))?;
     let state = State::of(stream)?;
@@ -101,8 +104,11 @@ pub(crate) enum Hold {
     End(Sequence),
 }
 
-/// Returns the positions of the inputs, and then the bounds at which the copy ends. `hold` can begin a pause
-/// of a service's channels before these are read, or end it afterwards.
+/// Returns the records with the positions of the pipeline's inputs, and then one with the bounds at which the
+/// backup ends.
+///
+/// For a service, `Hold::Begin` pauses the channels before anything is read. `Hold::End` ends that pause
+/// afterwards, and reports in the bounds whether a channel has added entries to the log meanwhile.
 pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Records, Error> {
     let pipeline = &hosted.pipeline;
     let stream = hosted.pipeline.stream();

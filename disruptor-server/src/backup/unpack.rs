@@ -46,12 +46,15 @@ fn failed(error: impl Display) -> Refusal {
     Refusal::Failed(Problem::new(format!("cannot restore the pipeline: {}", system::explain(&error))))
 }
 
+/// Converts an error from writing the stream. An invalid name is the backup's fault, and any other error is a
+/// failure of this server.
 fn stream_failed(error: Error) -> Refusal {
     if matches!(error, Error::Name { .. }) { invalid(error) } else { failed(error) }
 }
 
 impl Unpacker {
-    /// Prepares to restore the pipeline with this name. No file is created before the third record.
+    /// Prepares to restore the pipeline with this name. No file is created for the first two records, the
+    /// bounds and the definition, so the caller can check the definition first.
     pub(crate) fn new(data: &Path, name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -144,8 +147,9 @@ impl Unpacker {
         if problems.is_empty() { Ok(()) } else { Err(Refusal::Wrong(problems)) }
     }
 
-    /// Checks that the backup is complete, and completes the directory. Returns the definition from the
-    /// backup. The directory has the local variant of that definition.
+    /// Checks that the backup is complete, and writes the remaining files to the temporary directory. Returns
+    /// the definition as the backup has it. The definition in the directory is changed to a local one, even
+    /// if the pipeline was replicated.
     pub(crate) fn finish(&mut self, options: Options) -> Result<Definition, Refusal> {
         let (Some(bounds), Some(definition)) = (self.bounds.take(), self.definition.take()) else {
             return Err(invalid("the definition is missing"));

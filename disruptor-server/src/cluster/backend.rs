@@ -64,7 +64,8 @@ fn write_peers(directory: &Path, peers: &Peers) -> io::Result<()> {
     files::replace_with_mode(&directory.join(PEERS_FILE), &sealed, 0o600)
 }
 
-/// Starts the node once its own name resolves, and gives gossip the same addresses.
+/// Waits until this server's own host name resolves, and then starts its Raft node. Also changes `settings`,
+/// so that gossip uses the same addresses as Raft.
 pub(super) fn start_raft(
     mut raft: RaftSettings,
     settings: &mut ClusterSettings,
@@ -177,7 +178,12 @@ impl Cluster {
         Ok(self.backend().plan_recovery(lost)?)
     }
 
-    /// Continues each pipeline that has no leader from its best replica outside the lost servers.
+    /// Recovers from the loss of a majority: each pipeline without a leader continues from its best replica
+    /// on a surviving server. `lost` names the lost servers, and `None` means those that are silent. Returns
+    /// what was recovered.
+    ///
+    /// This takes several rounds, because this server may learn of further pipelines once the list is
+    /// recovered.
     pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>, Refusal> {
         // All rounds use the same servers, so a survivor that falls silent in between isn't left out.
         let lost = self.plan_recovery(lost)?.lost;
@@ -206,8 +212,8 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Returns until when this server may act as a pipeline's leader, or `None` unless it is replicated by
-    /// Raft. This may wait for the other servers.
+    /// Confirms that this server leads a pipeline, and returns until when it may rely on that. This may wait
+    /// for the other servers. Returns `None`, without any check, if the pipeline isn't replicated by Raft.
     pub(crate) fn confirm_lead(&self, name: &str) -> Result<Option<Instant>, Error> {
         match self.id_of(name) {
             Some(id) if self.is_raft() => self.backend().confirm_lead(name, id).map(Some),
@@ -215,8 +221,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the last sequence that a linearizable read of a service must wait for, or -1 if the service is
-    /// local on purpose.
+    /// Returns the last sequence that a linearizable read of a service must wait for. Returns -1 if there is
+    /// nothing to wait for, because the service is local and isn't meant to be replicated.
     pub(crate) async fn read_index(&self, name: &str) -> Result<Sequence, Error> {
         if let Some(id) = self.id_of(name) {
             let committed = self.backend().read_index(name, id).await?;

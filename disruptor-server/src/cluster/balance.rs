@@ -68,8 +68,9 @@ impl Steadiness {
         self.offered.is_some_and(|time| time.elapsed() < ROUND_INTERVAL)
     }
 
-    /// Records the latest status, and returns whether this server is willing to hand over, if it leads, or
-    /// else to take over.
+    /// Records the pipeline's latest status, and returns whether the balancer may move the leadership from or
+    /// to this server. The pipeline must have had one leader and no problem for `MIN_STABLE_TIME`. A standby
+    /// must also have caught up, and the delay after its last request to lead must be over.
     fn is_movable(&mut self, status: &Status, now: Instant) -> bool {
         let is_current = status.next >= self.goal;
         self.goal = status.next.saturating_add_unsigned(status.lag);

@@ -44,7 +44,8 @@ impl<'a> Comparison<'a> {
         Self { cluster, pipeline, silent: BTreeSet::new() }
     }
 
-    /// Returns the epoch in which this replica has caught up with its leader.
+    /// Returns the epoch of the pipeline's leader, or `None` unless this server knows a leader that accepts
+    /// events.
     pub(crate) fn epoch(&self) -> Option<u64> {
         self.cluster.settled_epoch(self.pipeline)
     }
@@ -52,6 +53,9 @@ impl<'a> Comparison<'a> {
     /// Compares the checksum of some of this replica's events with those of the other voters. If the first
     /// voter that responds agrees, no other is asked. Otherwise all are, so that the verdict names both
     /// sides. `epoch` is the [epoch](Self::epoch) from before the events were read.
+    ///
+    /// The verdict is `Same` if there is nothing to compare, and `Unknown` if that epoch is unknown or over,
+    /// or if no voter gives a checksum.
     pub(crate) fn compare(&mut self, own: &Scrubbed, epoch: Option<u64>) -> Verdict {
         let Self { cluster, pipeline, .. } = *self;
         let Some(id) = cluster.id_of(pipeline) else { return Verdict::Same };

@@ -27,6 +27,7 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
     }
 }
 
+/// Responds to another server's request after this server's `Cluster` has been dropped.
 fn respond_while_stopping(request: &[u8]) -> Vec<u8> {
     match request {
         [wire::RELAY, ..] => {

@@ -51,6 +51,7 @@ impl Host for Program {
 
     fn release(&mut self) {
         self.leads = false;
+        // The stages of a service's outputs run only on the leader of its log, so stop them too.
         if let Some(service) = &self.service
             && let Some(outputs) = self.pipelines.get(&outputs_name(&service.name))
         {

@@ -206,6 +206,7 @@ impl Cluster {
         lock(&self.replicas).iter().filter_map(status).collect()
     }
 
+    /// Returns the state of a pipeline's replication, or `None` if this server has no running replica of it.
     pub(crate) fn status(&self, name: &str) -> Option<Status> {
         self.with_replication(name, Replication::status)
     }
@@ -229,7 +230,9 @@ impl Cluster {
         self.with_replication(name, Replication::is_available) == Some(true)
     }
 
-    /// Calls a function with a pipeline's `Replication`. The function must not block.
+    /// Calls a function with a pipeline's `Replication`, or returns `None` if this server has no running
+    /// replica of the pipeline. The function must not block, because it runs under a lock that every publish
+    /// request takes.
     fn with_replication<T>(&self, name: &str, call: impl FnOnce(&Replication) -> T) -> Option<T> {
         lock(&self.replicas).get(name)?.replication.as_ref().map(call)
     }
@@ -253,6 +256,8 @@ impl Replicated for Cluster {
         self.change(definition, original, limit)
     }
 
+    /// Queues a restored pipeline that is still local. The rounds of reconciliation keep trying to replicate
+    /// it.
     fn finish_restore(&self, definition: Definition) {
         let restored = &mut lock(&self.state).restored;
         restored.retain(|earlier| earlier.name != definition.name);

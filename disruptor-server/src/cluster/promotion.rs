@@ -30,8 +30,10 @@ impl Cluster {
         Some(result)
     }
 
-    /// Waits until this server leads, and no other server can still act on an earlier offer to hand over.
-    /// Returns `None` if the replica is removed meanwhile.
+    /// Asks for the leadership until this server leads, for at most `limit`. If this server has recently
+    /// offered the balancer to hand over, this also waits until no other server can act on that offer.
+    /// Returns an error if this server doesn't lead in the end, and `None` if the replica is removed
+    /// meanwhile.
     fn ask_until_leader(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let service = self.pipelines.kinds().services.get(name).cloned();
         let start = Instant::now();

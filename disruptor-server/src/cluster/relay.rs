@@ -22,7 +22,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) type Response = Result<Sequence, (String, bool)>;
 
 impl Cluster {
-    /// Publishes the events in another server's request, which includes its first byte.
+    /// Publishes the events that another server has relayed, and returns the sequence of the last one.
+    /// `request` still begins with the byte that names its kind. An error has its text, and whether it is
+    /// permanent.
     pub(super) fn publish_relayed(&self, request: &[u8]) -> Response {
         let temporary = |reason: String| (reason, false);
         let unknown = "the leader can't read the request; run the same version on both servers";
@@ -76,6 +78,7 @@ fn requests(pipeline: &str, events: &[Delivery], max_bytes: usize) -> Vec<Vec<u8
     requests
 }
 
+/// Returns the pipeline's name and the events of a request, or `None` if it isn't a valid `RELAY` request.
 fn decode(request: &[u8]) -> Option<(&str, Vec<Delivery>)> {
     let (pipeline, mut rest) = postcard::take_from_bytes(request.strip_prefix(&[wire::RELAY])?).ok()?;
     let mut events = Vec::new();

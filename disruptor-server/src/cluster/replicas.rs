@@ -32,7 +32,8 @@ impl Cluster {
         !self.has(name) && is_local(&self.pipelines.directory().join(name))
     }
 
-    /// Returns the record of this server's replica, after noting in it whether the stream has events.
+    /// Returns a copy of the record of this server's replica, or `None` if there is no replica. As a side
+    /// effect, this sets `has_events` in the record once the stream has a committed event.
     pub(super) fn record(&self, name: &str) -> Option<Record> {
         let hosted = self.pipelines.get(name);
         let mut replicas = lock(&self.replicas);
@@ -62,8 +63,9 @@ impl Cluster {
         }
     }
 
-    /// Replicates a pipeline with this record. The caller holds the change lock, and has moved aside any
-    /// replica with another id.
+    /// Stores `record` for this server's replica, and starts the replication unless it is running. A changed
+    /// definition restarts the replication. The caller holds the change lock, and has moved aside any replica
+    /// with another id.
     pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
         let mut has_led = false;
         if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {
@@ -92,7 +94,9 @@ impl Cluster {
         match self.start_replication(name, &listing, alive) {
             Ok(replication) => {
                 if has_led {
-                    // Servers on NATS, and those of an earlier release, don't wait for the leader's return.
+                    // This server led before the restart, so it asks to lead again. Servers on NATS, and
+                    // those of an earlier release, don't wait for a restarting leader, and may have taken
+                    // over.
                     replication.ask_to_lead(HANDOVER_TIMEOUT);
                 }
                 let mut replicas = lock(&self.replicas);
@@ -111,6 +115,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Starts the thread that replicates a pipeline. That thread drops `alive` when it exits.
     fn start_replication(
         &self,
         name: &str,
@@ -219,6 +224,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Removes a replica from this server's table and from gossip. Its files aren't touched.
     pub(super) fn forget(&self, name: &str) {
         let mut replicas = lock(&self.replicas);
         replicas.remove(name);

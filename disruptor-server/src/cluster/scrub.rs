@@ -8,7 +8,8 @@ use super::disk::Record;
 use crate::util::lock;
 
 impl Cluster {
-    /// Makes a replica check the files beside its stream, and has a damaged record written again.
+    /// Asks a pipeline's replication to check its own files, which the stream's scrub doesn't cover. If the
+    /// replica's record is damaged or missing on disk, the next round writes it again.
     pub(crate) fn scrub(&self, pipeline: &str) {
         self.with_replication(pipeline, |replication| replication.scrub());
         if Record::stored(&self.pipelines.directory().join(pipeline)).is_none()
@@ -19,7 +20,8 @@ impl Cluster {
         }
     }
 
-    /// Returns what was repaired in these outputs since the last call.
+    /// Returns a description of each repair since the last call. `pipeline` names the outputs of a service,
+    /// and the result is empty for any other pipeline.
     pub(crate) fn take_repairs(&self, pipeline: &str) -> Vec<String> {
         lock(&self.state).repairs.remove(pipeline).unwrap_or_default()
     }

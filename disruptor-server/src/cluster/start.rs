@@ -108,7 +108,8 @@ impl Cluster {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {
             balancer.turn(cluster);
-            // The balancer's rounds rely on the gossip of the round before.
+            // Keep this pause short, because each plan of the balancer needs the roles that were gossiped
+            // after the previous plan.
             thread::sleep(cluster.settled_rest().min(3 * INTERVAL));
         })?;
         let mut probe = Arc::clone(&self.disk).prober(self.pipelines.directory());

@@ -18,6 +18,7 @@ impl Cluster {
         lock(&self.state).has_left
     }
 
+    /// Fails once this server has begun to stop or to leave the cluster.
     pub(crate) fn ensure_running(&self) -> Result<(), Refusal> {
         if lock(&self.state).is_stopping {
             let problem = Problem::new(LEFT).help(LEFT_HELP);
@@ -34,7 +35,8 @@ impl Cluster {
         busy
     }
 
-    /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas.
+    /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas. Returns
+    /// the names of the pipelines that didn't finish in time.
     pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
         self.backend().begin_leave()?;
         let mut busy = self.end(limit, Replication::leave);
@@ -46,7 +48,8 @@ impl Cluster {
         Ok(busy)
     }
 
-    /// Makes the status, and the requests for replicas that are closed, say that this server has left.
+    /// Records that this server has left the cluster. Its status then says so, and so does the error for each
+    /// request to a replica that is closed.
     fn show_as_left(&self) {
         for name in self.replica_names() {
             if self.pipelines.get(&name).is_none() {

@@ -98,7 +98,8 @@ impl Cluster {
         self.find_strangers();
     }
 
-    /// Stores what the backend finds wrong. NATS is asked only now and then, after a successful round.
+    /// Asks the backend what is wrong, and stores the answers as warnings. Raft is asked in every round. NATS
+    /// is asked at most once per `CHECK_INTERVAL`, and only if the round has succeeded (`is_reconciled`).
     fn check_backend(&self, is_reconciled: bool) {
         if self.is_raft() {
             // A peer that is refused may be why the list can't be read.
@@ -117,8 +118,8 @@ impl Cluster {
         }
     }
 
-    /// On NATS, notes the voters that gossip doesn't know. Without secrets, only this reveals that two
-    /// clusters share a name.
+    /// On NATS, records the voters that gossip doesn't know, and since when. Such a voter may belong to
+    /// another cluster with the same name. If the clusters have no secrets, nothing else reveals that.
     fn find_strangers(&self) {
         if self.is_raft() {
             lock(&self.state).findings.strangers.clear();

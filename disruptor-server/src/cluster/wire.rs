@@ -28,7 +28,8 @@ pub(super) const ALERTS: u8 = 7;
 /// Messages for a service that the receiver leads: `service/channels`.
 pub(super) const CHANNELS: u8 = 8;
 
-/// Returns the byte of a kind, followed by a value that is encoded with `postcard`.
+/// Returns a request or a response for another server: the byte `kind`, followed by `value`, which is encoded
+/// with `postcard`.
 pub(super) fn message(kind: u8, value: &impl serde::Serialize) -> Vec<u8> {
     append(value, vec![kind])
 }

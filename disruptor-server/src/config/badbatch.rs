@@ -119,7 +119,8 @@ impl Translation<'_> {
         }
     }
 
-    /// Turns a switch that is on into an empty `server.cluster`.
+    /// Removes BadBatch's keys that turn clustering on or off (`SWITCHES`). A key that is true becomes an
+    /// empty table `server.cluster`, which turns clustering on here.
     fn apply_switches(&mut self) -> Result<(), ConfigError> {
         for key in SWITCHES {
             match self.written.pointer(key) {

@@ -22,6 +22,8 @@ impl Listener {
         Some(Self { address, pointer, user })
     }
 
+    /// Whether both listeners need the same port on the same IP address. A wildcard such as `0.0.0.0` covers
+    /// all addresses of its IP version.
     fn overlaps(&self, other: &Self) -> bool {
         let own = self.address;
         let other = other.address;

@@ -126,6 +126,8 @@ impl<S: Sync> FromRequestParts<S> for Access {
 }
 
 impl Access {
+    /// Returns the token's role. A request without a token counts as `Admin`, because the server then has no
+    /// tokens, or the route is public.
     pub(super) fn role(&self) -> Role {
         self.grant.as_ref().map_or(Role::Admin, |grant| grant.role)
     }

@@ -44,6 +44,8 @@ where
     let caller = Caller { address: forwarded_for.unwrap_or(client.address) };
     let rate_limited = if forwarded_for.is_none() { Some(client) } else { None };
     let mut access = Access { grant: None };
+    // The responses to reads and to forwarded pulls may be large, so they are counted against the memory
+    // budget below.
     let mut may_be_large = request.method().is_safe();
     guard::move_ticket_to_header(&mut request);
     let mut amendments = Amendments::of(&request);
@@ -127,6 +129,8 @@ impl Amendments {
         }
     }
 
+    /// Adjusts a response to its request's head: checks the preconditions, adds the warnings to a success,
+    /// and tells a client with an unsupported coding or WebSocket version what the server supports.
     #[inline]
     fn apply(self, mut response: Response) -> Response {
         if let Some(conditions) = self.conditions {

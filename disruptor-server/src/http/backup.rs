@@ -257,7 +257,8 @@ struct Sending {
 }
 
 impl Sending {
-    /// Returns the next chunk with the state for the one after it, or `None` at the end of the export.
+    /// Returns the next chunk of the response together with `self`, as `stream::unfold` needs it, or `None`
+    /// at the end of the export.
     async fn next_chunk(mut self) -> Option<(Result<Bytes, Infallible>, Self)> {
         let bytes = match self.unsent.take() {
             Some(bytes) => bytes,
@@ -301,7 +302,9 @@ impl Piece {
     }
 }
 
-/// Returns bounds that identify the history of a pipeline, which this server must lead.
+/// Returns `Bounds` without sequences, whose other fields identify the pipeline's history: its instance and,
+/// if it is replicated, its leader and epoch. Fails unless this server leads the pipeline and can commit
+/// events.
 fn history(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
     let instance = find_led(app, name)?.instance.map(|it| it.to_string()).unwrap_or_default();
     let mut bounds = build!(Bounds { format: FORMAT, instance });
@@ -385,7 +388,8 @@ pub(super) async fn restore_pipeline(
     Ok(json(StatusCode::CREATED, &details))
 }
 
-/// Passes the records of a body to an unpacker. The definition is checked before any file is written.
+/// Passes the records of a body to an unpacker. The definition is checked before any file is written. With
+/// `query.check`, this returns as soon as the definition has passed that check.
 async fn unpack(
     app: &Shared,
     name: &str,

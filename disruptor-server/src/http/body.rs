@@ -130,6 +130,7 @@ impl<'a> BodyMemory<'a> {
 
     /// Returns the most memory that one request can get, which is three quarters of the budget.
     pub(super) fn max_bytes(&self) -> usize {
+        // The share of requests is half of the budget.
         (self.account().share(Use::Requests) / 2).saturating_mul(3)
     }
 
@@ -159,6 +160,8 @@ impl<'a> BodyMemory<'a> {
         Box::pin(self.grow(bytes)).await
     }
 
+    /// Waits for the memory to enlarge the reservation to `bytes`. Fails at once if no request can get that
+    /// much. If the wait times out, the request also loses the memory that it had reserved.
     async fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
         if bytes > MAX_SMALL_BYTES && bytes > self.max_bytes() {
             return Err(self.too_large());
@@ -176,6 +179,7 @@ impl<'a> BodyMemory<'a> {
     }
 
     /// Returns the next chunk of a body, or `None` at its end. No data is lost if the future is dropped.
+    /// Fails if the client sends nothing for as long as `pause`.
     pub(super) async fn next_part(
         &mut self,
         body: &mut Body,
@@ -311,8 +315,9 @@ impl AsRef<[u8]> for Reserved {
 }
 
 impl Pace {
-    /// Returns the next chunk of a body. After each period, `is_too_slow` is called with the number of bytes
-    /// received in that period. If it returns true, the wait ends with [`TooSlow`].
+    /// Returns the next chunk of a body, as the function `next_part` does, inside `Ok`. After each period of
+    /// `TICKS_PER_PERIOD` ticks, `is_too_slow` is called with the number of bytes received in that period. If
+    /// it returns true, the wait ends with [`TooSlow`].
     async fn next_part(
         &mut self,
         body: &mut Body,
@@ -389,7 +394,8 @@ pub(super) async fn read_all<'a>(
     Ok((body, memory))
 }
 
-/// Returns the next chunk of a request's body, or `None` at its end.
+/// Returns the next chunk of a request's body, or `None` at its end. Fails if the client sends nothing for as
+/// long as `pause`.
 async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
     if body.is_end_stream() {
         return Ok(None);

@@ -13,8 +13,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Fails unless this server has every event that the cluster has committed. A leader that was cut off or
-/// paused may not know yet that it was replaced. The pipeline may be reopened meanwhile, so find it again
+/// For a pipeline on Raft, waits until this server has every event that the cluster has committed, and fails
+/// if that can't be confirmed. This is needed because a leader that was cut off or paused may not know yet
+/// that it was replaced. The pipeline may be reopened meanwhile, so the caller must look it up again
 /// afterwards.
 pub(super) async fn confirm_lead(app: &App, name: &str) -> Result<(), ApiError> {
     let Some(cluster) = app.cluster.as_ref().filter(|it| it.is_raft() && it.has(name)) else { return Ok(()) };

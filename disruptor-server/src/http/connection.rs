@@ -54,14 +54,15 @@ impl Connection {
         &self.0.socket
     }
 
-    /// Ends the current response when the client closes its sending side. Other responses are sent to
-    /// completion, but a follower's response never completes.
+    /// Makes the current response end when the client closes its sending side. This is for responses that
+    /// follow a stream or wait for events, which may never complete. Other responses are sent to completion.
     pub(super) fn end_when_closed(&self) {
         // Relaxed: only the connection's task uses the flag.
         self.0.ends_when_closed.store(true, Ordering::Relaxed);
     }
 
-    /// Cancels [`close_after`](Self::close_after). A proxy may reuse the connection for other tokens.
+    /// Cancels [`close_after`](Self::close_after), because a proxy may reuse the connection for requests with
+    /// other tokens.
     pub(super) fn keep_open(&self) {
         *lock(&self.0.closer) = None;
     }
@@ -119,8 +120,9 @@ impl<R: AsyncRead> Metered<R> {
         self.buffer.bytes().max(FIRST_BUFFER_BYTES) - 1
     }
 
-    /// Reserves memory after a read of this many bytes, and limits the next read. Fails if the budget has no
-    /// room for a long request head.
+    /// Updates the reservations after a read of `bytes` bytes, and limits the next read to the reserved
+    /// buffer. A read that has reached its limit reserves a larger buffer, if the budget has room. Fails if
+    /// the budget has no room for a long request head.
     fn count(&mut self, bytes: usize) -> io::Result<()> {
         let max_bytes = self.max_read_bytes();
         if bytes == max_bytes {

@@ -208,6 +208,8 @@ fn unknown(number: Sequence) -> ApiError {
 }
 
 impl Named {
+    /// Reads the dead letter with this number, and whether it was resent or dismissed. Fails with 404 if
+    /// there is no such dead letter.
     fn find(hosted: &Hosted, number: Sequence) -> Result<Self, ApiError> {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
         let found = hosted.settled.read(&letters, |settled| {
@@ -223,8 +225,9 @@ impl Named {
         found.map_err(unreadable)??.ok_or_else(|| unknown(number))
     }
 
-    /// Returns the sequence with which the event was resent or retried, unless a truncation or a failover has
-    /// removed the resent event since.
+    /// If `settlement` says that the event was sent again, returns the sequence under which it was: a new one
+    /// after a resend, or its own after a retry. Returns `None` if the event wasn't sent again, or if a
+    /// truncation or a failover has removed the resent event since.
     fn sent(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
         let Some(Settlement::Sent(sent)) = settlement else { return None };
         // A retry keeps the event's sequence, and publishes nothing that could be lost.
@@ -245,6 +248,8 @@ impl Named {
         if is_lost { None } else { Some(sent) }
     }
 
+    /// Records that the event was resent or dismissed. Each of the `scopes` covers either one dead letter of
+    /// the event, or all of them (`ALL_STAGES`).
     fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), ApiError> {
         let saved = hosted.settled.settle(&self.letters, scopes, self.event, settlement);
         saved.map_err(|error| {

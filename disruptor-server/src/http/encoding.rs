@@ -75,7 +75,8 @@ impl Encoded {
         self.decompressor.push(part);
     }
 
-    /// Decompresses a little. The first `free_bytes` of the output may have any compression ratio.
+    /// Decompresses the next chunk, or reports that more input is needed. Fails if the body is invalid, or if
+    /// the output so far exceeds both `free_bytes` and `MAX_RATIO` times the input.
     pub(super) fn step(&mut self, free_bytes: u64) -> Result<Step, ApiError> {
         let max_bytes = free_bytes.max(self.compressed_bytes.saturating_mul(MAX_RATIO));
         if self.decompressed_bytes > max_bytes {

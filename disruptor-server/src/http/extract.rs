@@ -80,6 +80,7 @@ impl FromRequest<Shared> for Payload {
         let body =
             body.ok_or_else(|| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;
         if is_parsed {
+            // Reserve memory for the tree that parsing the body will build.
             let nodes = body.iter().filter(|byte| NODE_MARKS.contains(byte)).count();
             memory.reserve(memory.bytes() + nodes * NODE_BYTES).await?;
         }

@@ -114,6 +114,7 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let leader = match Leader::find(app, owner.as_deref().unwrap_or(name), headers).await {
         Ok(Some(leader)) => leader,
         Ok(None) => return None,
+        // If the request can't be sent to a leader, this server answers a read itself.
         Err(_) if reads => return None,
         Err(failure) => return Some(Detour::Respond(failure.into_response())),
     };
@@ -129,7 +130,8 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     Some(Detour::Forward(leader))
 }
 
-/// Returns the status of a replicated pipeline. Waits briefly if a leader is expected soon.
+/// Returns the status of a replicated pipeline, or `None` if this server has no running replica of it. Waits
+/// briefly if a leader, or the pipeline itself, is expected soon.
 async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option<Status> {
     let mut status = None;
     wait_briefly(|| {
@@ -302,8 +304,8 @@ impl Leader {
         Ok(())
     }
 
-    /// Delays reporting a connection error briefly, because the leader may have crashed. If another server
-    /// takes over meanwhile, the client may retry at once.
+    /// Waits briefly for another server to take over, because the leader may have crashed, and then returns
+    /// `failure`. If there is a new leader by then, the error tells the client to retry at once.
     async fn after_failover(&self, failure: ApiError) -> ApiError {
         let has_successor = || {
             let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);

@@ -131,8 +131,9 @@ pub(super) struct Pass {
 }
 
 impl Pass {
-    /// Creates the pass for a head that [`check`] has accepted. `credential` is its `Authorization`. Returns
-    /// `None` if that has become invalid since, as when a ticket expires.
+    /// Creates the pass for the head of a call that [`check`] has accepted. `credential` is the value of its
+    /// `Authorization` header. Returns `None` if the credential has become invalid since the check, as when a
+    /// ticket expires.
     pub(super) fn new(policy: Arc<Policy>, credential: &str, service: &str) -> Option<Self> {
         let mut access = Access { grant: None };
         if needs_check(&policy, credential) {
@@ -151,7 +152,8 @@ impl Pass {
     }
 }
 
-/// Checks a request against the rule of its route.
+/// Identifies the request's token or ticket, and stores its grant in `access`. Fails unless the grant has the
+/// role and covers the pipeline that the route requires.
 fn authorize(
     app: &App,
     policy: &Policy,

@@ -14,7 +14,8 @@ impl Cluster {
     /// Tells all connected servers that a pipeline's entry has changed, and waits for their responses. The
     /// caller must not hold the change lock, because two servers may announce changes to each other.
     pub(super) fn announce(&self, name: &str) {
-        // On NATS, nothing tells a server that is paused from one that is busy.
+        // On NATS, a server that is paused looks like one that is busy, so every change would wait for it.
+        // The servers there act on the change when they see it in the list.
         if !self.is_raft() {
             return;
         }
@@ -25,7 +26,8 @@ impl Cluster {
                 let backend = &backend;
                 let request = request.clone();
                 let tell = move || drop(backend.request(&peer, request, TIMEOUT));
-                // Without a thread, that server acts a moment later.
+                // If no thread can be started, that server acts a moment later, when it sees the change in
+                // the list.
                 let _ = thread::Builder::new().name("announce".to_owned()).spawn_scoped(scope, tell);
             }
         });

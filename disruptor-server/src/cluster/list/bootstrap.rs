@@ -45,8 +45,9 @@ pub(in crate::cluster) struct Bootstrap {
 }
 
 impl Cluster {
-    /// Counts the servers that have announced their replicas, and returns the highest count so far. This may
-    /// block on DNS.
+    /// Counts this server and the others that have announced their replicas by gossip, and returns the
+    /// highest count so far. While a configured service waits to be created on NATS, this also stores how
+    /// many servers are a majority, which may block on DNS.
     pub(super) fn count_servers(&self) -> usize {
         // A member's version arrives with the first chunk of its pipeline list.
         let has_announced = |it: &&Member| {
@@ -71,7 +72,9 @@ impl Cluster {
         servers / 2 + 1
     }
 
-    /// Refuses to create a pipeline until this server has heard from enough servers.
+    /// Fails if another server may already have the pipeline's data, because creating the pipeline would then
+    /// start a second history. On Raft, this asks the peers. On NATS, this server must have heard from enough
+    /// servers, and then asks them about a service or a pipeline from the configuration.
     pub(super) fn ensure_bootstrapped(
         &self,
         definition: &Definition,
@@ -126,7 +129,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// On NATS, asks the servers that gossip knows. Those of the first release don't respond.
+    /// On NATS, asks each active server that gossip knows, and fails if one has the pipeline's data. Silence
+    /// is no error, because servers of the first release don't respond.
     fn ask_members(&self, definition: &Definition) -> Result<(), Refusal> {
         let members = self.membership.members();
         for member in members.iter().filter(|member| member.is_active() && member.name != self.node()) {
@@ -135,7 +139,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Fails if a server has the pipeline's data. Returns whether it has answered.
+    /// Asks `peer` whether it has a pipeline with this name that is local or still being converted, and fails
+    /// if it has. Otherwise returns true if the peer has answered, and false if it hasn't.
     fn ask_peer(&self, peer: &str, definition: &Definition) -> Result<bool, Refusal> {
         let name = &definition.name;
         let request = [&[wire::HAS_PIPELINE], name.as_bytes()].concat();

@@ -22,8 +22,11 @@ use crate::services::{is_log, outputs_name};
 use crate::util::lock;
 
 impl Cluster {
-    /// Converts a local pipeline to a replicated pipeline, keeping its events. If the conversion fails, the
-    /// pipeline stays local. If even that can't be stored, a later round finishes the conversion.
+    /// Converts a local pipeline to a replicated pipeline, keeping its events. `text` is the new definition
+    /// as the list stores it, and `limit` is how long the stages may take to stop.
+    ///
+    /// A conversion that fails is undone, so the pipeline stays local. If undoing fails too, or the list
+    /// doesn't respond, a later round finishes the conversion.
     pub(super) fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
         let slot = self.settle(name)?;
         if slot.listing().is_some() {
@@ -66,8 +69,9 @@ impl Cluster {
         Err(discard_log(refusal))
     }
 
-    /// Makes the pipeline local again. `id` is what the conversion has drawn, `old` is the local definition,
-    /// and `local_end` is where the events ended before the conversion.
+    /// Makes the pipeline local again after a failed conversion. `id` is the id that the conversion chose for
+    /// the replicated pipeline, `old` is the local definition, and `local_end` is where the events ended
+    /// before the conversion.
     fn undo_conversion(
         &self,
         name: &str,
@@ -87,6 +91,7 @@ impl Cluster {
                 Problem::new("the conversion has failed, and can't be undone while the journal lacks events");
             return Err(Refusal::Later(problem.help("free some disk space; the server then tries again")));
         }
+        // An error matters only if the conversion got far enough to register a replica.
         if let Err(error) = self.store_as_local(name, id, old)
             && self.has(name)
         {
@@ -103,8 +108,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Turns the files of the halted replica with this id into those of a local pipeline. After a crash, the
-    /// record either resumes the conversion with the same id, or is gone together with the id's other traces.
+    /// Turns the files of the halted replica with this id into those of a local pipeline with the definition
+    /// `old`. The replica's record is removed last. After a crash, either the record still exists and the
+    /// conversion resumes with the same id, or no file names that id any more.
     fn store_as_local(&self, name: &str, id: u64, old: &Definition) -> io::Result<()> {
         let directory = self.pipelines.directory().join(name);
         // A service's keeper may be in the middle of a turn, and would record the origin again.
@@ -113,7 +119,7 @@ impl Cluster {
             forget_origin(&self.pipelines.stream_directory(&outputs_name(name)), id)?;
         }
         let replicated = read_definition(&directory).ok();
-        // Without the record, a replicated definition would be nobody's to open, so the record goes last.
+        // A replicated definition without a record would never be opened, so `unmark` comes last.
         replace_definition(&directory, replicated.as_ref(), old)?;
         unmark(&directory)
     }
@@ -139,8 +145,8 @@ impl Cluster {
         }
     }
 
-    /// Turns the events of a closed local pipeline into the history of a replicated pipeline that isn't
-    /// declared yet.
+    /// Opens a closed local pipeline as a replica, with its events, and waits until this server leads it. The
+    /// pipeline isn't in the list yet, so no other server can lead it with an empty history.
     fn lead_alone(&self, name: &str, listing: &Listing) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };

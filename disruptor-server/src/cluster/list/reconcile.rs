@@ -36,8 +36,9 @@ const MAX_ATTEMPTS: usize = 20;
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Cluster {
-    /// Returns the cluster's pipelines as of now, each with its definition if this version can read it. Also
-    /// returns why some may be missing.
+    /// Reads the list, and returns the cluster's pipelines by name, each with its definition if this version
+    /// can read it. The second result has warnings that say why pipelines may be missing. If this server
+    /// lacks a replica of a listed pipeline, it first tries to open one.
     pub(crate) fn all_pipelines(&self) -> (BTreeMap<String, Option<Definition>>, Vec<String>) {
         let deadline = Instant::now() + LIST_TIMEOUT;
         let mut list = self.read_list(None);
@@ -175,7 +176,8 @@ impl Cluster {
             is_deleted: &|id| lock(&self.tombstones).has(name, id),
         };
         match (facts.step(), own) {
-            // A conversion enters the list only once this server leads it.
+            // A pipeline that is being converted is written to the list only once this server leads it.
+            // Otherwise another server could lead it with an empty history.
             (Step::Restore(_), Some(own)) if own.is_converting && !self.leads(name) => {
                 let is_running = self.status(name).is_some();
                 if is_running { Step::Nothing } else { Step::Resume(own) }
@@ -184,8 +186,9 @@ impl Cluster {
         }
     }
 
-    /// Makes a local pipeline refuse events while the cluster has another one with its name. It can still be
-    /// read and backed up.
+    /// Makes the local pipeline with this name refuse events if `is_listed`, which means that the cluster has
+    /// another pipeline with the name. Otherwise lets it accept events again. Either way, the local pipeline
+    /// can be read and backed up.
     fn fence_local(&self, name: &str, is_listed: bool) {
         if self.has(name) {
             return;

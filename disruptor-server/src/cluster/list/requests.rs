@@ -39,7 +39,9 @@ impl From<Error> for Refusal {
 }
 
 impl Cluster {
-    /// Creates a pipeline on all servers.
+    /// Creates a pipeline on all servers, unless the name is taken, and waits for its leader. The result says
+    /// whether the pipeline is new, existed with the same definition, or is another one. A local pipeline
+    /// with this name counts as another one.
     pub(crate) fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
         let name = &definition.name;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
@@ -92,6 +94,8 @@ impl Cluster {
         }
     }
 
+    /// Returns the list entry for a new pipeline. It has the fingerprints of this server's secrets, which
+    /// tell this cluster's pipelines from those of another cluster with the same name.
     pub(super) fn new_listing(&self, definition: &str) -> Listing {
         let mut listing = Listing::new(definition);
         listing.fingerprints.clone_from(&self.fingerprints);
@@ -119,9 +123,11 @@ impl Cluster {
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
-    /// Changes a pipeline's definition on all servers. With `original`, it fails if the list has another
-    /// definition by now. A local pipeline becomes replicated, and its stages have up to `limit` to finish
-    /// their current event.
+    /// Changes a pipeline's definition on all servers, and waits for its leader. `original` is the definition
+    /// that the caller has edited, if known: the change fails if the list has a different one by now.
+    ///
+    /// A local pipeline is converted to a replicated one, and its stages have up to `limit` to finish their
+    /// current event.
     pub(crate) fn change(
         &self,
         definition: &Definition,
@@ -180,6 +186,7 @@ impl Cluster {
         Ok(true)
     }
 
+    /// Waits until a pipeline that was just created or changed is open on this server and has a leader.
     fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
         // Also wait until enough replicas are voters, so that even the first events are replicated to a
         // majority. Stop waiting for them after `VOTERS_TIMEOUT`, because a server may be slow.

@@ -7,8 +7,9 @@ use crate::pipelines::Refusal;
 use crate::util::{lock, log};
 
 impl Cluster {
-    /// Reconciles this server with the list once, and waits for the next round. Before `alone_until`, a
-    /// server that has heard from no other one declares nothing.
+    /// Runs one round: reconciles this server with the list, declares the configured and the restored
+    /// pipelines, and waits for the next round. A server that has heard from no other one declares nothing
+    /// before `alone_until`, because its seeds may already have those pipelines.
     pub(in crate::cluster) fn keep_up(&self, alone_until: Instant) {
         let mut result = self.reconcile();
         self.look_for_warnings(result.is_ok());

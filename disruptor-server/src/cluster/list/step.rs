@@ -44,7 +44,7 @@ pub(super) enum Step {
 }
 
 impl Step {
-    /// Names the step for a trace. Its fields may hold the secrets of a definition.
+    /// Names the step for a trace, without its fields, because they may hold the secrets of a definition.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Nothing => "nothing",
@@ -59,8 +59,9 @@ impl Step {
 }
 
 impl Facts<'_> {
-    /// Whether the servers of a listed pipeline share no secret with this server. This isn't checked for a
-    /// pipeline of which this server has a replica, so the secrets of a cluster can be changed.
+    /// Whether a listed pipeline belongs to another cluster: its entry has fingerprints of secrets, and this
+    /// server knows none of them. The fingerprints in this server's own record count too. This isn't checked
+    /// for a pipeline of which this server has a replica, so the secrets of a cluster can be changed.
     fn is_foreign(&self, listed: &Listing) -> bool {
         let mut known =
             self.fingerprints.iter().chain(self.own.iter().flat_map(|it| &it.listing.fingerprints));
@@ -90,7 +91,8 @@ impl Facts<'_> {
         }
     }
 
-    /// Combines what both sides know about the same pipeline. The newer definition holds.
+    /// Combines this server's entry for a pipeline with the list's entry for the same pipeline. The result
+    /// has the newer definition, and has events if either entry says so.
     fn merge(&self, own: &Listing, listed: &Listing) -> Listing {
         let is_newer = own.changed_micros > listed.changed_micros;
         let mut merged = if is_newer { own.clone() } else { listed.clone() };
@@ -103,6 +105,9 @@ impl Facts<'_> {
         merged
     }
 
+    /// Chooses the step for a name of which this server has a replica, whose record is `own`. The first arm
+    /// that matches decides. If the list lacks the name, this server restores the entry, unless it knows that
+    /// the pipeline was deleted.
     fn step_with_replica(&self, own: &Record) -> Step {
         let restore = || Step::Restore(own.listing.clone());
         match self.listed {

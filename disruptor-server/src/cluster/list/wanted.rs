@@ -89,7 +89,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Repeats the search for unfinished restores, if a read error has disturbed it.
+    /// Searches the data directory for unfinished restores again, if a read error may have hidden one from
+    /// the last search.
     fn find_hidden_restores(&self) {
         if lock(&self.state).knows_restored {
             return;
@@ -105,6 +106,7 @@ impl Cluster {
     }
 }
 
+/// Turns any refusal into a temporary one that names the pipeline, because the next round tries again.
 fn postponed(name: &str, refusal: Refusal) -> Refusal {
     Refusal::Later(Problem::new(format!("pipeline `{name}`: {}", describe(&refusal.problems()))))
 }

@@ -75,8 +75,9 @@ impl Cluster {
         if log.wait_for_notes(NOTE_TIMEOUT) { Ok(()) } else { Err("they don't respond".into()) }
     }
 
-    /// If the log has an acceptance without a note, notes that this leader's outputs are the accepted ones.
-    /// The caller holds the change lock, so no other thread notes the acceptance or moves the outputs.
+    /// If a divergence was accepted and the log's note doesn't say so yet, records that this leader's outputs
+    /// are the accepted ones, in a file beside the outputs and in the note. The caller holds the change lock,
+    /// so no other thread writes the note or moves the outputs.
     pub(super) fn note_acceptance(&self, service: &str, log: &Stream) -> Result<(), BoxError> {
         let Some(end) = unnoted_acceptance(log)? else { return Ok(()) };
         tracing::debug!(service, end, "this server's outputs are the accepted ones");
@@ -97,6 +98,8 @@ struct Acceptance {
 }
 
 impl Acceptance {
+    /// Parses the text `END NODE` of the note or the file. An empty text gives the default, which stands for
+    /// no acceptance.
     fn parse(text: &[u8]) -> Self {
         let text = String::from_utf8_lossy(text);
         let (end, node) = text.split_once(' ').unwrap_or((&text, ""));
@@ -112,14 +115,16 @@ impl Acceptance {
     }
 }
 
-/// Returns where the log ended at the last acceptance, unless the note already covers that one.
+/// Returns the sequence at which the log ended when a divergence was last accepted. Returns `None` if there
+/// is no such acceptance, or if the log's note already records it.
 pub(super) fn unnoted_acceptance(log: &Stream) -> Result<Option<Sequence>, BoxError> {
     let Some(end) = last_acceptance(log)? else { return Ok(None) };
     let noted = Acceptance::parse(&log.note(NOTE)?.unwrap_or_default());
     Ok(if noted.end < end { Some(end) } else { None })
 }
 
-/// Records that new outputs reflect every acceptance so far.
+/// Copies the log's note of the last accepted divergence into the directory of new outputs, so that they
+/// don't count as outdated.
 pub(super) fn mark_current(log: &Stream, outputs: &Path) -> Result<(), BoxError> {
     if let Some(noted) = log.note(NOTE)? {
         files::replace(&outputs.join(FILE), &noted)?;
@@ -127,8 +132,8 @@ pub(super) fn mark_current(log: &Stream, outputs: &Path) -> Result<(), BoxError>
     Ok(())
 }
 
-/// Whether another replica's divergence was accepted after these outputs had begun. No server may copy them
-/// then.
+/// Whether the log's note records an accepted divergence that the outputs in the directory `outputs` don't
+/// reflect. Another replica's outputs are then the right ones, so no server may copy these.
 pub(super) fn is_outdated(log: &Path, outputs: &Path) -> Result<bool, BoxError> {
     let Some(noted) = Reader::note(log, NOTE)? else { return Ok(false) };
     let recorded = match fs::read(outputs.join(FILE)) {

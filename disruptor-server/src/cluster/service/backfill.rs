@@ -97,7 +97,8 @@ pub(super) struct Backfill {
 }
 
 impl Backfill {
-    /// Returns `None` if the service has to replay all its outputs anyway.
+    /// Prepares to copy older outputs from another server. Returns `None` if no output precedes the newest
+    /// snapshot, because the service then computes all its outputs by replaying the log anyway.
     pub(super) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
         // The newest snapshot says how many outputs precede it.
         let has_snapshot = first_output_for(log, Sequence::MAX)? > 0;
@@ -119,7 +120,8 @@ impl Backfill {
         }
     }
 
-    /// Appends the next outputs of the source, which stays the source if that works.
+    /// Fetches the next outputs from the server `source`, and appends them. After a success, the next step
+    /// uses the same server. Otherwise the next step chooses a source again.
     fn copy_batch(
         &mut self,
         cluster: &Cluster,
@@ -141,7 +143,9 @@ impl Backfill {
         Ok(if batch.end() >= source_end { Filled::Done } else { Filled::More })
     }
 
-    /// Asks the other voters, and picks the one whose outputs begin earliest without leaving a hole.
+    /// Asks the other voters which outputs they have, and picks the server to copy from. Its outputs must
+    /// continue this replica's, and reach the first one that this replica can compute, or a hole would
+    /// remain. Among those servers, the one whose outputs begin earliest is picked.
     fn choose_source(
         &mut self,
         cluster: &Cluster,
@@ -192,7 +196,8 @@ impl Cluster {
         !self.offers(service).is_empty()
     }
 
-    /// Returns the offers of the other voters that respond, each with the name of its server.
+    /// Returns the offers of the other voters that respond, each with the name of its server. An offer says
+    /// which outputs that server could send.
     fn offers(&self, service: &str) -> Vec<(String, Offer)> {
         let needs_all = false;
         self.survey(service, needs_all).offers
@@ -218,7 +223,8 @@ impl Cluster {
         Survey { offers, is_anyone_silent }
     }
 
-    /// Returns some of a server's outputs from `from` on.
+    /// Fetches a batch of outputs that begins at `from` from the server `node`, in as many parts as it needs.
+    /// Returns `None` if the server doesn't send such a batch now.
     fn fetch(&self, node: &str, service: &str, from: Sequence) -> Option<Fetched> {
         let mut bytes = Vec::new();
         loop {
@@ -267,8 +273,9 @@ impl Cluster {
         wire::message(wire::BACKFILL, &response)
     }
 
-    /// Says which outputs this server has, and adds the wanted part of them. Returns `None` if the other
-    /// server should ask again later.
+    /// Returns the response to another server's request: which outputs this server has, and the requested
+    /// part of them. `Response::Nothing` means that this server has no outputs that should be copied, and
+    /// `None` that the other server should ask again later.
     fn offer(&self, request: &Request<'_>) -> Option<Response> {
         let state = self.pipelines.kinds().services.get(request.service).map(|it| it.replica.outputs());
         match state {

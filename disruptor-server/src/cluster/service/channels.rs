@@ -18,7 +18,8 @@ use crate::cluster::{Cluster, wire};
 /// Longer than a receiver waits for its log, so that its reason arrives.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Returns the function with which couriers reach a receiver on another server.
+/// Returns the function through which a service sends the messages of its channels to a receiving service
+/// that another server leads.
 pub(in crate::cluster) fn relay(cluster: &Arc<Cluster>) -> Relay {
     let cluster = Arc::downgrade(cluster);
     Arc::new(move |service, request| {
@@ -32,6 +33,8 @@ pub(in crate::cluster) fn relay(cluster: &Arc<Cluster>) -> Relay {
 }
 
 impl Cluster {
+    /// Sends a request with a channel's messages to the server that leads the receiving `service`. Returns
+    /// that service's response, or the reason why there is none.
     fn relay_messages(&self, service: &str, request: &[u8]) -> Result<Vec<u8>, String> {
         let leader = self.other_leader(service).ok_or("the receiver has no leader")?;
         let mut bytes = wire::message(wire::CHANNELS, &service);
@@ -46,7 +49,9 @@ impl Cluster {
         }
     }
 
-    /// Responds to another server's request, which is given without its first byte.
+    /// Passes the messages that another server has relayed to the receiving service, and returns the
+    /// response. `request` lacks the byte that names its kind. The response is empty if the request is
+    /// invalid, or if this program has no such service.
     pub(in crate::cluster) fn receive_messages(&self, request: &[u8]) -> Vec<u8> {
         let Ok((service, request)) = postcard::take_from_bytes::<&str>(request) else { return Vec::new() };
         match self.pipelines.kinds().services.get(service) {

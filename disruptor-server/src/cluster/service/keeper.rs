@@ -117,7 +117,8 @@ struct Open {
 }
 
 impl Open {
-    /// Returns why these outputs aren't fit for a leader.
+    /// Returns why this server shouldn't lead the service with these outputs, or `None` if nothing is wrong
+    /// with them.
     fn problem(&self) -> Option<String> {
         if self.backfill.is_some() || self.lacks_outputs || self.is_outdated {
             return Some("it lacks outputs that another server has".to_owned());
@@ -151,9 +152,11 @@ impl Keeper {
         }
     }
 
-    /// Examines the outputs, and then serves, repairs or replaces them.
+    /// Examines the service's outputs, and then lets the service use them, repairs them or replaces them. On
+    /// a server that doesn't lead, this also stops the stages that read the outputs.
     fn check(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
-        // Outputs that stay closed may need another repair, so a failure doesn't end the turn yet.
+        // Outputs that can't be reopened may need another repair, so `check_unopened` runs before this error
+        // is returned.
         let reopened = self.repairer.reopen(cluster);
         let name = outputs_name(&self.host.name);
         let Some(outputs) = cluster.pipelines.get(&name) else { return self.check_unopened(cluster, &name) };
@@ -220,7 +223,9 @@ impl Keeper {
         self.open = Open { log, outputs, outputs_at_start, has_wrong_outputs, ..Open::default() };
     }
 
-    /// Finds out what the outputs need. If that is a new stream, this also sets where that stream begins.
+    /// Finds out whether the outputs are usable, are still being copied, are damaged or must be replaced.
+    /// While older outputs are missing, this also takes the next step of copying them. If the stream must be
+    /// replaced, this sets the first sequence of the new stream.
     fn examine(&mut self, turn: &Turn<'_>) -> Result<Condition, BoxError> {
         assert!(turn.state != LogState::Restoring, "outputs can be judged only against a complete log");
         let damage = turn.outputs.stream().damage().filter(|it| turn.is_replicated && !it.may_be_torn);
@@ -293,8 +298,9 @@ impl Keeper {
         Ok(())
     }
 
-    /// Notes an acceptance whose command was interrupted, or that the program itself has made. A leader whose
-    /// outputs have a problem leaves that to its successor.
+    /// Writes the log's note for an accepted divergence, if that note is missing. It is missing if the
+    /// operator's command was interrupted, or if the program itself accepted the divergence. A leader whose
+    /// outputs have a problem leaves the note to the next leader.
     fn finish_acceptance(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         // Until the service is live, these outputs may still be replaced.
         let (phase, _) = self.host.backend.phase();
@@ -311,7 +317,9 @@ impl Keeper {
         Ok(())
     }
 
-    /// Exports the progress of the outputs' stages if they run here, and otherwise imports it.
+    /// Replicates the progress of the stages that read the outputs, once per `COPY_INTERVAL`. The leader
+    /// stores that progress in the log's notes, and a standby applies those notes. A new leader that
+    /// `takes_over` the stages applies the notes at once, before its stages start.
     fn copy_progress(&mut self, turn: &Turn<'_>, takes_over: bool) -> Result<(), BoxError> {
         let Turn { log, outputs, mirror, leads, .. } = *turn;
         let open = &mut self.open;
@@ -328,7 +336,8 @@ impl Keeper {
             open.missing = open.progress.needed().filter(|needed| !leads && *needed < first);
             open.copied = Some(Instant::now());
         }
-        // A note of the outputs counts as replicated once the log's note that contains it is.
+        // The notes of the outputs were exported inside notes of the log, so they count as replicated once
+        // the log's notes are.
         if leads && log.wait_for_notes(Duration::ZERO) {
             mirror.confirm_notes(open.exported_notes);
         }

@@ -18,7 +18,8 @@ pub(super) const DIVERGED: &str = "diverged";
 /// aside.
 const ORIGIN: &str = "origin";
 
-/// Returns what the file [`ORIGIN`] must say about outputs that are computed from this log.
+/// Returns the text that the file [`ORIGIN`] must have for outputs that are computed from this log: the log's
+/// id, a space, and the name of the last directory to which a replica of the log was moved aside, if any.
 fn origin_of(log: &Path) -> Result<String, BoxError> {
     let id = copy_id(log).ok_or("the id of the replicated log can't be read")?;
     let aside = moved_aside(log).pop().unwrap_or_default();
@@ -38,8 +39,9 @@ pub(super) fn has_origin(log: &Stream, outputs: &Stream) -> Result<bool, BoxErro
     Ok(is_same_origin(&fs::read(path)?, &expected))
 }
 
-/// Removes the origin of these outputs if it is the log with this id, which is becoming local again. The
-/// next conversion gives that log another id, although its events stay the same.
+/// Removes the file `ORIGIN` of these outputs if it names the log with this id, because that log is becoming
+/// local again. The next conversion gives the log another id, although its events stay the same, and the
+/// outputs would then seem to come from another log.
 pub(in crate::cluster) fn forget_origin(outputs: &Path, id: u64) -> io::Result<()> {
     let path = outputs.join(ORIGIN);
     let recorded = match fs::read(&path) {

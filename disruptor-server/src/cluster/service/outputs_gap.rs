@@ -41,14 +41,17 @@ impl Cluster {
         self.pipelines.stream_directory(&outputs_name(service)).join("journal")
     }
 
+    /// Opens the files of a service's outputs for salvage, and returns them with a gap that damage has left,
+    /// preferably near the file `near`. Returns `None` if there is no gap, or if the files can't be read.
     fn find_outputs_gap(&self, service: &str, near: &Path) -> Option<(Salvage, Gap)> {
         let salvage = Salvage::open(&self.outputs_journal(service)).ok()?;
         let gap = salvage.find_gap(near).ok()??;
         Some((salvage, gap))
     }
 
-    /// Whether the outputs have a gap, and other servers have its first and its last output. `near` is the
-    /// damaged file, if that is known.
+    /// Whether the outputs have a gap that can probably be filled: other servers have the first and the last
+    /// of the lost outputs, or the gap has lost none. `near` is the damaged file, or empty if that is
+    /// unknown.
     pub(super) fn can_fill_outputs(&self, service: &str, near: &Path) -> bool {
         let Some((_, gap)) = self.find_outputs_gap(service, near) else { return false };
         let lost = gap.events();
@@ -56,7 +59,9 @@ impl Cluster {
         lost.is_empty() || exists(lost.start) && exists(lost.end - 1)
     }
 
-    /// Fills the gap of the closed outputs, and returns what was done. The caller holds the change lock.
+    /// Fetches the outputs that a gap has lost from other servers, and writes them into the files. Returns a
+    /// description of the repair for the operator. `near` is as in `can_fill_outputs`. The outputs must be
+    /// closed, and the caller holds the change lock.
     pub(super) fn fill_outputs(&self, service: &str, near: &Path) -> Result<String, BoxError> {
         self.pipelines.assert_changes_locked();
         let (salvage, gap) = self.find_outputs_gap(service, near).ok_or("the gap in its outputs has gone")?;
@@ -98,7 +103,8 @@ impl Cluster {
         Vec::new()
     }
 
-    /// Responds to another server's request, which is given without its first byte.
+    /// Responds to another server's request for the outputs that it has lost, with an empty list if this
+    /// server can't supply them. `request` lacks the byte that names its kind.
     pub(in crate::cluster) fn share_stored_outputs(&self, request: &[u8]) -> Vec<u8> {
         let outputs = postcard::from_bytes(request).ok().and_then(|it| self.read_stored_outputs(&it));
         wire::message(wire::OUTPUTS_GAP, &outputs.unwrap_or_default())

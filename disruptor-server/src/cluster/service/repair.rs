@@ -45,7 +45,9 @@ impl Repairer {
         Self { host, closed: None, asked_for_donor: None }
     }
 
-    /// Looks for a way to repair the outputs. `damaged` is the file, if it is known.
+    /// Asks the other servers whether they can supply the damaged outputs, and returns how to repair them.
+    /// `damaged` is the damaged file, or empty if that is unknown. Returns `None` if no server can help, or
+    /// if the servers were already asked within `DONOR_INTERVAL`.
     pub(super) fn find_cure(&mut self, cluster: &Cluster, damaged: &Path) -> Option<Cure> {
         let service = &self.host.name;
         if self.asked_for_donor.is_some_and(|at| at.elapsed() < DONOR_INTERVAL) || !cluster.has(service) {
@@ -58,7 +60,8 @@ impl Repairer {
         if cluster.has_other_outputs(service) { Some(Cure::Replace) } else { None }
     }
 
-    /// Repairs outputs that are open, or too damaged to open.
+    /// Closes the damaged outputs, applies `cure`, and opens them again. `outputs` is `None` if they are too
+    /// damaged to open. `damaged` is as in `find_cure`.
     pub(super) fn repair(
         &mut self,
         cluster: &Cluster,
@@ -94,7 +97,8 @@ impl Repairer {
         reopened
     }
 
-    /// Creates a new outputs stream. It is filled from another server, and by replaying the log.
+    /// Moves the outputs stream aside, or removes it if it is empty, and opens a new one. Later turns fill
+    /// the new stream from another server, and by replaying the log. `reason` is for the server's log.
     pub(super) fn replace(
         &mut self,
         cluster: &Cluster,
@@ -126,7 +130,8 @@ impl Repairer {
         self.reopen(cluster)
     }
 
-    /// Keeps the service off the next stream of outputs until that has been checked.
+    /// Detaches the service from its outputs, and marks them as unchecked. The service then doesn't use the
+    /// reopened outputs until the keeper has checked them.
     fn withdraw_outputs(&self) {
         self.host.replica.set_outputs(OutputsState::Unchecked);
         self.host.advance_log(LogState::Usable, LogState::Restored);

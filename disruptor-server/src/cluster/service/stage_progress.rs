@@ -47,8 +47,9 @@ pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result<(), BoxE
     save(log, GROUPS_NOTE, &mut stored, groups)
 }
 
-/// Removes the notes from a local log, where an undone conversion may have left them. The stages may have run
-/// since, and the next leader would take them back to the notes.
+/// Removes the notes with the progress of the outputs' stages from a local log, where an undone conversion
+/// may have left them. The stages may have advanced since, and the next leader would rewind them to the old
+/// positions in the notes.
 pub(in crate::cluster) fn forget_progress(log: &Stream) -> Result<(), Error> {
     for note in [PROGRESS_NOTE, STATES_NOTE, GROUPS_NOTE] {
         log.remove_consumer(&format!("_note-{note}"))?;

@@ -77,7 +77,8 @@ pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, ApiErr
     if hosted.pipeline.runs_stages() { Ok(hosted) } else { Err(PublishError::Standby.into()) }
 }
 
-/// Runs a change of a pipeline's groups on a thread that may block. The change is replicated when this returns.
+/// Runs `change`, which changes a pipeline's groups, on a thread that may block. Succeeds only once the
+/// change is replicated, if the pipeline is.
 pub(super) async fn change<T: Send + 'static>(
     app: &Shared,
     hosted: Arc<Hosted>,

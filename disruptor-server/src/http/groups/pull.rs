@@ -119,8 +119,8 @@ impl Page {
         Self { bytes: BytesMut::from("{\"events\":["), memory, writer, events: 0, obstacle: None }
     }
 
-    /// Appends an event, unless the response is full or the budget has no room. Only the first event may
-    /// exceed the size limit or wait for memory.
+    /// Appends an event and returns `Take`, or returns `Stop` if the response is full or the budget has no
+    /// room. Only the first event may exceed the size limit or wait for memory.
     fn add(&mut self, event: &Event<'_>, attempt: u32) -> PullChoice {
         let wanted = self.bytes.len() + event.payload().len();
         if self.events > 0 && wanted > MAX_RESPONSE_BYTES {
@@ -290,6 +290,7 @@ pub(in crate::http) async fn pull_events(
         if let Some(obstacle) = page.obstacle.take() {
             return Err(obstacle.into_failure(&app));
         }
+        // While filters skip every event, the group stays ready, so the search needs a limit of its own.
         if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
             return Ok(page.finish(NO_LEASE));
         }
