@@ -92,7 +92,10 @@ impl<'a> Message<'a> {
     }
 
     /// Sets the correlation id, such as the id of a request. All events that result from that request share
-    /// it. Ids that begin with a NUL character and `attributes` are reserved.
+    /// it.
+    ///
+    /// Ids that begin with a NUL character followed by the word `attributes` are reserved, because the
+    /// event's attributes are stored in the same field.
     pub fn correlation(self, correlation: &'a str) -> Self {
         let (attributes, correlation) = attributes::split(correlation);
         Self { attributes: attributes.or(self.attributes), correlation, ..self }
@@ -142,11 +145,13 @@ impl<'a> Message<'a> {
         digest
     }
 
-    /// Returns the mark that the version encodes. Only a message with an id can have one.
+    /// Returns the `Mark` of an event with an idempotency key, which is stored as a reserved value of
+    /// `version`. Returns `None` for any other version, and for a message without an id.
     fn mark(&self) -> Option<Mark> {
         self.id.and(self.version).and_then(Mark::from_version)
     }
 
+    /// Removes a version that has one of the values reserved for a `Mark`, if the message has an id.
     pub(crate) fn without_mark(self) -> Self {
         if self.mark().is_some() { Self { version: None, ..self } } else { self }
     }
@@ -293,7 +298,7 @@ impl<'a> Event<'a> {
         self.stored[2..].first_chunk().map_or(0, |time| u64::from_le_bytes(*time))
     }
 
-    /// Parses the envelope only if it has the field with this flag.
+    /// Parses the whole envelope, or returns `None` at once if the event lacks the field with this flag.
     #[inline(always)]
     fn message_with(&self, flag: u8) -> Option<Message<'a>> {
         if self.stored[1] & flag == 0 { None } else { Some(self.message()) }

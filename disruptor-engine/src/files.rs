@@ -115,12 +115,14 @@ pub fn replace_with_mode(path: &Path, contents: &[u8], mode: u32) -> io::Result<
     rewrite(path, contents, Some(mode))
 }
 
-/// Replaces a file with a checksum and these contents, for [`read`].
+/// Like `replace`, but writes a checksum before the contents. [`read`] verifies that checksum.
 pub(crate) fn replace_checksummed(path: &Path, contents: &[u8]) -> Result<(), Error> {
     let bytes = [&crc32c::crc32c(contents).to_le_bytes(), contents].concat();
     replace(path, &bytes).map_err(Error::io("write", path))
 }
 
+/// Writes the contents to a temporary file, syncs that file, and renames it to `path`. With a `mode`, the
+/// temporary file has these permissions before anything is written to it.
 fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
     let unfinished = path.with_extension("unfinished");
     if let Some(mode) = mode {
@@ -140,7 +142,8 @@ fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Writes and syncs a new file in parts, because a journal's sync waits for all that the disk is writing.
+/// Writes a new file, and syncs it after every 2 MiB. A journal's sync waits for everything that the disk is
+/// writing, so one large sync here would delay commits.
 fn write_synced(file: &File, contents: &[u8]) -> io::Result<()> {
     const PART_BYTES: usize = 2 << 20;
     let mut written = 0;
@@ -220,7 +223,7 @@ pub(crate) fn verify(path: &Path) -> Result<u64, Error> {
     Ok(size)
 }
 
-/// Returns the empty file that shows that this file has been written.
+/// Returns the path of a file's witness: an empty file beside it, which shows that the file has been written.
 #[must_use]
 pub fn witness(path: &Path) -> PathBuf {
     path.with_extension("written")
@@ -246,7 +249,7 @@ pub fn remove_witness(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Checks that a file exists if it has a witness.
+/// Checks that a file still exists if it was written earlier, as its `witness` shows.
 ///
 /// # Errors
 /// Returns [`Error::Lost`] if it is missing.

@@ -280,7 +280,10 @@ impl Tracker {
         violations
     }
 
-    /// Returns the trend of a backlog that has been too large throughout the last half minute.
+    /// Returns how fast the consumer works and its backlog grows, if the backlog has been too large
+    /// throughout the last half minute.
+    ///
+    /// Returns `None` otherwise, and also if the consumer has made no progress in that time.
     #[must_use]
     pub fn trend(&self) -> Option<Trend> {
         let Sample { time, reading } = self.last;

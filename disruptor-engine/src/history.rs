@@ -37,7 +37,8 @@ pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> b
         || consumers.changes_of(named).is_some_and(|changes| changes.has_state_beyond(end))
 }
 
-/// Rolls a consumer back to a history that has only these `events`. A note keeps its value.
+/// Rolls a consumer back after the stream has lost its newest events. `events` is the range that remains. A
+/// group is also sealed. A note keeps its value, and only the sequence that is saved with it moves back.
 pub(crate) fn roll_back(consumers: &Consumers, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
     if named.is_group() {
         saved::seal(consumers, named, events.end)?;
@@ -53,8 +54,8 @@ pub(crate) fn roll_back(consumers: &Consumers, named: &Named, events: Range<Sequ
 }
 
 impl StreamCore {
-    /// Prepares a stream that was just opened. A standby gets its missing events back from the leader, so its
-    /// consumers stay ahead until it leads.
+    /// Rolls back the timers and the consumers that are ahead of the events of a stream that was just opened.
+    /// A standby gets its missing events back from the leader, so its consumers stay ahead until it leads.
     pub(crate) fn open_history(self: &Arc<Self>) -> Result<(), Error> {
         let end = self.synced();
         if self.timers.saved() > end {
@@ -64,8 +65,9 @@ impl StreamCore {
         if self.is_standby() { Ok(()) } else { self.adopt_history(end) }
     }
 
-    /// Rolls all consumers back to `end`, and seals all groups. A failure doesn't stop the other consumers
-    /// from being rolled back.
+    /// Rolls back the consumers that are ahead of `end`, the end of the stream's events. Also seals all
+    /// groups, so that their earlier leases count only for the events below `end`. A failure doesn't stop the
+    /// other consumers from being rolled back.
     pub(crate) fn adopt_history(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
         let consumers = &self.consumers;
         let mut result = Ok(());
@@ -84,7 +86,8 @@ impl StreamCore {
                 }
                 self.notes.announce();
             }
-            // A full disk must not keep a stream from opening, unless a restart could then skip events.
+            // Ignore only the failure to seal a group that isn't ahead, so that a full disk doesn't keep the
+            // stream from opening. A consumer whose files stay ahead could skip events after a restart.
             if was_ahead || !named.is_group() {
                 result = result.and(rolled_back);
             }

@@ -101,13 +101,16 @@ impl<'a> IdempotencyKey<'a> {
         buffer
     }
 
+    /// Returns the bits that are stored with the first event: whether its id has a part and an index, and
+    /// what follows the event.
     pub(crate) fn mark(self) -> Mark {
         let has_part = if self.part.is_some() { HAS_PART } else { 0 };
         let has_index = if self.first > 0 { HAS_INDEX } else { 0 };
         Mark(MARKS | has_part | has_index | self.next as u32)
     }
 
-    /// Reverses [`id`](Self::id) and [`mark`](Self::mark).
+    /// Rebuilds an event's key from the results of [`id`](Self::id) and [`mark`](Self::mark). Returns `None`
+    /// if the id lacks a number that the mark announces.
     pub(crate) fn of_stored(id: &'a str, Mark(bits): Mark) -> Option<Self> {
         let (id, first) = if bits & HAS_INDEX == 0 { (id, 0) } else { split_number(id, '/')? };
         let (key, part) = if bits & HAS_PART == 0 {
@@ -138,6 +141,7 @@ const HAS_PART: u32 = 8;
 const HAS_INDEX: u32 = 4;
 
 impl Mark {
+    /// Returns the mark that an envelope's `version` encodes, or `None` for an ordinary version.
     pub(crate) fn from_version(version: u32) -> Option<Self> {
         (version & !0xF == MARKS).then_some(Self(version))
     }

@@ -63,7 +63,7 @@ impl LatencyHistogram {
         self.nanos.len()
     }
 
-    /// Returns the sum of their latencies.
+    /// Returns the sum of the latencies of all measured events.
     #[must_use]
     pub fn sum(&self) -> Duration {
         self.sum

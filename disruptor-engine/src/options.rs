@@ -91,8 +91,10 @@ impl Options {
         Self { ring: slots, ..self }
     }
 
-    /// Makes the stream stop writing events while this many bytes of its disk are still free, or a 32nd of a
-    /// smaller disk. Retention can free space only if consumers can go on storing their progress.
+    /// Sets how many bytes of the disk the stream's events must leave free. On a small disk, at most a 32nd
+    /// of the disk is left free.
+    ///
+    /// Consumers need that space to store their progress, without which retention can't remove events.
     pub fn leave_free(self, bytes: u64) -> Self {
         Self { leave_free: bytes, ..self }
     }
@@ -189,10 +191,12 @@ impl Options {
         Self { is_standby: true, ..self }
     }
 
-    /// Opens the stream as a [standby](Self::standby) whose events a log outside it makes durable and
-    /// commits, through a [`WriteAhead`](crate::replica::WriteAhead). The position of the named consumer
-    /// shows the commit. The journal gets the events later, so a [`Reader`](crate::Reader) sees them later,
-    /// too.
+    /// Opens the stream as a [standby](Self::standby) that relies on an external log, such as Raft's.
+    ///
+    /// That log makes the events durable and commits them, through a
+    /// [`WriteAhead`](crate::replica::WriteAhead). The position of the named consumer shows how far the
+    /// events are committed. The journal gets the events later, so a [`Reader`](crate::Reader) sees them
+    /// later, too.
     pub fn write_ahead(self, consumer: impl Into<String>) -> Self {
         Self { has_write_ahead: true, ..self.standby().commit_after(consumer).fallocate_in_bulk() }
     }
@@ -236,7 +240,8 @@ impl Options {
         Err(disruptor_journal::Error::Options(text).into())
     }
 
-    /// Returns the idle policy, if it applies to this stream.
+    /// Returns the idle policy, or `None` if this stream never goes idle. Going idle needs a policy and a
+    /// blocking wait strategy. A replicated stream also needs a write-ahead log.
     pub(crate) fn idle_policy(&self) -> Option<&IdlePolicy> {
         let blocks = matches!(self.wait, WaitStrategy::Blocking | WaitStrategy::LiteBlocking);
         let is_local = !self.is_standby && self.commit_after.is_none();

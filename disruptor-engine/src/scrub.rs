@@ -91,16 +91,18 @@ impl Scrub {
     /// Continues a pass whose stream has been closed and opened again.
     pub fn resume(&mut self, stream: &Stream) {
         self.core = Arc::downgrade(stream.core());
-        // What was found before this point can't be ruled out any more.
+        // The pass doesn't repeat the parts that it has checked, so it must not clear any damage that the
+        // reopened stream has reported.
         self.reports = 0;
         if let Some(events) = &mut self.events {
             events.follow = None;
         }
     }
 
-    /// Reads the next file, or about 1 MiB of events. A damaged file whose contents are in memory is
-    /// [rewritten](Stream::take_repairs). Returns `None` at the end, and then [`Stream::damage`] forgets what
-    /// was found before this pass.
+    /// Checks the next file, or about 1 MiB of events, and returns what was read.
+    ///
+    /// A damaged file whose contents are in memory is [rewritten](Stream::take_repairs). Returns `None` once
+    /// the pass is complete. [`Stream::damage`] then forgets the damage that was found before this pass.
     ///
     /// # Errors
     /// Returns the first damage, which [`Stream::damage`] then has, too, or any other failure to read.
@@ -160,7 +162,8 @@ impl Scrub {
         };
         let follow = events.follow.take().map_or_else(|| tail.scrub(events.left.start), Ok);
         let mut scrubbed = follow.and_then(|follow| events.read(follow));
-        // An error counts only if it recurs, and retention hasn't removed the events.
+        // After an error, read again from the oldest event that is still retained. The error counts only if
+        // it recurs although retention hasn't removed the events meanwhile.
         while scrubbed.is_err() {
             events.left.start = events.left.start.max(core.first_sequence()?);
             if events.left.is_empty() {

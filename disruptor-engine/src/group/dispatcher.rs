@@ -159,6 +159,7 @@ pub(super) struct Tally {
 }
 
 impl Tally {
+    /// Returns the counter for this phase, or `None` if the phase isn't counted.
     fn of(&mut self, phase: Phase) -> Option<&mut u64> {
         match phase {
             Phase::Leased { is_acked: false, .. } => Some(&mut self.leased),
@@ -209,17 +210,20 @@ impl Dispatcher {
         self.open.get(&sequence).map(|entry| entry.state)
     }
 
+    /// Begins to record which events change from now on, so that a save can write only those.
     pub(super) fn track_changes(&mut self) {
         self.changes = Some(Changes { frontier: self.frontier, sequences: BTreeSet::new() });
     }
 
-    /// Returns the open events that the earlier state lacks, or has with another state.
+    /// Returns the open events that were read or changed since `track_changes` began to record `changes`.
     pub(super) fn changed_states(&self, changes: &Changes) -> impl Iterator<Item = (Sequence, State)> {
         let changed = changes.sequences.iter().filter_map(|it| Some((*it, self.state(*it)?)));
         changed.chain(self.open.range(changes.frontier..).map(|(sequence, entry)| (*sequence, entry.state)))
     }
 
-    /// Opens an event. A retried event goes ahead of its key's later events, once no worker has the key.
+    /// Adds an event to the open events, which the group has read but not finished. `key` is the hash of the
+    /// event's key. A retried event is queued before the later events of its key, and can be delivered once
+    /// no worker has that key.
     pub(super) fn add(&mut self, sequence: Sequence, key: Option<u64>, state: State) {
         let replaced = self.open.insert(sequence, Entry { key, state });
         assert!(replaced.is_none(), "event {sequence} is open already");
@@ -330,7 +334,8 @@ impl Dispatcher {
     }
 
     /// Undoes [`lease`](Self::lease) for an event that no worker has received, if the event still has the
-    /// lease `own`. With `is_filtered`, the event is finished.
+    /// lease `own`. The event then waits for another pull. It is finished instead if the pull's filter has
+    /// skipped it (`is_filtered`), or if an earlier worker has acknowledged it meanwhile.
     pub(super) fn take_back(&mut self, sequence: Sequence, own: u64, is_filtered: bool) {
         let Some(state) = self.state(sequence) else { return };
         let Phase::Leased { lease, is_acked, .. } = state.phase else { return };
@@ -385,6 +390,7 @@ impl Dispatcher {
         let has_event = own.is_none_or(|own| own == lease);
         match (report, has_event) {
             (Report::Extend { until }, true) => self.set(sequence, leased(until, is_acked)),
+            // An earlier worker's late ack has already counted, so this report only frees the key.
             (_, true) if is_acked => self.set(sequence, None),
             (Report::Ack, true) => self.acknowledge(sequence),
             (Report::Nack { now, delay, reason }, true) => self.fail(sequence, state, now, delay, reason),
@@ -424,6 +430,7 @@ impl Dispatcher {
         self.set(sequence, Some(State { phase, failures, ..state }));
     }
 
+    /// Marks an event as failed for good. The event stays open until its dead letter is written.
     fn give_up(&mut self, sequence: Sequence, state: State, reason: String) {
         self.set(sequence, Some(State { phase: Phase::Failed, ..state }));
         self.failed.push((sequence, reason));
@@ -479,7 +486,8 @@ impl Dispatcher {
         self.frontier = self.frontier.max(first);
     }
 
-    /// Starts over at this sequence.
+    /// Drops all open events and their leases, and continues reading at `to`. The unfinished events below
+    /// `to` count as skipped.
     pub(super) fn rewind(&mut self, to: Sequence) {
         let passed = self.open.range(..to).count() as u64 + (to - self.frontier).max(0).unsigned_abs();
         *self = Self::new(

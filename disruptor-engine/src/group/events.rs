@@ -51,7 +51,8 @@ struct Letters {
 }
 
 impl Letters {
-    /// Puts an event into `batch`. Returns false if the event has no dead letter.
+    /// Copies an event from its newest dead letter into `self.batch`. Returns false if the group has no dead
+    /// letter for the event.
     fn load(&mut self, core: &StreamCore, sequence: Sequence) -> Result<bool, ConsumeError> {
         let Some(letters) = DeadLetters::existing(core)? else { return Ok(false) };
         letters.read(self.next, |letter| {
@@ -66,8 +67,9 @@ impl Letters {
     }
 }
 
-/// Makes `consumer.batch` the batch that contains an event. For an event that is read again and lies a little
-/// ahead, the consumer reads on instead of searching the journal.
+/// Loads the batch with this event into `consumer.batch`. `is_new` is false if the group reads the event
+/// again. If such an event is only a little ahead of the current batch, the consumer reads the batches in
+/// between, which is cheaper than searching the journal.
 fn load(consumer: &mut Consumer, sequence: Sequence, is_new: bool) -> Result<(), ConsumeError> {
     while consumer.batch.get(sequence).is_none() {
         let end = consumer.batch.end();
@@ -144,7 +146,8 @@ impl Events {
         Ok(if is_new { &self.ahead.batch } else { &self.behind.batch })
     }
 
-    /// Caches the batches after that of `ahead`, as long as its file is open and the cache has room.
+    /// Caches the batches that follow the current batch of `self.ahead`, as long as the journal's file is
+    /// open and the cache has room. Then puts that consumer back at its current batch.
     fn read_ahead(&mut self) {
         let wanted_batch = Arc::clone(&self.ahead.batch);
         let wanted_next = self.ahead.next;

@@ -109,7 +109,8 @@ struct Declined {
     has_stopped: bool,
 }
 
-/// Asks `choose` about each offer in order, and adds those that the worker gets to `taken`.
+/// Asks `choose` about each offer in order, and adds those that the worker gets to `taken`. Returns the other
+/// offers, which are still leased.
 fn choose_among(
     mut offers: Vec<Offer>,
     choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
@@ -186,6 +187,7 @@ impl Group {
                 state.offer(lease, max - taken.len(), &mut offers)
             });
             let Declined { returned, failed, has_stopped } = choose_among(offers, choose, &mut taken);
+            // Another round is useful if the pull is still empty, or if declined events can be replaced.
             let wants_more = !has_stopped && (taken.is_empty() || returned.len() + failed.len() > 0);
             self.0.take_back(lease.unwrap_or(0), &returned);
             let offered = offered.and(self.0.fail(lease, &failed));
@@ -230,7 +232,9 @@ impl Group {
         self.0.wait_async().await;
     }
 
-    /// Finishes events.
+    /// Acknowledges events, so that they aren't delivered again. `lease` is the lease of their pull.
+    ///
+    /// Returns the sequences that were ignored, for example because their events are already finished.
     ///
     /// # Errors
     /// Fails like [`pull`](Self::pull). After an error, the events may be delivered again.
@@ -238,7 +242,9 @@ impl Group {
         self.0.change_durably(|state| state.report(sequences, lease, Report::Ack))
     }
 
-    /// Gives the worker more time: `ack_wait` from now on, or else the group's `ack_wait`.
+    /// Gives the worker more time for these events: `ack_wait` from now on, or else the group's `ack_wait`.
+    ///
+    /// Returns the sequences that were ignored, for example because the worker's time had already run out.
     ///
     /// # Errors
     /// Fails like [`ack`](Self::ack).
@@ -257,8 +263,10 @@ impl Group {
         })
     }
 
-    /// Returns events, so that they are delivered again after `delay`. This counts as a failed attempt. If it
-    /// was the last attempt, the dead letter shows `reason`.
+    /// Gives events back to the group, so that they are delivered again after `delay`.
+    ///
+    /// This counts as a failed attempt. If it was the last attempt, the dead letter shows `reason`. Returns
+    /// the sequences that were ignored, for example because another worker has their events.
     ///
     /// # Errors
     /// Fails like [`ack`](Self::ack).
@@ -287,7 +295,8 @@ impl Group {
         self.give_back(sequences, lease, None, reason)
     }
 
-    /// Returns events after a failed attempt. Without a `delay`, each event waits for its backoff.
+    /// Gives events back to the group after a failed attempt, and returns the sequences that were ignored.
+    /// Without a `delay`, each event waits for its backoff.
     fn give_back(
         &self,
         sequences: &[Sequence],
@@ -303,7 +312,8 @@ impl Group {
         })
     }
 
-    /// Turns events into dead letters at once.
+    /// Turns events into dead letters at once. Returns the sequences that were ignored, for example because
+    /// another worker has their events.
     ///
     /// # Errors
     /// Fails like [`ack`](Self::ack).

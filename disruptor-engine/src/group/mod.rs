@@ -51,7 +51,9 @@ const MAX_NAME_BYTES: usize = 90;
 /// How long a change waits for the replicas.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs a change of a consumer's files. If they belong to a group, its next use loads the group again.
+/// Runs `change`, which rewrites or removes the files of a consumer. If the files belong to a loaded group,
+/// this first unloads the group, so that it can't overwrite them. The group's existing handles then fail, and
+/// its next use loads it again.
 pub(crate) fn replace<T>(core: &StreamCore, consumer: &str, change: impl FnOnce() -> T) -> T {
     let Some(name) = consumer.strip_prefix(GROUP_PREFIX).or(consumer.strip_prefix(CHANGES_PREFIX)) else {
         return change();
@@ -105,7 +107,8 @@ fn resolve(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
     }
 }
 
-/// Returns the first event that a group with this stored state still needs.
+/// Returns the first event that a group with this stored state still needs, but at most `end`. Returns `None`
+/// if the state can't be decoded.
 pub(crate) fn stored_position(end: Sequence, state: &[u8]) -> Option<Sequence> {
     let (head, open) = stored::decode(state, end, SystemTime::now())?;
     Some(open.first().map_or(head.frontier, |(sequence, _)| *sequence))
@@ -122,7 +125,9 @@ fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError>
     Ok(is_found)
 }
 
-/// Returns a loaded group, or loads the group from its files and seals it at `seal_at`.
+/// Returns the group with this name, or `None` if there is none. A group that isn't in `loaded` is read from
+/// its files, and added. With `seal_at`, that group also forgets the events from this sequence on, and its
+/// earlier leases don't count for them.
 fn load(
     core: &Arc<StreamCore>,
     loaded: &mut LoadedGroups,

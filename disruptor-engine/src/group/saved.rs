@@ -56,6 +56,7 @@ pub(crate) fn seal(consumers: &Consumers, group: &Named, end: Sequence) -> Resul
     };
     match stored::sealed(&bytes, next, end) {
         Some(sealed) => group.save_snapshot(end, &sealed),
+        // The state can't be decoded, so only the sequence that is saved with it is rolled back.
         None if next > end => group.save_snapshot(end, &bytes),
         None => Ok(()),
     }

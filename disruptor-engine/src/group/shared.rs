@@ -253,7 +253,9 @@ impl Shared {
         (Waiting(self), summary.next_due)
     }
 
-    /// Whether a worker that sleeps until `due` must wake up.
+    /// Whether a waiting worker must wake up, because a pull may return something now, or because a lease or
+    /// a delay now ends before `due`. `due` is the earliest such end that the worker knew when it began to
+    /// wait.
     fn has_news(&self, due: Option<Instant>) -> bool {
         let next_due = lock(&self.summary).next_due;
         self.is_ready() || next_due.is_some_and(|new| due.is_none_or(|old| new < old))
@@ -276,8 +278,11 @@ impl Shared {
         .await;
     }
 
-    /// Replaces a pull's lease with a [range lease](lease), so that its events can be delivered before they
-    /// are saved. Returns `None` if no such lease can describe the pull.
+    /// Replaces a pull's lease, `counted`, with a [range lease](lease), and returns the new lease. A range
+    /// lease names its events, so they can be delivered before the group's state is saved.
+    ///
+    /// Returns `None` unless the offers are a short range of consecutive first deliveries without keys, near
+    /// the frontier that the replicas have confirmed. The caller must then save the state first.
     pub(super) fn lease_range(&self, counted: u64, offers: &[Offer]) -> Option<u64> {
         let SavedFrontier { run, frontier } = lock(&self.saving).confirmed?;
         let first = offers.first()?.sequence;
@@ -402,6 +407,7 @@ impl Shared {
         self.store_position()?;
         if changed.is_none_or(|changed| changed.elapsed() >= RELEASE_TIMEOUT) {
             let mut state = lock(&self.state);
+            // Keep the buffers if a worker has changed the group meanwhile.
             if lock(&self.summary).changed == changed {
                 state.release();
                 self.summarize(&state, None);

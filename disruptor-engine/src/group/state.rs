@@ -160,7 +160,9 @@ impl GroupState {
         self.dispatcher.next_due().map(|due| self.origin + Duration::from_millis(due))
     }
 
-    /// Seals an inherited run at this sequence, unless the run is sealed already.
+    /// Ends the run that was loaded from the group's files, so that its leases count only for the events
+    /// below `end`. Does nothing if the group has begun a new run since, or if the run is already sealed at
+    /// or below `end`.
     pub(super) fn seal(&mut self, end: Sequence) {
         if self.is_inherited && self.sealed_end(self.run.id).is_none_or(|own| own > end) {
             stored::seal(&mut self.sealed, self.run, end);
@@ -196,6 +198,8 @@ impl GroupState {
         lease::counted(self.run.id, self.last_lease)
     }
 
+    /// Returns the sequence below which every event is finished. The stored open events that aren't in the
+    /// dispatcher yet count as unfinished, too.
     pub(super) fn position(&self) -> Sequence {
         let unresolved = self.unresolved.last().map_or(Sequence::MAX, |(sequence, _)| *sequence);
         self.dispatcher.position().min(unresolved)
@@ -217,7 +221,8 @@ impl GroupState {
         self.has_room()
     }
 
-    /// Returns the consumer that the group follows.
+    /// Returns the consumer that the option `after` names, or `None` without that option. Fails if that
+    /// consumer doesn't exist.
     pub(super) fn upstream(&self) -> Result<Option<Arc<Named>>, GroupError> {
         let find = |after: &String| {
             self.core.consumers.get(after).ok_or_else(|| GroupError::NoUpstream { after: after.clone() })
@@ -262,6 +267,8 @@ impl GroupState {
         self.write_dead_letters()
     }
 
+    /// Writes the dead letters of all failed events, and then finishes these events. If the disk fails, the
+    /// remaining events get another attempt later, and the error is returned.
     fn write_dead_letters(&mut self) -> Result<(), GroupError> {
         self.reading(|this| {
             while !this.dispatcher.failed.is_empty() {
@@ -269,8 +276,8 @@ impl GroupState {
                 let all = letters.iter().map(Letter::as_failed);
                 let written = DeadLetters::of(&this.core).and_then(|it| it.add(&this.stage, all));
                 if matches!(written, Err(Error::Io { .. } | Error::Journal(_))) {
-                    // The disk may be full. Only acknowledgements let retention free it, so the group goes
-                    // on.
+                    // The disk may be full. Retention can free it only if workers acknowledge events, so the
+                    // failed events must not block the group.
                     this.dispatcher.postpone_failed(this.now());
                     this.version += 1;
                 }
@@ -306,8 +313,9 @@ impl GroupState {
         Ok(letters)
     }
 
-    /// Reads the event at the frontier, and moves the frontier past it. The event is opened in the
-    /// dispatcher, unless the group must not deliver it. It then counts as filtered.
+    /// Reads the first unread event, which is at the frontier, and adds it to the dispatcher's open events. A
+    /// timer, or an event that is withheld upstream, is only counted as filtered. The frontier advances in
+    /// either case.
     fn read_next(&mut self, upstream: Option<&Named>) -> Result<NewEvent, GroupError> {
         let sequence = self.dispatcher.frontier;
         let batch = self.events.new_batch(sequence)?;
@@ -329,8 +337,9 @@ impl GroupState {
         Ok(NewEvent { key, payload_bytes: event.payload().len() })
     }
 
-    /// Leases up to `max` events, and appends them to `offers`. A key's queued events follow its first event,
-    /// so that a pull takes few keys and leaves the other keys to other workers.
+    /// Leases up to `max` events, and appends them to `offers`. After an event with a key, the queued events
+    /// of the same key are leased first, so that a pull takes few keys and leaves the other keys to other
+    /// workers.
     pub(super) fn offer(
         &mut self,
         lease: u64,
@@ -347,6 +356,7 @@ impl GroupState {
         self.reading(|this| {
             let mut key = None;
             let mut just_read = None;
+            // Each turn leases an open event if one is ready, and otherwise reads a new event.
             while offers.len() < max && offered_bytes < MAX_ROUND_BYTES {
                 let follower = key.and_then(|key| this.dispatcher.follower(key, lease));
                 if let Some(sequence) = follower.or_else(|| this.dispatcher.first_ready()) {
@@ -394,7 +404,8 @@ impl GroupState {
         report: Report<'_>,
     ) -> Result<Vec<Sequence>, GroupError> {
         self.refresh()?;
-        // A lease counts only for the events below `end`, which are still the ones that its run had.
+        // The lease counts only for the events below `end`. For a sealed run, later sequences may belong to
+        // other events by now. The lease of an unknown run counts for no event.
         let run = lease.map(lease::run_of);
         let sealed_end = run.and_then(|run| self.sealed_end(run));
         let is_current_run = run.is_none_or(|run| run == self.run.id);
@@ -422,8 +433,9 @@ impl GroupState {
         Ok(ignored)
     }
 
-    /// Leases an event to a worker whose range lease from a sealed run proves that it has the event. A crash
-    /// may have made the group forget that delivery: see [`MAX_UNRECORDED_EVENTS`].
+    /// Restores a delivery that a crash has made the group forget: see [`MAX_UNRECORDED_EVENTS`]. `lease` is
+    /// from a sealed run. If it is a range lease that includes the event, it proves that the worker has the
+    /// event. The group then leases the event to that worker, unless the group already knows of a delivery.
     fn record_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
         let end = self.core.signal.committed().min(self.dispatcher.frontier + MAX_UNRECORDED_EVENTS);
         if self.options.after.is_some() || sequence >= end || !lease::covers(lease, sequence) {
@@ -455,7 +467,8 @@ impl GroupState {
         {
             return refuse("has an event that a truncation or a failover has removed: resend it instead");
         }
-        // After a crash, the group may not know of the letter. Another failure must still get a new one.
+        // The event is still open, for example because a crash made the group forget its dead letter. Mark
+        // the event as a retry, so that another failure gets a new dead letter.
         if self.dispatcher.state(sequence).is_some() {
             self.dispatcher.mark_retry(sequence, number as u32);
             self.version += 1;
@@ -484,6 +497,8 @@ impl GroupState {
         }
     }
 
+    /// Continues the group at `to` in a new run, so that no earlier lease counts any more. The unfinished
+    /// events below `to` count as skipped.
     pub(super) fn rewind(&mut self, to: Sequence) {
         let passed = self.unresolved.drain(..).filter(|(sequence, _)| *sequence < to).count();
         self.dispatcher.counts.skipped += passed as u64;
@@ -515,7 +530,8 @@ impl GroupState {
         let sealed = self.sealed.clone();
         let head =
             Head { options, counts: dispatcher.counts, run: self.run, sealed, frontier: dispatcher.frontier };
-        // Once all events of the whole state are finished, that state would only hold back retention.
+        // Save only the changes, unless all events that the last whole state had read are finished. That
+        // state would then only hold back retention, so it is replaced.
         if let Some(changes) =
             dispatcher.changes.as_ref().filter(|changes| dispatcher.position() < changes.frontier)
             && !self.core.notes.saves_whole_groups()

@@ -30,6 +30,8 @@ pub(super) struct Run {
 }
 
 impl Run {
+    /// Begins a run with a random id. `is_rerun` says whether an earlier run may have made dead letters under
+    /// the group's name.
     pub(super) fn new(is_rerun: bool) -> Self {
         Self { id: fastrand::u64(1..1 << lease::RUN_BITS), is_rerun }
     }
@@ -126,8 +128,9 @@ pub(super) fn encode(
     bytes
 }
 
-/// Appends an extension: an empty range with the new state `index`. That state has the extension's `values`
-/// in place of the lease and its time left, and the `kind` in place of the deliveries.
+/// Appends an extension, which is extra data that earlier versions skip. It is encoded as an empty range of
+/// events with a new state, whose number is `index`. In that state, `values` take the place of the lease and
+/// its time left, and `kind` takes the place of the deliveries.
 fn put_extension(bytes: &mut Vec<u8>, index: u64, kind: u64, values: [u64; 2]) {
     put(bytes, [0, 0, index, 0, values[0], values[1], kind, 0]);
 }
@@ -249,8 +252,9 @@ pub(super) fn sealed(bytes: &[u8], next: Sequence, end: Sequence) -> Option<Vec<
     Some(encode(&head, open.into_iter(), 0, time))
 }
 
-/// Returns the state for a group in a restored stream. The restored stream reuses sequences, so the group
-/// starts a new run, in which all earlier leases have ended.
+/// Returns the state for a group in a restored stream, or `None` if `bytes` can't be decoded. The restored
+/// stream reuses sequences, so the group starts a new run, in which all earlier leases have ended. The events
+/// from `end` on count as unread.
 pub(crate) fn restored(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
     let (head, open) = decode(bytes, end, time)?;

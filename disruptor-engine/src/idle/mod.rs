@@ -109,8 +109,11 @@ impl IdlePolicy {
         self.0.timeout
     }
 
-    /// Allows a stream to become active. The caller passes the time at which the stream went idle, unless the
-    /// stream has never been active.
+    /// Allows a stream to become active, and counts it as active until the permit is dropped. `idle_since` is
+    /// when the stream went idle, or `None` if the stream has never been active.
+    ///
+    /// Returns `Full` if too many streams are active or waking, so that the caller tries again. Returns
+    /// `Unavailable` once no active stream has made room for `ADMISSION_TIMEOUT`.
     pub(crate) fn admit(
         &self,
         idle_since: Option<Instant>,

@@ -180,6 +180,7 @@ impl Index {
         let mut events = tail.follow_near(self.end(), self.buffer.segment, self.buffer.last_frame)?;
         while self.end() < limit && bytes < STEP_BYTES && !self.is_full() {
             let Some((event, location)) = events.next_located()? else { break };
+            // A run belongs to one segment, so the previous segment's buffer is written first.
             if location.segment != self.buffer.segment && self.end() > self.first {
                 ends_segment = true;
                 let written = self.flush(tail).and_then(|()| self.merge(ends_segment));
@@ -220,7 +221,8 @@ impl Index {
         self.buffer = Run { end: self.buffer.end + 1, segment, max_time, last_frame: frame, ..self.buffer };
     }
 
-    /// Writes the buffer before the index is dropped, unless its events are quick to index again.
+    /// Writes the buffer as a run, before the index is dropped. A buffer with at most one block isn't
+    /// written, because so few events are quick to index again.
     pub(crate) fn save(&mut self, tail: &Tail) {
         if self.blocks.len() > 1 {
             // If the write fails, the next lookup indexes these events again.
@@ -261,7 +263,7 @@ impl Index {
         self.runs.push(run);
     }
 
-    /// Appends the runs after a gap that the indexed events have reached.
+    /// Moves the runs from `later` back into use, once the index has filled the gap before them.
     fn adopt_later_runs(&mut self) {
         while let Some(run) = self.later.pop_if(|run| run.first == self.buffer.end) {
             self.push(run);

@@ -285,6 +285,7 @@ impl RunReader {
         Ok(std::array::from_fn(|index| u32::from_le_bytes(numbers[index])))
     }
 
+    /// Reads a page into `self.bytes`, and verifies its checksum. After a failure, no page counts as cached.
     fn load(&mut self, page: u32) -> io::Result<()> {
         self.page = None;
         let length = (self.run.records() - page * PAGE_RECORDS).min(PAGE_RECORDS) as usize * RECORD_BYTES;

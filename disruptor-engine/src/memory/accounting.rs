@@ -240,7 +240,8 @@ impl Accounting {
         }
     }
 
-    /// Grants a resize if there is room. Otherwise, queues the resize and returns its ticket.
+    /// Grants a resize and returns `None` if there is room. Otherwise, queues the resize and returns its
+    /// ticket.
     pub(super) fn grant_or_queue(&mut self, resize: Resize, waker: &Waker) -> Option<u64> {
         if self.has_room(resize) {
             self.count(resize);

@@ -69,12 +69,13 @@ impl Budget {
         self.change(Accounting::take_peak).unwrap_or(0)
     }
 
+    /// Calls `read` with the locked accounting. Returns `None` for an unlimited budget, which has none.
     fn read<T>(&self, read: impl FnOnce(&Accounting) -> T) -> Option<T> {
         self.0.as_ref().map(|accounting| read(&lock(accounting)))
     }
 
     /// Applies `change` to the accounting, and then wakes the waiters whose reservations were granted as a
-    /// result.
+    /// result. Returns `None` for an unlimited budget, which has no accounting.
     fn change<T>(&self, change: impl FnOnce(&mut Accounting) -> T) -> Option<T> {
         let mut accounting = lock(self.0.as_ref()?);
         let result = change(&mut accounting);

@@ -169,7 +169,9 @@ impl Consumers {
         by_name.values().filter(|it| !is_hidden(it)).map(info).collect()
     }
 
-    /// Returns the first event that any consumer may need, now or after a restart.
+    /// Returns the first event that any consumer may need, now or after a restart, or `None` if no consumer
+    /// has a position. Groups don't need the events below `released`. Neither do consumers without a saved
+    /// state, unless their name has the `HOLD_PREFIX`.
     pub(crate) fn needed(&self, released: Sequence) -> Option<Sequence> {
         let by_name = self.read();
         by_name.values().filter_map(|consumer| consumer.needed(released)).min()

@@ -63,7 +63,8 @@ impl Fence {
         self.access.write().unwrap_or_else(PoisonError::into_inner).is_open = false;
     }
 
-    /// Rejects all writes once the stream is closed, even if no other owner takes over.
+    /// Forgets the token, so that all writes fail once the stream is closed, even if no other owner takes
+    /// over. Writes still succeed while the stream is open.
     pub(crate) fn revoke(&self) {
         self.access.write().unwrap_or_else(PoisonError::into_inner).token = None;
     }

@@ -56,8 +56,8 @@ impl ConsumerFiles {
         file.strip_prefix(directory.join("consumers")).ok()?.iter().next()?.to_str()
     }
 
-    /// Reads a consumer's files from the stream in this directory, which may be open. There are none if it
-    /// has no such consumer.
+    /// Reads a consumer's files from the stream in this directory, which may be open. The result is empty if
+    /// the stream has no such consumer.
     ///
     /// # Errors
     /// Returns an [`Error`] if they are damaged or can't be read.

@@ -26,7 +26,8 @@ pub(super) const OUTCOMES: &str = "outcomes";
 pub(super) const SNAPSHOT: &str = "snapshot";
 pub(super) const SLOTS: [&str; 2] = ["snapshot.0", "snapshot.1"];
 
-/// Removes a consumer's directory. It is renamed first, because half of it would count as damaged.
+/// Removes a consumer's directory. The directory is renamed first, because a consumer with only some of its
+/// files would count as damaged after a crash.
 pub(super) fn remove_directory(directory: &Path) -> Result<(), Error> {
     let renamed = directory.with_file_name(".removed");
     // An earlier removal may have been interrupted.
@@ -41,7 +42,7 @@ pub(crate) fn is_portable_name(name: &str, max_bytes: usize) -> bool {
     (1..=max_bytes).contains(&name.len()) && name.bytes().all(is_plain)
 }
 
-/// A consumer's name is also the name of its directory.
+/// Checks that a consumer's name is valid. The name is also used for the consumer's directory.
 pub(super) fn check_name(name: &str) -> Result<(), Error> {
     if is_portable_name(name, MAX_NAME_BYTES) { Ok(()) } else { Err(Error::Name { name: name.to_owned() }) }
 }

@@ -135,9 +135,10 @@ impl Named {
         self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
     }
 
-    /// Exports about `max_bytes` of outcomes, starting at `from` and ending no later than the position or
-    /// `limit`. Also returns the sequence at which the export ends. If it ends at the position, the counts
-    /// are appended.
+    /// Encodes about `max_bytes` of outcomes for a replica, starting at `from` and ending no later than the
+    /// position or `limit`. Returns the records and the sequence at which they end, or `None` if the consumer
+    /// has never started. If the records end at the position, the consumer's counts are appended, if it keeps
+    /// any.
     pub(crate) fn export(
         &self,
         from: Sequence,
@@ -190,7 +191,8 @@ impl Named {
         Ok(())
     }
 
-    /// Like [`store`](Self::store), but doesn't write a position that is stored already.
+    /// Like [`store`](Self::store), but doesn't write a position that is stored already. It still syncs the
+    /// exceptions.
     pub(crate) fn store_if_moved(&self) -> Result<(), Error> {
         let position = self.position();
         // Relaxed: the value only decides whether to write.
@@ -219,12 +221,14 @@ impl Named {
         Some(self.snapshot.load(Ordering::Relaxed)).filter(|next| *next < Sequence::MAX)
     }
 
-    /// Whether the saved state includes events from `end` on. A damaged state doesn't count, and is reported.
+    /// Whether the saved state includes events from `end` on. If that state turns out to be damaged, this
+    /// reports the damage, makes retention keep all events, and returns false.
     pub(crate) fn has_state_beyond(&self, end: Sequence) -> bool {
         if self.snapshot() <= Some(end) {
             return false;
         }
-        // The sequence was read without the checksum, because a state may be large.
+        // Opening the consumer may have read only the state's sequence, because a state may be large. So
+        // verify the checksum before relying on that sequence.
         let has_slots = self.is_group() || self.is_changes();
         let error =
             if has_slots { self.load_snapshot().err() } else { files::verify(&self.snapshot_path()).err() };
@@ -263,7 +267,8 @@ impl Named {
         self.saves.load(Ordering::Relaxed)
     }
 
-    /// Returns the saved state, and the first event that it doesn't include.
+    /// Returns the first event that the saved state doesn't include, and that state. Returns `None` if there
+    /// is no saved state. Damage is also recorded in the stream's findings.
     pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
         // A replica that ran an earlier version has stored a group's state in the usual file.
         let has_slots = self.is_group() || self.is_changes();
@@ -297,6 +302,8 @@ impl Named {
         self.name.replacen(GROUP_PREFIX, CHANGES_PREFIX, 1)
     }
 
+    /// Whether this consumer only holds a note. A consumer that has a position isn't a note, whatever its
+    /// name.
     pub(crate) fn is_note(&self) -> bool {
         self.name.starts_with(NOTE_PREFIX) && self.position().is_none()
     }
@@ -310,9 +317,11 @@ impl Named {
         let position = stored.into_iter().chain(self.position()).min()?;
         let snapshot = self.snapshot.load(Ordering::Relaxed);
         let first_needed = position.min(snapshot);
-        // A hold stands for a state that is stored elsewhere.
+        // A position with the hold prefix keeps events for a state that is stored elsewhere, so it doesn't
+        // count as stateless.
         let is_stateless = snapshot == Sequence::MAX && !self.name.starts_with(HOLD_PREFIX);
-        // Any state but a group's can be brought up to date only from the events.
+        // A consumer with a state needs every event to bring that state up to date. Only a group can skip
+        // events despite its state.
         let can_skip = self.is_group() || is_stateless;
         let skipped_to = if can_skip { released } else { 0 };
         Some(first_needed.max(skipped_to))
@@ -335,6 +344,7 @@ impl Named {
         let has_lost_state = !self.is_group() && self.has_state_beyond(events.end);
         let mut has_moved = false;
         if let Some((position, Counts { expired, .. })) = self.counts() {
+            // A consumer that has lost its state replays from the oldest event that hasn't expired for it.
             let start = events.start.max(expired.cast_signed());
             let to = if has_lost_state { start.min(events.end) } else { events.end };
             if to < position {

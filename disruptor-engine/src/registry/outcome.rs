@@ -83,6 +83,8 @@ fn held_bytes(outcome: &Outcome) -> usize {
 const MIN_PRUNED_EXCEPTIONS: usize = 10_000;
 
 impl Exceptions {
+    /// Opens the file, or creates it, and reads its exceptions up to the first unreadable record. `witnessed`
+    /// is the last exception below the stored position, which is known to be synced.
     pub(super) fn open(path: &Path, witnessed: Option<Sequence>, account: &Account) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let mut known = BTreeMap::new();
@@ -92,8 +94,9 @@ impl Exceptions {
             known.insert(sequence, outcome);
             last = Some(sequence);
         }
-        // The records after the witnessed one may exist only in the OS's cache, so they are written again.
-        // They are rarely lost, so a disk without room for that holds no position back.
+        // The records after the witnessed one may exist only in the OS's cache, so the next `sync` rewrites
+        // the file. Such records are rarely lost, so `Sequence::MAX` lets any position be stored even if the
+        // disk has no room for that rewrite.
         let may_be_unsynced = last.is_some() && last != witnessed;
         let trusted_below = if may_be_unsynced { Some(Sequence::MAX) } else { None };
         let end = (bytes.len() - rest.len()) as u64;
@@ -197,8 +200,8 @@ impl Exceptions {
         (records, to)
     }
 
-    /// Replaces the exceptions starting at `from` with the records of another stream. Returns the counts that
-    /// follow these records.
+    /// Replaces the exceptions starting at `from` with the records from another replica. Returns the
+    /// consumer's counts if a record with counts follows the exceptions, and otherwise `None`.
     pub(super) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<Option<Counts>, Error> {
         let mut new = BTreeMap::new();
         while let Some((sequence, outcome)) = decode(&mut records) {
@@ -222,8 +225,9 @@ impl Exceptions {
 
     /// Makes the outcomes below this position durable. This must happen before the position is stored.
     pub(super) fn sync(&mut self, position: Sequence) -> Result<(), Error> {
-        // A rewrite needs room. A position that can do without it is still stored, so that retention can free
-        // a full disk.
+        // Rewrite the file if the disk may have wrong outcomes. That can fail on a full disk. The failure is
+        // ignored if all outcomes below `position` are trusted, so that the position can still be stored and
+        // retention can free the disk.
         if self.trusted_below.is_some()
             && let Err(error) = self.rewrite()
             && self.trusted_below < Some(position)
@@ -233,8 +237,9 @@ impl Exceptions {
         self.file.sync().inspect_err(|_| self.distrust_from(0))
     }
 
-    /// Returns the last exception below a position that is about to be stored, and keeps that exception from
-    /// being pruned.
+    /// Returns the sequence of the last exception below `position`, if any. The caller stores that sequence
+    /// with the position, so that a damaged file of outcomes can be detected. That exception is therefore
+    /// kept from being pruned.
     pub(super) fn witness(&mut self, position: Sequence) -> Option<Sequence> {
         self.witnessed = self.known.range(..position).next_back().map(|(sequence, _)| *sequence);
         self.witnessed
@@ -315,7 +320,8 @@ fn unframe<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     Some(Frame { sequence: Sequence::from_le_bytes(*sequence), kind: *kind, body })
 }
 
-/// Reads the first exception. Returns `None` at the end of the input, or if a crash has truncated the record.
+/// Reads the first exception, and moves `bytes` past it. Returns `None` at the end of the input, at a
+/// truncated or damaged record, and at a record of another kind, such as the counts.
 fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
     let mut rest = *bytes;
     let Frame { sequence, kind, body } = unframe(&mut rest)?;

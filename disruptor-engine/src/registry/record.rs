@@ -110,6 +110,8 @@ impl Stored {
     }
 }
 
+/// Encodes the sequence of the last outcome with a checksum. The checksum also covers the counter `writes`,
+/// so that a value left over from another write is rejected.
 fn encode_outcome(writes: u64, sequence: Sequence) -> Vec<u8> {
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&writes.to_le_bytes()), &sequence.to_le_bytes());
     [&sequence.to_le_bytes()[..], &checksum.to_le_bytes()].concat()
@@ -138,7 +140,8 @@ pub(super) fn lacks_record(bytes: &[u8]) -> bool {
     }
 }
 
-/// Returns the counter and the sequence of a file's current record.
+/// Returns the counter of writes and the position in a file's current record. The counter is 0 if no synced
+/// record is readable, and the position is `None` if no record counts at all.
 pub(super) fn current(bytes: &[u8]) -> (u64, Option<Sequence>) {
     let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
     let synced = [0, BLOCK_BYTES].into_iter().filter_map(read).max();
@@ -153,12 +156,13 @@ fn block_offset(writes: u64) -> u64 {
     writes % 2 * BLOCK_BYTES
 }
 
-/// Returns the offset of the unsynced record that follows this write. It is in the other block, so that
-/// writing it can't tear the current record.
+/// Returns the offset for a position that is written without a sync, while the current synced record has the
+/// counter `writes`. The offset is in the other block, so that writing there can't tear the current record.
 fn unsynced_offset(writes: u64) -> u64 {
     block_offset(writes + 1) + UNSYNCED_OFFSET_BYTES
 }
 
+/// Encodes a record: the counter of writes, the position, and a checksum of both.
 fn encode(writes: u64, sequence: Sequence) -> [u8; 24] {
     let mut bytes = [0; 24];
     bytes[..8].copy_from_slice(&writes.to_le_bytes());

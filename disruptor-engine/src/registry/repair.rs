@@ -13,7 +13,8 @@ impl Named {
         self.fence.guard(|| lock(&self.exceptions).rewrite().and_then(|()| stored.rewrite()))
     }
 
-    /// Saves the last state that is readable again, over the other copy.
+    /// Repairs the two copies of a group's state, by writing the newest readable copy over the other one.
+    /// Does nothing for a consumer that keeps its state in a single file.
     fn rewrite_slot(&self) -> Result<(), Error> {
         let mut saving = lock(&self.saving);
         let Some(slots) = &mut *saving else { return Ok(()) };
@@ -46,7 +47,9 @@ impl Consumers {
         }
     }
 
-    /// Checks a consumer's files, and rewrites those whose contents are in memory. Returns the bytes read.
+    /// Checks a consumer's files, and rewrites a damaged file if its contents are in memory or in a second
+    /// copy. Returns the size of the snapshot that was verified, or 0 if there is none or the consumer is
+    /// gone.
     pub(crate) fn scrub(&self, name: &str) -> Result<u64, Error> {
         let Some(named) = self.get(name) else { return Ok(0) };
         let checked = self.scrub_named(&named);

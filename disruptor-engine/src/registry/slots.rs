@@ -40,7 +40,8 @@ impl Slots {
         };
         match decode(&bytes) {
             Some((_, contents)) => Ok(Some(contents.to_vec())),
-            // The first save goes to the other file, and may have been torn.
+            // No save has completed. The first save goes to file 1, so file 0 is empty even if that save was
+            // torn.
             None if self.writes == 0 && bytes.is_empty() => Ok(None),
             None => Err(Error::Damaged { path: current, reason: "its checksum is wrong" }),
         }
@@ -61,7 +62,8 @@ impl Slots {
         file.close();
         // After a failure, the next save overwrites the same file, so the last complete save stays intact.
         self.writes = writes;
-        // Allocate the other file too, so that workers can let retention free a full disk.
+        // The first save also goes to the other file, to allocate its space. A group can then save
+        // acknowledgements on a full disk, which lets retention free the disk.
         if writes == 1 { self.write(contents) } else { Ok(()) }
     }
 }

@@ -34,8 +34,8 @@ impl Mirror {
         self.0.refuse_events(reason);
     }
 
-    /// Reads events for a machine that can't compute them, like
-    /// [`Source::read_from`](super::Source::read_from).
+    /// Reads committed events like [`Source::read_from`](super::Source::read_from), to send them to a machine
+    /// that can't compute these events itself.
     ///
     /// # Errors
     /// Fails like [`Consumer::next`](crate::Consumer::next).
@@ -86,7 +86,8 @@ impl Mirror {
         Ok(saved.map(|(next, bytes)| SavedState { consumer: named.name.clone(), next, bytes }))
     }
 
-    /// Returns the stored state of every [group](crate::Group). The other methods leave groups out.
+    /// Returns the stored state of every [group](crate::Group). `progress`, `states` and `saves` leave groups
+    /// out.
     ///
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`](crate::Consumer::load_snapshot).
@@ -162,20 +163,25 @@ impl Mirror {
         Ok(())
     }
 
-    /// With [`Options::share_retention`](crate::Options::share_retention), sets whether this machine decides
-    /// what all keep. Its decisions are among the [states](Self::states).
+    /// Sets whether this machine decides which events all machines keep, if the stream has
+    /// [`Options::share_retention`](crate::Options::share_retention).
+    ///
+    /// Each decision is saved as a note, so it reaches the other machines with the [states](Self::states).
     pub fn lead_retention(&self, leads: bool) {
         self.0.lead_retention(leads);
     }
 
-    /// Returns a number for [`confirm_notes`](Self::confirm_notes). Call this before
-    /// [`states`](Self::states).
+    /// Returns how many saves of notes and groups there have been since the stream was opened.
+    ///
+    /// Call this before [`states`](Self::states), and pass the number to
+    /// [`confirm_notes`](Self::confirm_notes) once the other machines have those states.
     #[must_use]
     pub fn saved_notes(&self) -> u64 {
         self.0.notes.saved()
     }
 
-    /// Confirms that the other machines have so many notes, which lets retention act on its decisions.
+    /// Confirms that the other machines have the first `count` saves, as counted by `saved_notes`. If
+    /// retention's last proposal is among these saves, retention may now remove the events.
     pub fn confirm_notes(&self, count: u64) {
         self.0.confirm_retention(count);
     }

@@ -151,7 +151,8 @@ impl Source {
         read(&mut reader(&self.consumer.core, events.start)?, events.end, into, most)
     }
 
-    /// Like [`read_from`](Self::read_from), but splits events like [`read_whole`](Self::read_whole).
+    /// Like [`read_from`](Self::read_from), but never ends within a conditional append, as in
+    /// [`read_whole`](Self::read_whole).
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
@@ -172,7 +173,8 @@ impl Source {
         read(&mut self.stored_reader(events.start)?, events.end, into, most)
     }
 
-    /// Like [`read_stored`](Self::read_stored), but splits events like [`read_whole`](Self::read_whole).
+    /// Like [`read_stored`](Self::read_stored), but `most` never splits a conditional append, as in
+    /// [`read_whole`](Self::read_whole).
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
@@ -185,6 +187,7 @@ impl Source {
         read_units(&mut self.stored_reader(events.start)?, events.end, into, most, Batch::is_joined)
     }
 
+    /// Like `reader`, but the consumer also gets the events that are on disk and not yet committed.
     fn stored_reader(&self, from: Sequence) -> Result<Consumer, Error> {
         let mut reader = reader(&self.consumer.core, from)?;
         reader.reads_uncommitted = true;
@@ -409,8 +412,9 @@ pub(super) fn read(
     read_units(consumer, end, into, most, |_, _| false)
 }
 
-/// Reads whole units of events, up to `most` bytes but at least one unit. `is_joined` says whether an event's
-/// unit continues after it.
+/// Reads the available events below `end` into `into`, up to `most` bytes. `is_joined` says whether an event
+/// must stay together with the next one. Such events form a unit, which `most` never splits. The first unit
+/// is read even if it is larger than `most`.
 fn read_units(
     consumer: &mut Consumer,
     end: Sequence,

@@ -85,6 +85,7 @@ impl Replica {
                 format!("cannot replicate event {first}, because the next sequence is {}", self.next);
             return Err(PublishError::Unavailable { reason });
         }
+        // A stream with a write-ahead log takes committed batches without a queue.
         let Some(queue) = &self.queue else {
             self.core.append_committed(&Arc::new(batch.clone()))?;
             self.next = batch.end();
@@ -127,7 +128,8 @@ impl Replica {
     /// Returns [`CommitError::Lost`] if the journal has failed, and [`CommitError::Closed`] if the stream was
     /// closed. In either case, create a new replica.
     pub fn wait(&self, next: Sequence) -> Result<(), CommitError> {
-        // A journal that is too damaged to open never tells what it has lost.
+        // Treat events that are in doubt as lost. A journal that is too damaged to open never records which
+        // events it has lost, so the wait wouldn't end.
         let may_be_lost =
             |queue: &Queue| self.core.signal.is_lost(queue.epoch, next - 1) || self.core.signal.is_in_doubt();
         let check = || {
@@ -171,7 +173,8 @@ impl Replica {
         let named = self.core.consumers.get_or_add(&state.consumer)?;
         group::replace(&self.core, &named.name, || named.save_snapshot(state.next, &state.bytes))?;
         if named.name == RETENTION_NOTE {
-            // A position holds retention back until it is stored. The next call tries again after a failure.
+            // Store the consumers' positions, because retention respects the stored ones. After a failure,
+            // the next retention note tries again.
             let _ = self.core.consumers.store_moved();
             let is_decided = true;
             self.core.load_retention(is_decided);

@@ -68,9 +68,11 @@ impl Batch {
         Self { first, bytes, ends: [&[0], ends].concat(), joined: Vec::new() }
     }
 
-    /// Creates a batch of stored events with these lengths. Returns `None` unless they add up to `bytes`, and
-    /// all sequences are valid. Any of the events may belong to one conditional append, so a crash keeps all
-    /// or none.
+    /// Creates a batch from the bytes of stored events and the length of each event.
+    ///
+    /// Returns `None` if the lengths don't add up to the size of `bytes`, or if a sequence would be negative
+    /// or overflow. The lengths don't show which events belong to a conditional append, so the whole batch is
+    /// marked as one unit, of which a crash keeps all events or none.
     #[must_use]
     pub fn from_lengths(first: Sequence, lengths: &[usize], bytes: &[u8]) -> Option<Self> {
         let mut ends = Vec::with_capacity(lengths.len() + 1);
@@ -89,8 +91,9 @@ impl Batch {
         Some(batch)
     }
 
-    /// Returns an empty batch for about this many bytes and events. It reuses an old batch, unless that has
-    /// much more room, which the window would hold on to.
+    /// Returns an empty batch with room for this many bytes and events. It reuses the buffers of `old`,
+    /// unless they are more than four times too large. The window keeps batches in memory for live consumers,
+    /// so it would keep that unused room too.
     pub(super) fn recycle(old: Option<Self>, bytes: usize, events: usize) -> Self {
         let fits = |old: &Self| old.bytes.capacity() <= 4 * bytes && old.ends.capacity() <= 4 * (events + 1);
         let mut batch = old.filter(fits).unwrap_or_default();
@@ -144,7 +147,8 @@ impl Batch {
         self.ends.push(self.bytes.len());
     }
 
-    /// Adds the event that `encode` appends. After an error, the batch must be [truncated](Self::truncate).
+    /// Adds an event. `encode` appends the event to the batch's bytes, and returns their new length. After an
+    /// error, the batch must be [truncated](Self::truncate).
     #[inline]
     pub(super) fn push_with<E>(
         &mut self,

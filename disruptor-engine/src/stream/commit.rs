@@ -46,8 +46,9 @@ impl StreamCore {
         self.has_written.load(Ordering::Acquire)
     }
 
-    /// Ends the stream after the journal's thread has exited. The last events may still be waiting for the
-    /// consumer that confirms them.
+    /// Announces that nothing more will be committed, after the journal's thread has exited. If a confirmer
+    /// commits the events, this first waits until the confirmer has committed all synced events, or has
+    /// stopped reading. A stream with a write-ahead log doesn't wait.
     pub(super) fn end(&self) {
         // Release: pairs with the Acquire in `has_written`.
         self.has_written.store(true, Ordering::Release);

@@ -67,7 +67,9 @@ pub(super) struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    /// Joins the queue, and finds the last committed event.
+    /// Begins the check of a condition: joins the stream's queue, starts tracking the keys of uncommitted
+    /// events, and finds the last committed event of the condition's key, or else of the stream. `send`
+    /// completes the check.
     pub(super) fn begin(
         core: &'a StreamCore,
         inlet: &mut Inlet,
@@ -80,7 +82,9 @@ impl<'a> Check<'a> {
         let committed = core.signal.committed();
         records.begin_check(committed);
         drop(records);
-        // A journal failure may have lost untracked events, and then the next queue begins below them.
+        // The keys of the events below `tracked_from` weren't recorded, so a check of a key must wait for
+        // their commit. A journal failure may have lost some of these events. The next queue then begins
+        // below `tracked_from`, so the bound is limited to the events that exist.
         let untracked_end = tracked_from.min(queue.next_sequence()).max(queue.base);
         let has_untracked = committed < untracked_end;
         let actual = if committed > 0 { Some(committed - 1) } else { None };
@@ -94,7 +98,8 @@ impl<'a> Check<'a> {
         Ok(check)
     }
 
-    /// If an earlier attempt has stored the events up to `last`, expects that event instead.
+    /// Adapts the condition to the retry of a partly stored request. `last` is the last event that the
+    /// earlier attempt has stored, and becomes the event that the condition expects. `None` changes nothing.
     pub(super) fn continuing(mut self, last: Option<Sequence>) -> Self {
         self.condition.last = last.or(self.condition.last);
         self

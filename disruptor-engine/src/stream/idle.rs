@@ -100,7 +100,8 @@ impl Activity {
         }
     }
 
-    /// Returns when to check again whether the stream can go idle, or has settled.
+    /// Returns when to check again whether the stream can go idle. That is no later than the time at which
+    /// the stream stops counting as waking.
     pub(super) fn next_check(&self) -> Instant {
         let timeout = self.timeout().min(self.permit.timeout());
         let check = Instant::now() + (timeout / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
@@ -173,7 +174,8 @@ impl StreamCore {
         if !activity.is_quiet(next) || self.written() != next || self.consumers.must_wait(next) {
             return None;
         }
-        // An idle stream wouldn't notice the end of a hold.
+        // Stay active while a publisher holds back retention, because an idle stream wouldn't notice when
+        // that hold ends.
         if self.first_held().is_some() {
             return None;
         }
@@ -194,7 +196,9 @@ impl StreamCore {
         Some(timers)
     }
 
-    /// Suspends the journal, and frees what the stream doesn't need while idle.
+    /// Suspends the journal, and frees what the stream doesn't need while idle. `_timers` is the guard from
+    /// `begin_suspension`. Returns `Stopped::Closed` if the stream was closed meanwhile, and the reason if
+    /// the journal fails.
     pub(super) fn suspend(
         &self,
         _timers: MutexGuard<'_, ()>,
@@ -225,13 +229,16 @@ impl StreamCore {
         Ok(Stopped::Idle)
     }
 
+    /// Makes a stream that was just opened begin in the idle state, without threads.
     pub(super) fn start_idle(&self, journal: Suspended) {
         let idle = Idle { journal, epoch: 0, since: Instant::now(), was_active: false, alarm: None };
         self.enter_idle(self.state(), idle);
     }
 
+    /// Sets the state to idle, schedules the alarm for timers and retention, and wakes all waiters.
     fn enter_idle(&self, mut state: MutexGuard<'_, State>, mut idle: Idle) {
         if self.options.is_nested {
+            // The lock of the enclosing stream protects this directory, so no file needs to stay open.
             idle.journal.unlock();
         }
         *state = State::Idle(Box::new(idle));
@@ -249,7 +256,9 @@ impl StreamCore {
         self.end();
     }
 
-    /// Starts the threads of an idle stream. They reopen the journal, and then open a new queue.
+    /// Starts the threads of an idle stream. They reopen the journal, and then open a new queue. Does nothing
+    /// if the stream isn't idle, and fails if the idle policy doesn't admit it now. With `is_for_publisher`,
+    /// the stream waits longer for its first event before it goes idle again.
     pub(super) fn wake(&self, state: &mut State, is_for_publisher: bool) -> Result<(), PublishError> {
         let State::Idle(idle) = state else { return Ok(()) };
         let permit = self.policy().admit(idle.was_active.then_some(idle.since), &self.options.memory)?;

@@ -87,7 +87,9 @@ impl Entry {
         self.events.get(self.events.binary_search_by_key(&position, |known| known.position).ok()?)
     }
 
-    /// Rejects a new event that can't follow the key's existing events.
+    /// Checks that an event that isn't stored may be added to this key at `position`. Returns `KeyExpired` if
+    /// the position is before the key's oldest remembered event, and `KeyReused` if the event can't follow
+    /// the key's last event.
     fn check_new(&self, position: Position) -> Result<(), PublishError> {
         let last = self.last();
         if position < self.first().position {
@@ -133,7 +135,8 @@ impl Ids {
     }
 
     /// Reserves memory for more ids. If the budget has no room, new ids are rejected, because evicting old
-    /// ids early would let duplicates through. `next` returns the sequence of the next event.
+    /// ids early would let duplicates through. `next` returns the sequence at which the id window ends, so
+    /// that the expired ids can be evicted first.
     pub(crate) fn make_room(&mut self, next: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
         let before = self.held_bytes();
         // Every stream may store a few ids, no matter how much memory other streams use.
@@ -219,7 +222,7 @@ impl Ids {
         }
     }
 
-    /// Adds a plain id.
+    /// Remembers the id of a single message, as opposed to a request's idempotency key.
     pub(crate) fn add(&mut self, id: &str, sequence: Sequence, digest: u64) {
         self.insert(
             id,
@@ -293,8 +296,8 @@ impl Ids {
         self.renew(key, last);
     }
 
-    /// Adds events to a known key. If all keys together have too many events, the key forgets its oldest
-    /// ones, but never those within the window.
+    /// Adds events to a known key. If all keys together have too many events, this key forgets its oldest
+    /// events, except those within `window` sequences of its last event.
     fn extend(&mut self, key: &str, events: impl IntoIterator<Item = Known>) {
         let (key, mut entry) = self.keys.remove_entry(key).expect("the caller has found it");
         self.events -= entry.events.len();

@@ -64,8 +64,9 @@ impl InFlight {
         }
     }
 
-    /// Begins tracking, and returns the sequence from which all keys are tracked. `next_sequence` must take
-    /// the queue's lock.
+    /// Makes publishers record the keys of their events, unless they already do. Returns the first sequence
+    /// whose key is sure to be recorded. `next_sequence` must take the queue's lock, so that every later
+    /// publisher sees that tracking has begun.
     pub(super) fn track(&self, next_sequence: impl FnOnce() -> Sequence) -> Sequence {
         if let Some(known) = self.records().tracked_from {
             return known;
@@ -85,6 +86,7 @@ impl InFlight {
 }
 
 impl Records {
+    /// Drops the records of the events below `committed`, except those that a running check still needs.
     fn forget_below(&mut self, committed: Sequence) {
         let needed = self.checks.iter().copied().fold(committed, Sequence::min);
         while self.published.front().is_some_and(|event| event.end <= needed) {
@@ -98,6 +100,8 @@ impl Records {
         self.checks.push(committed);
     }
 
+    /// Ends the check that `begin_check` has registered with this sequence, so that its records may be
+    /// dropped.
     pub(super) fn end_check(&mut self, committed: Sequence) {
         if let Some(index) = self.checks.iter().position(|from| *from == committed) {
             self.checks.swap_remove(index);

@@ -45,7 +45,8 @@ impl Inlet {
         }
     }
 
-    /// Like [`queue`](Self::queue), but never waits, and first leaves a queue that has closed.
+    /// Like [`queue`](Self::queue), but never waits. If the queue that this publisher has used last is
+    /// closed, this joins the stream's current queue instead.
     pub(super) fn open_queue(&mut self, core: &StreamCore) -> Result<&Arc<Queue>, PublishError> {
         self.queue.take_if(|queue| !queue.is_open());
         let waits = false;
@@ -53,8 +54,11 @@ impl Inlet {
         Ok(self.queue.as_ref().expect("it has just joined"))
     }
 
-    /// Calls `append` with the current queue, and again with the next one if that queue has closed. `append`
-    /// returns the sequence of its first event.
+    /// Calls `append` with the current queue, and again with the next queue if that one has closed. Returns
+    /// the result of `append`, usually the sequence of its first event, with the epoch of the queue.
+    ///
+    /// Fails without appending if the `previous` event was lost. `waits` says whether to wait for an idle
+    /// stream to wake.
     #[inline]
     pub(super) fn with_queue<T>(
         &mut self,
@@ -158,7 +162,9 @@ impl StreamCore {
         Ok(appender)
     }
 
-    /// Reserves memory, unless all events are small or the stream has no budget.
+    /// Reserves the memory of these events. Returns `None` if they need no reservation, because all of them
+    /// are small or the stream has no budget. If the budget has no room, this waits if `waits` is true, and
+    /// otherwise returns `Full`.
     #[inline]
     pub(super) fn reserve(
         &self,
@@ -213,7 +219,8 @@ impl StreamCore {
         }
     }
 
-    /// Publishes the appended events, and returns the sequence of the first.
+    /// Publishes the appended events, and returns the sequence of the first. They may wait for `linger`
+    /// before their sync, unless the stream has a live consumer or a write-ahead log.
     #[inline]
     pub(super) fn finish(&self, appender: Appender<'_>, events: usize, linger: Duration) -> Sequence {
         // A consumer that goes live later takes the queue's lock to end the linger.
@@ -224,7 +231,8 @@ impl StreamCore {
         appender.finish(events, if lingers { linger } else { Duration::ZERO })
     }
 
-    /// Waits for room, and copies at least one event. Returns the sequence of the first.
+    /// Waits for room in the queue, copies the events into it, and returns the sequence of the first. There
+    /// must be at least one event. If `is_atomic`, the journal stores all of the events or none.
     pub(crate) fn append_copy(
         &self,
         queue: &Queue,

@@ -52,6 +52,7 @@ pub(super) struct UpdateTrigger {
 }
 
 impl UpdateTrigger {
+    /// Counts a written event towards the next update of the index, and notes whether it has a key.
     #[inline]
     pub(super) fn add(&mut self, event: &[u8]) {
         self.has_keys = self.has_keys || Event::key_of(event).is_some();
@@ -230,6 +231,7 @@ impl StreamCore {
             let tail = self.tail();
             let mut slot = lock(&self.indexer.index);
             let is_behind = matches!(self.extend_index(&mut slot, &tail, target)?, Progress::Behind);
+            // `extend_index` has dropped the index. That is no failure if retention has only overtaken it.
             let Some(index) = slot.as_ref() else {
                 if !is_behind {
                     failures += 1;
@@ -258,8 +260,8 @@ impl StreamCore {
         Ok(Lookup { found: T::default(), indexed: first..first })
     }
 
-    /// Returns the first events in this range that may have this key. The lookup's range ends where the next
-    /// lookup must continue.
+    /// Returns up to `MAX_HITS` of the first events in this range whose key has the same hash as `key`. The
+    /// caller must continue its search at the end of the result's `indexed` range.
     pub(crate) fn find_hits(&self, key: &str, range: Range<Sequence>) -> Result<Lookup<Vec<Hit>>, Error> {
         let find = |index: &Index| index.find_key(key, range.clone(), Direction::OldestFirst, MAX_HITS);
         let mut lookup = self.look_up(range.end, &find, None)?;
@@ -282,6 +284,8 @@ impl StreamCore {
     }
 
     /// Searches backwards from `end`, until it has found `left` events with this key or there are no more.
+    /// The result has the oldest of the events found. The search begins with the `missing` events, which only
+    /// a write-ahead log has because the journal can't be written.
     fn try_find_last(&self, key: &str, mut end: Sequence, mut left: u64) -> Result<LastOfKey, ConsumeError> {
         let missing = self.missing_after_write_through(end);
         let tail = self.tail();
@@ -319,7 +323,9 @@ impl StreamCore {
         }
     }
 
-    /// Returns the first event below `end` whose time is at or after `time`, or else `end`.
+    /// Returns the first event below `end` whose time is at or after `time`, or else `end`. After the
+    /// journal, this searches the `missing` events, which only a write-ahead log has because the journal
+    /// can't be written.
     fn find_time(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
         let missing = self.missing_after_write_through(end);
         let written = missing.sequences.start;

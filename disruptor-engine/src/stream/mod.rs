@@ -299,7 +299,8 @@ impl Stream {
         self.core.timers.wake();
     }
 
-    /// Whether commits wait for other replicas, one of which may therefore have led before.
+    /// Whether events are committed only once other replicas have them. If so, another replica may have been
+    /// the leader when earlier events were published.
     #[doc(hidden)]
     #[must_use]
     pub fn has_quorum(&self) -> bool {

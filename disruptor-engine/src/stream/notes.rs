@@ -29,6 +29,7 @@ pub(crate) struct Notes {
 pub struct NoteWatch(Arc<StreamCore>);
 
 impl NoteWatch {
+    /// Creates the watch. From now on, `wait_for_notes` waits until the notes are confirmed as replicated.
     pub(crate) fn new(core: Arc<StreamCore>) -> Self {
         // Relaxed: the flag guards no other data.
         core.notes.has_source.store(true, Ordering::Relaxed);
@@ -52,13 +53,15 @@ impl NoteWatch {
         }
     }
 
-    /// Makes every group save its whole state instead of its changes, which earlier releases ignore.
+    /// Sets whether every group saves its whole state instead of only its changes. Replicas that run an
+    /// earlier release need that, because they ignore saved changes.
     pub fn save_whole_groups(&self, is_on: bool) {
         // Relaxed: the flag guards no other data.
         self.0.notes.saves_whole_groups.store(is_on, Ordering::Relaxed);
     }
 
-    /// Confirms that this many notes are replicated.
+    /// Confirms that the first `count` saves of notes are replicated. `count` is an earlier result of
+    /// `saved`.
     pub fn confirm(&self, count: u64) {
         // Relaxed: the number guards no other data, and `notify` orders it before the waiter's next check.
         if self.0.notes.replicated.fetch_max(count, Ordering::Relaxed) < count {

@@ -117,9 +117,10 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         options,
     });
     core.open_history()?;
-    // The timers now cover all events. Retention waits until their file says so, and a full disk brings no
-    // commit that would tell them. Uncommitted events may still be cut, so they wait for their confirmer.
-    // A standby with neither a confirmer nor a write-ahead log may cut any of its last events.
+    // Tell the timers which events are committed. Retention waits until the file of timers covers an event,
+    // and on a full disk no later commit would report these events. Skip this while events may still be
+    // truncated: uncommitted events wait for their confirmer, and a standby with neither a confirmer nor a
+    // write-ahead log may lose any of its last events.
     let may_be_cut = core.is_standby() && !core.has_confirmer() && core.unwritten.is_none();
     if committed == next && !may_be_cut {
         core.timers.commit(committed);

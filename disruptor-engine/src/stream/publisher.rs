@@ -86,8 +86,9 @@ impl Publisher {
         &self.core.options.memory
     }
 
-    /// Frees the buffer if a large publish call has failed, and passes that call's `result` on. A successful
-    /// call moves its buffer into the queue instead.
+    /// Frees the buffer for encoded events if it is large and the stream has a memory budget. Returns
+    /// `result` unchanged. A large buffer usually remains only after a failed call, because a successful call
+    /// moves it into the queue.
     fn shrink<T>(&mut self, result: T) -> T {
         if self.stored.capacity() > FULL_BATCH_BYTES && self.memory().is_limited() {
             self.stored = Vec::new();
@@ -104,16 +105,20 @@ impl Publisher {
     }
 
     /// Keeps retention from removing the next events for this long, or an hour at most, while their ids are
-    /// in the window. A stream reads its ids from its events when it opens. So call this before you publish
-    /// events that you would publish again after a crash.
+    /// in the id window.
+    ///
+    /// A stream rebuilds its ids from its events when it opens, so it can't recognize the duplicate of a
+    /// removed event. Call this before you publish events that you would publish again after a crash.
     pub fn hold_retention(&self, time: Duration) {
         self.core.hold_retention(time.min(MAX_HOLD));
     }
 
     /// Lets this publisher's events wait for up to this long, or a minute at most, so that they share a sync
-    /// with later events. They are synced at once if anyone waits for a receipt, follows the stream, or calls
-    /// [`flush`](crate::Stream::flush), and once they fill half of the memory that the
-    /// [`ring`](crate::Options::ring) stands for, which is 200 bytes for each slot.
+    /// with later events.
+    ///
+    /// They are synced at once if anyone waits for a receipt, follows the stream, or calls
+    /// [`flush`](crate::Stream::flush). They are also synced once they fill half of the queue's memory, which
+    /// is 200 bytes for each slot of the [`ring`](crate::Options::ring).
     #[must_use]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.inlet.linger = linger.min(MAX_LINGER);
@@ -367,7 +372,8 @@ impl Publisher {
     }
 
     /// Publishes the messages that no earlier attempt with this idempotency key has stored. It never waits
-    /// for room.
+    /// for room. With a `check`, it publishes only if that condition holds. Without one, it publishes nothing
+    /// if the `previous` event was lost.
     fn send_once<'a>(
         &mut self,
         key: IdempotencyKey<'_>,
@@ -407,7 +413,8 @@ impl Publisher {
             }
         };
         if let Some(first) = first {
-            // With a count of 0, the key keeps the request's own `next`, which its last event needs.
+            // Skip the events that were stored already. With 0 as the number of events, `of_event` keeps the
+            // request's own `next`, which the last event needs.
             let key_of_rest = key.of_event(known, 0);
             ids.add_to_key(key_of_rest, first, &digests[known..]);
         }
@@ -452,6 +459,8 @@ impl Publisher {
     }
 
     /// Publishes the messages, apart from those whose id is known. If `waits` is true, this waits for room.
+    /// With a `check`, it publishes only if that condition holds. Without one, it publishes nothing if the
+    /// `previous` event was lost.
     fn send_all<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
@@ -517,15 +526,16 @@ impl Publisher {
 }
 
 impl StreamCore {
-    /// Returns the sequence up to which the id window has advanced. This is normally the next sequence. It is
-    /// higher if retention has removed events within the window, so that their ids expire too. A restart
-    /// couldn't restore those ids anyway.
+    /// Returns the end of the id window: an id expires once its event is `id_window` sequences before that
+    /// end. This is normally the next sequence. If retention has removed events within the window, the end
+    /// moves forward so that the ids of those events expire too. A restart couldn't restore those ids anyway.
     fn end_of_id_window(&self) -> Sequence {
         let first = self.tail().first_sequence().unwrap_or(0);
         self.next_sequence().max(first - 1 + self.options.id_window)
     }
 
-    /// Returns the maximum size of an event, unless replication refuses all events.
+    /// Checks that replication lets the stream accept events, and returns the maximum size of an event.
+    /// Returns `Unavailable` while `refuse_events` has set a reason.
     #[inline]
     fn admit(&self) -> Result<usize, PublishError> {
         // Relaxed: the flag only says whether to take the lock.

@@ -46,7 +46,8 @@ impl Receipt {
         }
     }
 
-    /// Like [`new`](Self::new), but avoids changing the stream's reference count, which other threads share.
+    /// Like [`new`](Self::new), but stores the receipt in `old`. A receipt of the same stream is updated in
+    /// place, which avoids changing the stream's reference count, because other threads share that count.
     #[inline]
     pub(super) fn replace(
         old: &mut Option<Self>,
@@ -65,6 +66,7 @@ impl Receipt {
         }
     }
 
+    /// Returns the receipt of a message in an in-memory engine. Such a message counts as committed at once.
     pub(crate) fn in_memory(sequence: Sequence) -> Self {
         Self { core: None, epoch: 0, sequence, events: 1 }
     }
@@ -148,8 +150,10 @@ impl Receipt {
             .unwrap_or(Err(CommitError::Timeout))
     }
 
-    /// Waits until a named consumer has handled the event, and returns the outcome. Returns `None` if the
-    /// limit has passed or the consumer doesn't exist.
+    /// Waits until a named consumer has handled the event, and returns the outcome.
+    ///
+    /// Returns `None` once `limit` has passed, which is also what happens if the consumer doesn't exist. Also
+    /// returns `None` if the event won't be committed, or if the engine is in memory.
     #[must_use]
     pub fn outcome(&self, consumer: &str, limit: Duration) -> Option<Outcome> {
         let deadline = Instant::now().checked_add(limit);
@@ -197,7 +201,8 @@ impl Receipt {
         core.signal.wait_async(handled).await
     }
 
-    /// Like [`result`](Self::result), but reports a timeout while the event is in doubt.
+    /// Like [`result`](Self::result), but returns `Timeout` instead of `None` while the journal has failed
+    /// and can't be read to find out whether the event is stored.
     fn result_unless_broken(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
         match self.result(core) {
             None if core.signal.is_in_doubt() => Some(Err(CommitError::Timeout)),
@@ -205,8 +210,9 @@ impl Receipt {
         }
     }
 
-    /// Returns the event's fate, or `None` while it may still be committed. In that case, this also ends the
-    /// event's linger.
+    /// Returns the event's sequence once it is committed, or an error if it never will be. Returns `None`
+    /// while the event may still be committed. In that case, this also starts the sync of events that linger,
+    /// because the caller is waiting.
     fn result(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
         let ended = core.signal.has_ended();
         let is_committed = core.signal.committed() > self.sequence;

@@ -35,8 +35,10 @@ const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration
 const MAX_PAUSE_FOR_ROOM: Duration = Duration::from_millis(500);
 
 impl StreamCore {
-    /// Reopens the journal after each failure, until the stream is closed or goes idle. `started` is the
-    /// writer, or the error that prevented it from starting. In that case, `journal` may hold the journal.
+    /// Runs the journal's writer, and reopens the journal after each failure, until the stream is closed or
+    /// goes idle. `started` is the first writer, or the reason why that writer couldn't start. With such a
+    /// reason, `journal` may be the journal, opened without a writer. `activity` is given if the stream can
+    /// go idle.
     pub(super) fn supervise(
         self: &Arc<Self>,
         mut started: Result<Writer, String>,
@@ -72,8 +74,8 @@ impl StreamCore {
             // No event was published, but each epoch must end with a recorded loss.
             self.signal.record_loss(epoch - 1, self.synced());
         }
-        // Settle before the first pause, so that publishers get their answers. The loop reports an error that
-        // lasts.
+        // Find out which events are stored before the first pause, so that publishers get their answers at
+        // once. If that fails, the loop tries again and reports the error.
         let mut journal = journal.or_else(|| self.settle(epoch).ok());
         let mut backoff = REOPEN_BACKOFF;
         let mut needs_room = false;

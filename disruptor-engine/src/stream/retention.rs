@@ -86,7 +86,9 @@ impl Drop for RetentionPause<'_> {
 }
 
 impl StreamCore {
-    /// Keeps retention from deciding to remove further events, until the result is dropped.
+    /// Keeps retention from deciding to remove further events, until the result is dropped. Without shared
+    /// retention, the journal decides by itself. The pause then keeps a reader at the oldest event, because
+    /// the journal removes no segment that is being read.
     pub(crate) fn pause_retention(&self) -> RetentionPause<'_> {
         lock(&self.retention.state).pauses += 1;
         let decides_alone = self.retention_period().is_some() && !self.options.shares_retention;
@@ -106,7 +108,8 @@ impl StreamCore {
         }
     }
 
-    /// Keeps the events that aren't committed yet for at least this long.
+    /// Keeps retention from removing any event that is committed from now on, for at least this long.
+    /// `first_held` limits the hold to the events within the id window.
     pub(super) fn hold_retention(&self, time: Duration) {
         if self.retention_period().is_none() {
             return;
@@ -134,8 +137,10 @@ impl StreamCore {
         Some(oldest.first.max(window_start))
     }
 
-    /// Returns the current round. Call this before looking at what consumers need, and pass the result to
-    /// [`propose_retention`](Self::propose_retention).
+    /// Returns a counter that rises whenever a pause of retention ends or this replica's role changes. Call
+    /// this before looking at what consumers need, and pass the result to
+    /// [`propose_retention`](Self::propose_retention), which drops the proposal if the counter has risen
+    /// since.
     pub(super) fn retention_round(&self) -> u64 {
         self.shared_retention().round
     }
@@ -150,7 +155,8 @@ impl StreamCore {
         // A standby with a full disk can be told directly which events its leader has removed.
         let forced = self.options.released.max(self.unwritten.as_ref().map_or(0, Unwritten::released));
         let released = decided.max(if self.is_standby() { forced } else { 0 });
-        // On the leader, `released` overrides no position. Only a standby's copies of positions can lag.
+        // A standby's copies of the positions can lag, so `released` overrides them. The leader's own
+        // positions always count.
         let needed =
             |released| self.consumers.needed(if leads { 0 } else { released }).unwrap_or(Sequence::MAX);
         let tail = self.tail();
@@ -174,7 +180,8 @@ impl StreamCore {
         Ok(stored.max(self.first_visible()))
     }
 
-    /// Returns the sequence below which the leader has let events expire.
+    /// Returns the first event that shared retention still lets readers see. The journal may have earlier
+    /// events, but the leader has let them expire. Returns 0 if retention isn't shared.
     pub(crate) fn first_visible(&self) -> Sequence {
         self.shared_retention().first.min(self.signal.committed())
     }
@@ -210,8 +217,9 @@ impl StreamCore {
             state.notes = if state.proposed > state.decided { self.notes.announce() } else { 0 };
         }
         drop(state);
-        // Under an earlier release, this replica's retention may have removed more than the others'. Without
-        // a retention, a late start is a loss, which must not spread.
+        // Propose this replica's oldest event as the first to keep, because under an earlier release its
+        // retention may have removed more than the others'. If the stream keeps all events, missing old
+        // events are a loss instead, which must not spread to the other replicas.
         if self.options.retention != Retention::All {
             self.propose_retention(self.tail().first_sequence().unwrap_or(0), self.retention_round());
         }
@@ -224,7 +232,10 @@ impl StreamCore {
         state.leads && first > state.proposed
     }
 
-    /// Proposes to remove the events below `first`. After a failure, retention's next turn tries again.
+    /// Proposes that all replicas remove the events below `first`: hides these events from readers, and saves
+    /// `first` in the retention note. Does nothing unless this replica leads and `first` is beyond the last
+    /// proposal. Also does nothing while retention is paused, or if `round` is outdated. After a failure,
+    /// retention's next turn tries again.
     pub(super) fn propose_retention(&self, first: Sequence, round: u64) {
         let _one_at_a_time = lock(&self.retention.proposing);
         if !self.may_propose(first) {
@@ -249,7 +260,8 @@ impl StreamCore {
         }
     }
 
-    /// Marks the proposal as decided if its note is among the first `notes` saves, which are replicated.
+    /// Records that the first `notes` saves of notes are replicated. If the leader's last proposal is among
+    /// them, that proposal is now decided, and the journal may remove the earlier events.
     pub(crate) fn confirm_retention(&self, notes: u64) {
         let mut state = lock(&self.retention.state);
         if state.leads && notes >= state.notes && state.decided < state.proposed {

@@ -67,7 +67,8 @@ impl Signal {
         self.committed.load(Ordering::Acquire)
     }
 
-    /// Raises the committed sequence, and wakes all waiting threads and tasks.
+    /// Raises the committed sequence to `next`, and wakes the waiting threads and tasks. A task that waits
+    /// for the commit of a specific event is woken only if that event is below `next`.
     pub(crate) fn commit(&self, next: Sequence) {
         // Release: pairs with the Acquire in `committed`.
         self.committed.fetch_max(next, Ordering::Release);
@@ -96,7 +97,8 @@ impl Signal {
         self.wake();
     }
 
-    /// Records that the fate of the uncommitted events is unknown, until a loss is recorded.
+    /// Records that the failed journal can't be read, so nobody knows which uncommitted events it has stored.
+    /// `record_loss` ends that state.
     pub(crate) fn doubt(&self) {
         // Relaxed: as in `record_loss`.
         self.is_in_doubt.store(true, Ordering::Relaxed);

@@ -29,8 +29,9 @@ impl<'a> Appender<'a> {
         self.inner.next
     }
 
-    /// Returns the open batch. Its new events count once [`finish`](Self::finish) is called, and must
-    /// otherwise be removed again.
+    /// Returns the batch to which new events are appended, and begins one if the last batch is full. The
+    /// caller must either publish the events that it adds with [`finish`](Self::finish), or remove them
+    /// again.
     #[inline]
     pub(crate) fn batch(&mut self) -> &mut Batch {
         let Inner { waiting, next, .. } = &mut *self.inner;
@@ -63,8 +64,11 @@ impl<'a> Appender<'a> {
         }
     }
 
-    /// Publishes the new events, and returns the sequence of the first. They may wait for further events for
-    /// `linger`, but not once they fill half of the queue, both by their number and by their size.
+    /// Publishes the new events, and returns the sequence of the first.
+    ///
+    /// Their sync starts at once, unless they wait for further events: for up to `linger`, or without a
+    /// linger, until a cork is dropped. They don't wait if several batches are waiting, or if the queue is
+    /// half full. With a linger, half full means both by the number of events and by their size.
     #[inline]
     pub(crate) fn finish(self, events: usize, linger: Duration) -> Sequence {
         let Self { queue, mut inner, reservation } = self;

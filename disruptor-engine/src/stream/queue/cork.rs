@@ -27,8 +27,11 @@ impl std::fmt::Debug for Cork {
     }
 }
 
-/// Runs `publish`, and may hold back the sync of its events until a cork is dropped. Returns that cork,
-/// unless an earlier caller has it or nothing was held back. `publish` must not wait for its events.
+/// Runs `publish`, and may delay the sync of its events until a `Cork` is dropped, so that more events can
+/// share that sync.
+///
+/// Returns the result of `publish`, and the cork. The cork is `None` if an earlier caller holds the queue's
+/// cork, or if no sync was delayed. `publish` must not wait for its events to be committed.
 pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     /// Also ends the scope after a panic.
     struct Scope;

@@ -201,14 +201,15 @@ impl Queue {
         (self.capacity as usize).saturating_mul(SLOT_BYTES)
     }
 
-    /// Whether this many further events may exceed the number of slots. Lingering events may, as long as they
-    /// are so small that the memory of the slots isn't used up.
+    /// Whether this many further events fit although the queue has too few free slots. That is allowed only
+    /// while events linger, and only if the queued events are small enough to leave one slot's worth of
+    /// memory for each new event.
     fn fits_by_size(&self, inner: &Inner, events: usize) -> bool {
         let free_bytes = self.capacity_bytes().saturating_sub(inner.taken_bytes + inner.waiting.bytes());
         inner.is_lingering && events <= free_bytes / SLOT_BYTES
     }
 
-    /// Ends the linger of the waiting events, and removes their cork.
+    /// Starts the sync of the waiting events now, even if a linger or a cork was delaying it.
     pub(super) fn hurry(&self) {
         let mut inner = lock(&self.inner);
         inner.has_cork = false;
@@ -265,7 +266,9 @@ impl Queue {
         }
     }
 
-    /// Waits for events, and exchanges them with `empty`, whose buffers the next events will use.
+    /// Waits until events are due for their sync, and swaps them with `empty`, whose buffers the next events
+    /// will use. Events are due once they are urgent, or their linger has ended. Returns `Taken::Nothing` at
+    /// the deadline, and `Taken::End` once the queue is closed and empty.
     pub(super) fn take(&self, empty: &mut Waiting, wait: WaitStrategy, deadline: Option<Instant>) -> Taken {
         let mut polls = 0;
         loop {
