@@ -261,7 +261,8 @@ fn map<A: Into<B>, B>(values: BTreeMap<String, A>) -> BTreeMap<String, B> {
     values.into_iter().map(|(name, value)| (name, value.into())).collect()
 }
 
-/// Converts between an enum and its name.
+/// Converts a value to another type that has the same JSON, such as a string to an enum with that variant's
+/// name. Returns the default if the other type can't read that JSON.
 fn via_json<B: serde::de::DeserializeOwned + Default>(value: impl Serialize) -> B {
     serde_json::to_value(value).and_then(serde_json::from_value).unwrap_or_default()
 }

@@ -82,7 +82,7 @@ impl Builder {
         self.run_with(|_| ())
     }
 
-    /// Like [`run`](Self::run), but shows the server to `started` first.
+    /// Like [`run`](Self::run), but calls `started` once the server has started, before it waits for signals.
     pub(crate) fn run_with(self, started: impl FnOnce(&Server)) -> Result<(), Error> {
         let hang_ups = HangUps::catch().map_err(Error::Start)?;
         let server = self.start()?;
@@ -142,8 +142,9 @@ impl Server {
         }
     }
 
-    /// Reads the configuration, and applies either all of its settings or none. They don't wait for the new
-    /// pipelines, because a full disk must not keep a revoked token valid.
+    /// Reads the configuration, and applies either all of its settings or none. Returns the configuration,
+    /// whose new pipelines the caller creates afterwards. The settings come first, because a full disk that
+    /// prevents a new pipeline must not keep a revoked token valid.
     fn reload_settings(&self) -> Result<Config, Error> {
         let Running { app, builder, .. } = self.running();
         let (config, kinds) = read_config(builder)?;

@@ -26,8 +26,10 @@ pub(crate) enum Request {
 pub(crate) struct HangUps(Signal);
 
 impl HangUps {
+    /// Starts to catch SIGHUP, which would otherwise end the process while the server is starting.
     pub(crate) fn catch() -> io::Result<Self> {
-        // Tokio's handler is global, so any later runtime delivers the signal.
+        // A temporary runtime is enough to install the handler. Tokio's handler is global, so any later
+        // runtime delivers the signal.
         outside_runtime(|| {
             let runtime = runtime::Builder::new_current_thread().enable_io().build()?;
             let _context = runtime.enter();

@@ -148,8 +148,13 @@ impl Observer {
         samples
     }
 
-    /// Samples all sources, and applies the rules. This reads from the disk.
+    /// Samples all sources, applies the alert rules, and returns the server's overview. This reads from the
+    /// disk.
+    ///
+    /// The alerts under the default limits are kept for probes and scrapes. `overrides` affects only the
+    /// result.
     pub(crate) fn evaluate(&self, overrides: &AlertOverrides) -> Overview {
+        // Lock before sampling, so that concurrent evaluations give the rules their readings in order.
         let mut rules = lock(&self.alerts);
         let outages = self.outages();
         let samples = self.samples(&outages, |_| true);

@@ -61,8 +61,9 @@ pub(crate) struct Detector {
 }
 
 impl Detector {
-    /// Returns the current outages. The grace period starts at the first call that sees a problem, so a
-    /// clustered server calls this method frequently.
+    /// Returns the current outages. A replicated pipeline's problem counts only after a grace period. That
+    /// period starts at the first call that sees the problem, so a clustered server calls this method
+    /// frequently.
     pub(crate) fn look(&self, pipelines: &Pipelines, cluster: Option<&Cluster>) -> Outages {
         let replicated = cluster.map(replica_problems).unwrap_or_default();
         let unopened = pipelines.failures().into_iter().map(|(name, problems)| {
@@ -133,10 +134,12 @@ impl Detector {
     }
 }
 
-/// Returns for each replicated pipeline why it takes no events, or `None` if it works.
+/// Returns for each replicated pipeline why it takes no events, or `None` if it works. The map also has the
+/// placeholder `CLUSTER` while the server is opening its replicas, or if it has no replicas.
 fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
     let mut replicated = BTreeMap::new();
-    // Check this before reading the statuses. If the server has reconciled, they then include every replica.
+    // Check this before reading the statuses. Once the server has reconciled, which means that it has tried
+    // to open all its replicas, the statuses include every replica.
     if !cluster.has_reconciled() {
         replicated.insert(CLUSTER.to_owned(), Some("the server is opening its replicas".to_owned()));
     }

@@ -55,8 +55,9 @@ pub(super) struct Record {
 const MAX_FAILED_PASSES: u32 = 3;
 
 impl Record {
-    /// Records that a pass has ended with an error, so that the next one follows soon. Only repeated errors
-    /// are reported here: the stream reports damage itself, and a fenced stream has merely been closed.
+    /// Records that a pass has ended with an error, so that the next pass follows soon. After
+    /// `MAX_FAILED_PASSES` errors in a row, the error is reported as damage. Two kinds of error don't count:
+    /// damage, which the stream reports itself, and `Fenced`, which only means that the stream was closed.
     fn add_failure(&mut self, error: &Error) {
         self.rests_since = None;
         if error.damage().is_some() || matches!(error, Error::Fenced) {
@@ -68,14 +69,16 @@ impl Record {
         }
     }
 
+    /// Counts `count` more repairs, of which `last` describes the latest, and makes the next pass follow
+    /// soon.
     fn add_repairs(&mut self, count: u64, last: String) {
         self.repairs += count;
         self.last_repair = Some((SystemTime::now(), last));
-        // One bad block is seldom alone.
+        // Where one block was bad, others often are too.
         self.rests_since = None;
     }
 
-    /// Records what a stream and its replica say, and logs what is new.
+    /// Records the damage and the repairs that a stream and its replica report, and logs those that are new.
     fn add_found(&mut self, name: &str, found: Found) {
         let details = found.details.unwrap_or_default();
         let damage = found.damage.or(details.damage).or(self.other_damage.clone());
@@ -112,7 +115,8 @@ impl Record {
         })
     }
 
-    /// Sums up a whole server.
+    /// Combines the records of all pipelines into one for the server. Its `checked_at` is the oldest of
+    /// theirs, or `None` if any record has none.
     pub(super) fn total(all: &BTreeMap<String, Self>) -> Self {
         Self {
             checked_at: all.values().map(|it| it.checked_at).min().flatten(),
@@ -206,7 +210,9 @@ impl Observer {
         }
     }
 
-    /// Runs until the server stops.
+    /// Runs a pass over each pipeline that is due, again and again until the server stops. A pipeline is due
+    /// if it has damage, if its record asks for an early pass, or once `interval` has elapsed since its last
+    /// pass began. Failed pipelines and stages are retried even while the scrub is turned off.
     pub(super) fn scrub(&self, stopped: &Receiver<()>) {
         let mut delay = START_DELAY;
         while pause(stopped, delay).is_ok() {
@@ -239,6 +245,7 @@ impl Observer {
         let mut uncompared_events = 0;
         let mut difference = None;
         loop {
+            // The comparison needs the leader's epoch from before the events are read.
             let epoch = comparison.as_ref().and_then(Comparison::epoch);
             let scrubbed = match scrub.step() {
                 Ok(Some(scrubbed)) => scrubbed,
@@ -286,8 +293,9 @@ impl Observer {
         Ok(())
     }
 
-    /// Waits as long as reading `bytes` may take at the configured rate, which a reload may change meanwhile.
-    /// Returns false if the rate is now 0, which turns the scrub off.
+    /// Throttles the scrub after it has read `bytes`, by sleeping as long as those bytes take at the
+    /// configured rate. It sleeps at most a second at a time, to notice a reloaded rate and to retry failed
+    /// pipelines. Returns false if the rate is now 0, which turns the scrub off.
     fn pause_after(&self, mut bytes: u64, stopped: &Receiver<()>) -> Result<bool, Stopped> {
         while bytes > 0 {
             self.retry_failed_pipelines();
@@ -314,7 +322,8 @@ impl Observer {
         }
     }
 
-    /// Returns a scrub of a pipeline's stream or of the cluster's list, or `None` if that isn't open.
+    /// Returns a scrub of a pipeline's stream, or of the cluster's list of pipelines, or `None` if that
+    /// stream isn't open. A replica is also told to check the files beside its stream.
     fn begin_pass(&self, name: &str) -> Option<Scrub> {
         if name == CLUSTER {
             return self.cluster.as_ref()?.scrub_list();

@@ -111,6 +111,7 @@ impl Observer {
                 self.evaluate(&AlertOverrides::default());
                 next_alerts = Instant::now() + ALERT_INTERVAL.max(begun.elapsed() * IDLE_RATIO);
             } else {
+                // Only the side effect is needed: the check starts the grace period of a new problem.
                 self.outages();
                 outage_interval = (now.elapsed() * IDLE_RATIO).clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
             }
@@ -175,8 +176,8 @@ impl Observer {
         }
     }
 
-    /// Replicates to the standbys the settlements of dead letters that an earlier version recorded on this
-    /// server.
+    /// Copies dead letters' settlements from the local file of an earlier version into the stream's notes,
+    /// which are replicated to the standbys. It does that only for the pipelines that this server leads.
     fn share_settled(&self) {
         let Some(cluster) = &self.cluster else { return };
         let led = cluster.statuses().into_iter().filter(|(_, status)| status.role == Role::Leader);

@@ -15,7 +15,9 @@ use super::flow::{Flow, JOURNAL, REPLICATE};
 use super::stored::{keep_previous, read_previous, remove_previous, write_definition};
 use crate::util::log;
 
-/// Stores a definition in place of `before`. [`finish`] must follow, now or when the pipeline is next opened.
+/// Stores `new` in place of `before`. If that removes stages, a copy of `before` is stored first, so that
+/// their consumers can be found after a crash. [`finish`] must follow, now or when the pipeline is next
+/// opened.
 pub(crate) fn replace_definition(
     directory: &Path,
     before: Option<&Definition>,
@@ -30,8 +32,11 @@ pub(crate) fn replace_definition(
     write_definition(directory, new)
 }
 
-/// Finishes the change from `before`, and any earlier one that was interrupted. A failure doesn't undo the
-/// change, because some stages of the old definition may have lost their positions already.
+/// Removes the consumers of the stages that `new` no longer has. It compares `new` with `before`, and with
+/// the stored copy of an older definition if an earlier change was interrupted.
+///
+/// A failure is only logged, and the next opening tries again. It doesn't undo the change, because some
+/// stages of the old definition may have lost their positions already.
 pub(super) fn finish(
     directory: &Path,
     stream: &Stream,
@@ -54,7 +59,8 @@ pub(super) fn finish(
     remove_previous(directory);
 }
 
-/// Returns the names of the stages that lose their consumers if another definition lacks them.
+/// Returns the names of the definition's stages, without the built-in ones. If a new definition lacks one of
+/// these names, the change removes that stage's consumer.
 fn stage_names(definition: &Definition) -> BTreeSet<String> {
     // Take the names from the flow as well, because custom stages appear only there.
     let flow = definition.flow.as_deref();

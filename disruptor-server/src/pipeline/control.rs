@@ -26,7 +26,8 @@ impl Pipeline {
         self.stages.stop(limit)
     }
 
-    /// Starts the inputs. Also starts the stages, unless an operator has stopped them.
+    /// Starts the inputs. Also starts the stages, unless an operator has stopped them or they run on another
+    /// server. If the pipeline is a service's log, the service is allowed to accept calls.
     pub(crate) fn resume(&self) {
         let _switch = lock(&self.switch);
         if let Some(link) = &self.link {
@@ -43,7 +44,9 @@ impl Pipeline {
         }
     }
 
-    /// Starts the stages whose start has failed, as on a full disk. A stage that runs retries by itself.
+    /// Tries again to start the stages that couldn't be started, as on a full disk. If the note says that an
+    /// operator has stopped the stages, this stops them instead, which ends the retries. A stage that has
+    /// started needs no help, because its supervisor retries its failures.
     pub(crate) fn retry_failed_starts(&self) {
         if !self.stages.any_awaits_retry() {
             return;
@@ -63,7 +66,8 @@ impl Pipeline {
         self.link.as_ref().is_none_or(Link::runs_stages)
     }
 
-    /// Starts the stages on an operator's request. The choice persists across restarts and failovers.
+    /// Starts the stages on an operator's request. The choice persists across restarts and failovers. Stages
+    /// that were halted or paused for crashing the process may try again.
     pub(crate) fn start_and_save(&self) -> Result<(), Error> {
         let _switch = lock(&self.switch);
         if self.is_stop_saved() {
@@ -76,7 +80,7 @@ impl Pipeline {
 
     /// Stops the stages on an operator's request. The choice persists across restarts and failovers. The
     /// stages stop on this server even if the choice can't be saved, because the stages may be what is
-    /// filling the disk.
+    /// filling the disk. Returns the names of the stages that are still busy after `limit`.
     pub(crate) fn stop_and_save(&self, limit: Duration) -> Result<Vec<String>, Error> {
         let _switch = lock(&self.switch);
         let saved = self.stream.save_note(STAGES_NOTE, STOPPED);
@@ -98,8 +102,8 @@ impl Pipeline {
         self.read_stop_note().unwrap_or(true)
     }
 
-    /// Returns whether an operator has stopped the stages. A damaged note counts as a stop. The stop raises
-    /// an alert, and starting the stages overwrites the note.
+    /// Returns whether an operator has stopped the stages. A damaged note counts as a stop: the operator then
+    /// gets the alert about stopped stages, and starting them overwrites the note.
     fn read_stop_note(&self) -> Result<bool, Error> {
         match self.stream.note(STAGES_NOTE) {
             Ok(note) => Ok(note.as_deref() == Some(STOPPED)),

@@ -52,6 +52,8 @@ impl Flow {
             graph.add_edge(journal, replicate);
         }
         for stage in graph.stages() {
+            // A map replaces the event's data. Declaring that as a write lets the check report conflicts
+            // between stages that have no order.
             if pure.get(graph.name(stage)).is_some_and(|stage| stage.is_map) {
                 graph.add_access(stage, Access::write(Target::Event));
             }
@@ -87,7 +89,8 @@ impl Flow {
         if chains.is_empty() { None } else { Some(chains.join(" ")) }
     }
 
-    /// Returns the names of the stages that this one waits for directly.
+    /// Returns the names of the stages that are directly upstream of the stage `name`, which runs *after*
+    /// them.
     pub(super) fn after<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
         let stages = self.graph.stage_named(name).map(|stage| self.plan.upstreams(stage));
         stages.into_iter().flatten().map(|stage| self.graph.name(*stage))
@@ -102,7 +105,8 @@ impl Flow {
     }
 }
 
-/// Returns the definition's flow. Up to one stage needs none.
+/// Returns the text of the definition's flow. If it is omitted, a flow is generated for a definition with no
+/// stage or one stage. With more stages, that is an error, because their order is unknown.
 fn flow_text(definition: &Definition) -> Result<String, Problem> {
     if let Some(flow) = &definition.flow {
         return Ok(flow.clone());
@@ -172,7 +176,8 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
     problems
 }
 
-/// Returns the definition for a local pipeline with the same stages in the same order.
+/// Returns a copy of the definition without replication: `consistency` is unset, and the stage `replicate` is
+/// taken out of the flow. The other stages keep their order.
 pub(crate) fn as_local(definition: &Definition) -> Definition {
     let mut local = definition.clone();
     if !definition.is_replicated() {

@@ -63,7 +63,9 @@ impl StageKinds {
         kinds
     }
 
-    /// Returns a copy for another server. That server's pipelines can't publish to this server's pipelines.
+    /// Returns a copy that has the same custom stages and permissions, but none of this server's pipelines,
+    /// services, crash records or idle policy. Pipelines that are created with the copy therefore can't
+    /// publish to this server's pipelines.
     #[must_use]
     pub(crate) fn apart(&self) -> Self {
         let mut kinds = self.clone();
@@ -74,7 +76,8 @@ impl StageKinds {
         kinds
     }
 
-    /// Returns a copy for `disruptor run`: see [`Sources`].
+    /// Returns a copy for `disruptor run`, where inputs need no permissions and stop at the end of their
+    /// files. See [`Sources`].
     #[must_use]
     pub(crate) fn local(self) -> Self {
         Self { sources: self.sources.local(), ..self }
@@ -85,7 +88,8 @@ impl StageKinds {
         self.stages.crashes.watch(directory)
     }
 
-    /// Sets whether the errors of a stage omit the names of pipelines that its definition doesn't mention.
+    /// Sets whether the errors of a stage omit the names of pipelines that its definition doesn't mention. A
+    /// server with scoped tokens hides these names, because the tokens' holders must not learn them.
     pub(crate) fn hide_names(&self, hides: bool) {
         self.stages.neighbours.hide_names(hides);
     }

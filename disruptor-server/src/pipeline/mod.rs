@@ -221,7 +221,8 @@ impl Pipeline {
         definition: &api::Definition,
         kinds: &StageKinds,
     ) -> Result<Options, Vec<api::Problem>> {
-        // The cluster has accepted the size, so a server with less memory shrinks its queue.
+        // The cluster has already accepted the queue's size. So a server with too little memory shrinks its
+        // queue, instead of refusing the replica.
         let has_this_size = true;
         Plan::new(definition, kinds)?.stream_options(definition, kinds, has_this_size)
     }
@@ -295,7 +296,8 @@ impl Pipeline {
         Ok(reader.without_service_entries(services::is_log(&self.definition)))
     }
 
-    /// Returns the filters and maps up to and including a stage.
+    /// Returns the filters and maps up to and including a stage. The view is empty if `stage` is `None`, the
+    /// journal or an unknown name.
     pub(crate) fn view_after(&self, stage: Option<&str>) -> View {
         let stage = stage.filter(|stage| self.plan.flow.names().any(|name| name == *stage));
         stage.map_or_else(View::default, |stage| self.plan.view_after(stage))

@@ -46,8 +46,9 @@ impl Plan {
         }
     }
 
-    /// Returns the options of the pipeline's stream. `has_this_size` says that the pipeline already exists
-    /// with this queue size. If the queue exceeds the memory budget, it is then shrunk instead of refused.
+    /// Returns the options of the pipeline's stream. A queue that exceeds the memory budget is refused,
+    /// unless `has_this_size` says that the pipeline already exists with this queue size. In that case the
+    /// queue is shrunk.
     pub(super) fn stream_options(
         &self,
         definition: &Definition,

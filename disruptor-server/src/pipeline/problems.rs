@@ -32,7 +32,8 @@ fn cause_of_stream(error: &Error) -> ProblemCause {
     use disruptor_journal::Error as JournalError;
     match error {
         Error::Io { error, .. } | Error::Journal(JournalError::Io { source: error, .. }) => cause_of(error),
-        // The OS has refused to start a thread. A helper that has panicked can't be told from that.
+        // The OS has refused to start a thread. The journal returns the same error if its helper thread has
+        // panicked, so that case counts as `NoRoom` too.
         Error::Thread(_) | Error::Journal(JournalError::Helper(_)) => ProblemCause::NoRoom,
         _ => ProblemCause::Other,
     }

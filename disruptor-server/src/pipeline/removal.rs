@@ -62,11 +62,12 @@ pub(crate) fn remove_leftovers(data: &Path) -> io::Result<()> {
 
 /// Tries once to remove a renamed directory.
 fn try_to_remove(directory: &Path) -> io::Result<()> {
-    // If a power failure undid the renaming, a part of the pipeline would be back. A failed sync doesn't stop
-    // the removal, which may be what frees the disk.
+    // Make the renaming durable first. Otherwise a power failure could bring the pipeline back with only some
+    // of its files. A failed sync doesn't stop the removal, which may be what frees the disk.
     let _ = files::sync_parent(directory);
-    // An earlier release would open a directory that has a definition, so a power failure must not bring
-    // that back. The removal needs no file descriptor, but the sync may lack one.
+    // Remove the definition durably before the other files, because an earlier release would open any
+    // directory that has a definition. The sync may fail for lack of a file descriptor, but removing the file
+    // needs none.
     let definition = directory.join(DEFINITION);
     if fs::remove_file(&definition).is_ok() {
         let _ = files::sync_parent(&definition);

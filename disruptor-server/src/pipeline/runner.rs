@@ -49,7 +49,8 @@ impl Runner {
         Arc::new(Self { name: name.to_owned(), progress, policy, state }).ensure_thread()
     }
 
-    /// Makes the job run once more, on its current thread or on a new one.
+    /// Makes the job run once more, on its current thread or on a new one, unless the job is done. If the OS
+    /// can't create a thread, a runner with a policy schedules a retry, and any other returns the error.
     fn ensure_thread(self: Arc<Self>) -> io::Result<()> {
         let mut state = lock(&self.state);
         state.is_woken = true;

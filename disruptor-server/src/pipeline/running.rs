@@ -67,7 +67,7 @@ impl Running {
 
     /// Returns a run whose start has failed.
     fn failed(name: &str, stream: &Stream, reason: String) -> Self {
-        // The stopper stops nothing, but records a request to stop, which ends the retries.
+        // No consumer is running, so this stopper only records a request to stop, which ends the retries.
         let stopped = Self::stopped(name, Some(stream.consumer(Start::Live).stopper()));
         stopped.progress.set_error(reason);
         Self { has_failed_to_start: true, ..stopped }
@@ -80,7 +80,8 @@ impl Running {
 }
 
 impl Stage {
-    /// Starts the stage unless it is running. A stuck stage resumes once it is unblocked.
+    /// Starts the stage unless its last run is still alive. In that case, any request to stop is withdrawn,
+    /// so a stage that was stuck when it was told to stop continues once it is unblocked.
     fn start(&self, stream: &Stream) {
         let mut running = lock(&self.running);
         if running.is_alive {
@@ -105,6 +106,8 @@ impl Stage {
             .unwrap_or_else(|error| Running::failed(&self.name, stream, system::explain(&error)))
     }
 
+    /// Starts a new run of the stage: a supervisor that reads from the stage's stored position, on a thread
+    /// that ends whenever the pipeline is idle.
     fn spawn(&self, stream: &Stream) -> Result<Running, BoxError> {
         let consumer = stream.named(&self.name, Start::First)?;
         let stopper = consumer.stopper();

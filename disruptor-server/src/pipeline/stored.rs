@@ -65,11 +65,13 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
             fs::File::open(&path)?.set_modified(old.modified()?)?;
         }
     }
+    // The witness is an empty file that lets `check_definition_exists` notice a lost definition.
     files::add_witness(&path);
     Ok(())
 }
 
-/// Stores a definition that is about to be replaced, unless an earlier change is still unfinished.
+/// Stores a copy of a definition that is about to be replaced, so that the consumers of its removed stages
+/// can be found later. If an unfinished earlier change has left a copy, that older copy stays.
 pub(super) fn keep_previous(directory: &Path, definition: &api::Definition) -> io::Result<()> {
     let path = directory.join(PREVIOUS);
     if path.exists() {
@@ -86,12 +88,14 @@ pub(super) fn read_previous(directory: &Path) -> Option<api::Definition> {
     serde_json::from_slice(&text).ok()
 }
 
+/// Removes the copy that `keep_previous` has stored, once the change of the definition is finished.
 pub(super) fn remove_previous(directory: &Path) {
     // If the file stays, the next opening finds that nothing is left to do.
     let _ = fs::remove_file(directory.join(PREVIOUS));
 }
 
-/// Fails if a directory has lost its definition.
+/// Fails if a definition was once written to this directory and is now missing. A directory that never had a
+/// definition passes.
 pub(crate) fn check_definition_exists(directory: &Path) -> Result<(), api::Problem> {
     let path = directory.join(DEFINITION);
     files::check_not_lost(&path).map_err(|_| {

@@ -98,7 +98,9 @@ impl Worker {
 }
 
 impl Stage {
-    /// Applies the upstream filters and maps to an event, and gives the result to the handler.
+    /// Applies the upstream filters and maps to an event, and gives the result to the handler. Returns
+    /// `Skipped` if an upstream filter drops the event. Returns `Deferred` if the event must be delivered
+    /// again, because the stage was told to stop or the batch has no memory for the event.
     #[inline]
     fn take(&mut self, event: Event<'_>, is_replay: bool, stopper: &Stopper) -> Result<Taken, Failure> {
         match self.view.pass(&event) {
@@ -126,6 +128,8 @@ impl Stage {
             correlation = event.correlation(),
         );
         let handler = self.handler.as_mut().expect(STARTED);
+        // The limits of the handler's own filters depend on the event's size as it was published, not on its
+        // size after the maps.
         if self.view.has_maps() {
             for view in handler.views() {
                 view.set_published_bytes(event.payload().len());
@@ -142,8 +146,10 @@ impl Stage {
         taken
     }
 
-    /// Reserves memory for the handler's copy of an event. Returns false if the event must wait for the next
-    /// batch. If the batch is still empty, this first blocks until the memory is reserved.
+    /// Reserves memory for the handler's copy of an event. Returns false if the memory isn't available at
+    /// once, so that the event must wait for the next batch. If the batch is still empty, this blocks until
+    /// the memory is reserved or the stage is told to stop. It returns false even then, and the next batch
+    /// uses the reservation.
     #[inline]
     fn make_room(&mut self, event_bytes: usize, stopper: &Stopper) -> bool {
         let needed = self.batch_bytes + event_bytes + EVENT_OVERHEAD_BYTES;
@@ -166,7 +172,8 @@ impl Stage {
         false
     }
 
-    /// Frees the handler's buffers if they are large. The batch must have ended.
+    /// Frees the handler's buffers and their memory reservation. Small buffers have no reservation, and are
+    /// kept. The batch must have ended.
     fn release(&mut self) {
         if self.memory.bytes() > 0 {
             if let Some(handler) = &mut self.handler {
@@ -200,7 +207,9 @@ impl Stage {
         finished
     }
 
-    /// Returns the failure for an event that passed an upstream stage before that stage's definition changed.
+    /// Returns the failure for an event on which an upstream filter or map now fails, although the event
+    /// passed that stage under an earlier definition. `stage` is that stage's index in the view. A replay
+    /// halts, and any other event becomes a dead letter.
     fn upstream_failure(&self, event: &Event<'_>, stage: usize, reason: &str, is_replay: bool) -> Failure {
         let stage = self.view.name(stage);
         if is_replay {
@@ -266,6 +275,8 @@ impl Task for Worker {
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
         let Self { guard, stopper, stage, lease, .. } = self;
+        // At the start of a batch, check that this server still leads, because only the leader's stages may
+        // cause effects.
         if stage.batch.is_none() && !is_replay {
             lease.check()?;
         }
@@ -287,7 +298,8 @@ impl Task for Worker {
     }
 
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
-        // Check the lease again, because most stages act only now, and their filters may have taken long.
+        // Check again that this server leads, because most stages cause their effects only now, and their
+        // filters may have taken long. A stateful stage has already done its work in `take`.
         if self.stage.batch.is_some() && !self.has_state {
             self.lease.check()?;
         }

@@ -31,8 +31,9 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Gives active pipelines three quarters of what `used` leaves of the limit's `value`. An active pipeline
-    /// needs `each`, and one is always allowed.
+    /// Computes how many pipelines may be active under an OS limit of `value` units. `used` units are taken
+    /// already, and active pipelines get three quarters of the rest. Each active pipeline needs `each` units,
+    /// but at least one pipeline is always allowed.
     fn new(limit: Limit, value: usize, used: usize, each: usize) -> Self {
         let for_active = value.saturating_sub(used) / 4 * 3;
         Self { limit, value, active: (for_active / each).max(1) }

@@ -50,7 +50,8 @@ impl Pipelines {
             self.prepare_cycle_check(&definition);
             return self.create_new(definition).map(Created::New);
         }
-        // Try again with the stored definition.
+        // The pipeline exists, but couldn't be opened earlier. Try again with its stored definition, because
+        // a creation must not change an existing pipeline.
         Ok(Created::existing(self.open_stored(&name)?, &definition))
     }
 
@@ -137,7 +138,9 @@ impl Pipelines {
         Ok(())
     }
 
-    /// Like [`close_local`](Self::close_local), but the caller has to close the stream.
+    /// Like [`close_local`](Self::close_local), but the caller has to close the stream. It stops the stages
+    /// and inputs, and takes the pipeline away from clients. If a stage is still busy after `limit`, this
+    /// fails, and the pipeline runs on.
     pub(crate) fn stop_local(&self, known: &Hosted, limit: Duration) -> Result<(), Refusal> {
         self.assert_changes_locked();
         let busy = known.pipeline.stop(limit);
@@ -156,7 +159,8 @@ impl Pipelines {
         Ok(())
     }
 
-    /// Opens a local pipeline that was just closed, with this definition.
+    /// Opens a local pipeline that was just closed, with this definition. It retries while the old journal
+    /// closes, but fails at once on a full disk or a limit of the OS.
     pub(crate) fn reopen_local(&self, definition: &Definition) -> Result<Arc<Hosted>, Vec<Problem>> {
         self.reopen(definition, lacks_room)
     }

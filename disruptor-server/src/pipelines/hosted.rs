@@ -91,8 +91,10 @@ impl Hosted {
     }
 
     /// Publishes events with consecutive sequences. If the queue is full or the pipeline is waking, this
-    /// waits. Nothing is published if the request's `previous` events were lost, so a failed request has
-    /// stored only its first events.
+    /// waits.
+    ///
+    /// `previous` is the receipt for the same request's preceding events. If those were lost, nothing is
+    /// published, so the events that a failed request has stored never have a gap.
     pub(crate) async fn publish<'a>(
         &self,
         previous: Option<&Receipt>,
@@ -128,7 +130,8 @@ impl Hosted {
         }
     }
 
-    /// Calls `publish` whenever the queue may have room, until it isn't full or the time is up.
+    /// Calls `publish` again whenever the queue may have room, until the result is anything but `Full`. After
+    /// `FULL_TIMEOUT`, it fails with `Full`, or with `Unavailable` if the pipeline is still idle.
     async fn wait_for_room(
         &self,
         mut publish: impl FnMut(&mut Publisher) -> Result<Receipt, PublishError>,
@@ -152,8 +155,9 @@ impl Hosted {
         })
     }
 
-    /// Makes the events that wait for a later sync readable, so that a client finds the outputs of a call whose
-    /// reply it has. If the disk stalls, the client reads what is committed.
+    /// Syncs the events that wait for a later sync, which makes them readable. A service's outputs are synced
+    /// with a delay, so a client that has a call's reply might otherwise not find its outputs. If the disk
+    /// stalls, this gives up after `FLUSH_TIMEOUT`, and the client reads what is committed.
     pub(crate) async fn flush(&self) {
         let _ = timeout(FLUSH_TIMEOUT, self.pipeline.stream().flush()).await;
     }
@@ -216,7 +220,8 @@ impl Drop for Claim<'_> {
 pub(crate) struct Deletion(Arc<AtomicBool>);
 
 impl Deletion {
-    /// Call this before the stream is closed.
+    /// Records that the pipeline is being deleted. Call this before the stream is closed, so that a reader
+    /// that finds the stream closed can tell why.
     pub(crate) fn begin(&self) {
         // Relaxed: closing the stream orders this store before a reader's check.
         self.0.store(true, Ordering::Relaxed);

@@ -65,6 +65,8 @@ pub(crate) enum Created {
 }
 
 impl Created {
+    /// Returns the result for a pipeline that already exists: `Known` if it has the `requested` definition,
+    /// and otherwise `Other`.
     fn existing(hosted: Arc<Hosted>, requested: &Definition) -> Self {
         if hosted.pipeline.spec() == requested { Self::Known(hosted) } else { Self::Other(hosted) }
     }
@@ -180,7 +182,8 @@ impl Pipelines {
         }
     }
 
-    /// Guards a step whose caller must hold the change lock. It can't tell which thread holds the lock.
+    /// Panics if no thread holds the change lock. Steps whose caller must hold that lock call this, although
+    /// it can't tell whether the holder is the current thread.
     #[track_caller]
     pub(crate) fn assert_changes_locked(&self) {
         assert!(self.try_lock_changes().is_none(), "the caller holds the change lock");
@@ -203,7 +206,8 @@ impl Pipelines {
         hosted
     }
 
-    /// Sets how many pipelines may be active, after this one has reserved or released its files.
+    /// Recomputes how many of the server's pipelines may be active, after `hosted` has reserved or released
+    /// its files. `hosted` only provides the idle policy, which the server's pipelines share.
     fn limit_active(&self, hosted: &Hosted) {
         if let Some(policy) = hosted.pipeline.stream().idle_policy() {
             self.capacity.apply(policy);
@@ -237,6 +241,7 @@ impl Pipelines {
         let open = std::mem::take(&mut *self.open.write().unwrap_or_else(PoisonError::into_inner));
         let mut busy = Vec::new();
         for group in Vec::from_iter(open).chunks(CLOSED_TOGETHER) {
+            // Tell the whole group to stop before waiting for any pipeline, so that they stop in parallel.
             for (_, hosted) in group {
                 hosted.pipeline.stop_inputs();
                 hosted.pipeline.stop(Duration::ZERO);

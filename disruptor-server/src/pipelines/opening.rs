@@ -79,7 +79,9 @@ impl Unopened {
         state.waiting.contains_key(name) || state.claimed.contains(name)
     }
 
-    /// Claims the pipeline with this name. If `name` is `None`, claims the first waiting pipeline.
+    /// Claims the right to open the waiting pipeline `name`, or the first waiting pipeline if `name` is
+    /// `None`. Returns `None` if no such pipeline is waiting, for example because another thread has claimed
+    /// it.
     fn claim(&self, name: Option<&str>) -> Option<Claim<'_>> {
         let (name, configured) = self.change(|State { waiting, claimed }| {
             let (name, configured) = match name {
@@ -125,8 +127,8 @@ impl Pipelines {
         let _ = self.unopened.is_empty.subscribe().wait_for(|is_empty| *is_empty).await;
     }
 
-    /// Takes the replicas out of the waiting pipelines, and records them as failures. The cluster opens them
-    /// itself, and must know them when it starts.
+    /// Takes the replicas out of the waiting pipelines, because the cluster opens them itself. Each replica
+    /// is recorded as a failure until then, so that the cluster knows about it when it starts.
     pub(crate) fn find_replicas(&self) {
         self.unopened.change(|state| {
             state.waiting.retain(|name, _| {
@@ -147,7 +149,8 @@ impl Pipelines {
         });
     }
 
-    /// Adds the local pipelines of the configuration, so that requests find them before they are created.
+    /// Adds the configuration's local pipelines to the waiting pipelines. A request for one that doesn't
+    /// exist yet then creates it, instead of finding nothing.
     pub(crate) fn expect(&self, configured: &[Definition]) {
         let is_local = |it: &&Definition| {
             !it.is_replicated()
@@ -295,6 +298,8 @@ impl Opener {
         None
     }
 
+    /// Starts a thread that opens the waiting pipelines. It then calls `done`, unless it was stopped while
+    /// some were still waiting.
     fn spawn(pipelines: Arc<Pipelines>, done: impl FnOnce() + Send + 'static) -> std::io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let thread = thread::Builder::new().name("open".to_owned()).spawn(move || {

@@ -31,7 +31,9 @@ pub(crate) fn moved_aside_from(name: &str) -> Option<&str> {
 pub(crate) trait Replicated: Send + Sync {
     /// Whether this server has a replica of the pipeline, even one that doesn't run now.
     fn has(&self, name: &str) -> bool;
+    /// Creates a replicated pipeline, unless there is one with this name.
     fn create(&self, definition: &Definition) -> Result<Created, Refusal>;
+    /// Like `Pipelines::change`, for a definition that is replicated.
     fn change(
         &self,
         definition: &Definition,
@@ -40,6 +42,7 @@ pub(crate) trait Replicated: Send + Sync {
     ) -> Result<Arc<Hosted>, Refusal>;
     /// Keeps trying to replicate a restored pipeline that is still local.
     fn finish_restore(&self, definition: Definition);
+    /// Deletes a pipeline on all servers. Returns false if the pipeline doesn't exist.
     fn delete(&self, name: &str) -> Result<bool, Refusal>;
 }
 
@@ -63,7 +66,8 @@ impl Pipelines {
         Ok(options)
     }
 
-    /// Serves a replicated stream as a pipeline. Its stages don't run.
+    /// Makes a replica's open stream available to clients as a pipeline, without starting its stages. `id` is
+    /// the pipeline's id in the cluster's list. An error is also recorded as the pipeline's failure.
     pub(crate) fn host(&self, definition: &Definition, id: u64, stream: Stream) -> Result<(), Vec<Problem>> {
         let directory = self.directory.join(&definition.name);
         let opened = Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream);
@@ -74,7 +78,8 @@ impl Pipelines {
         Ok(())
     }
 
-    /// Drops every handle of a replicated stream. Clients are asked to retry.
+    /// Takes a replicated pipeline away from clients, and stops its inputs and stages, so that the cluster
+    /// can close the stream. Until the pipeline is hosted again, clients are asked to retry.
     pub(crate) fn release(&self, name: &str) {
         let removed = self.take_out(name);
         self.fail(name, vec![Problem::new("another server is taking over the pipeline").help("try again")]);

@@ -11,8 +11,9 @@ const FILE: &str = ".reserve";
 
 const MAX_RESERVE_BYTES: u64 = 2 << 20;
 
-/// Removes the file if the disk is full, and creates it if there is plenty of room. After a failure, the next
-/// call tries again.
+/// Removes the reserve file if the disk is nearly full, which gives groups and stages room to store their
+/// progress. Creates the file if there is plenty of room. Errors are ignored, because the next call tries
+/// again.
 pub(crate) fn adjust_reserve(directory: &Path) {
     let Ok(system) = rustix::fs::statvfs(directory) else { return };
     let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);

@@ -55,8 +55,11 @@ fn origins(note: &[u8]) -> impl Iterator<Item = Origin> {
     })
 }
 
-/// Returns the note for a pipeline that is restored from this instance, up to the sequence `next`. `earlier`
-/// is the note in the backup.
+/// Returns the text of the note `RESTORED_NOTE` for a pipeline that is restored from a backup of `instance`.
+/// The backup ends before the sequence `next`.
+///
+/// The first line names `instance`. The other lines come from `earlier`, which is the backed-up pipeline's
+/// own note if that pipeline was itself restored. No line claims events beyond the backup's end.
 pub(crate) fn restored_note(instance: &str, next: Sequence, earlier: &[u8]) -> String {
     let latest = Instance::parse(instance).map(|instance| Origin { instance, end: next });
     let all = latest.into_iter().chain(origins(earlier)).take(MAX_ORIGINS);
@@ -64,8 +67,9 @@ pub(crate) fn restored_note(instance: &str, next: Sequence, earlier: &[u8]) -> S
 }
 
 impl Hosted {
-    /// Whether this pipeline certainly lacks the event that a reader received from `instance` at `sequence`.
-    /// A restored pipeline has the events of its origins only up to the end of each backup.
+    /// Whether this pipeline certainly lacks the event that a reader received at `sequence` from the pipeline
+    /// `instance`. If this pipeline was restored from that instance, it has the same events only up to the
+    /// end of the backup. The result is also false if the server can't tell.
     pub(crate) fn lacks(&self, instance: Instance, sequence: Sequence) -> bool {
         if self.instance == Some(instance) {
             return false;
@@ -112,6 +116,8 @@ fn read_wanted_definition(entry: &fs::DirEntry) -> io::Result<Option<Definition>
     Ok(serde_json::from_slice::<Definition>(&text).ok().filter(|it| entry.file_name() == *it.name))
 }
 
+/// Stores the replicated definition in a restored directory, so that the server keeps trying to replicate the
+/// pipeline even after a restart.
 fn write_wanted_definition(restored: &Path, definition: &Definition) -> Result<(), Refusal> {
     let path = restored.join(WANTED_DEFINITION);
     // The definition contains secrets.
@@ -125,9 +131,11 @@ fn exists(name: &str) -> Refusal {
     Refusal::Conflict(Problem::new(text).help("delete the pipeline first, or restore to another server"))
 }
 
-/// Makes a completely restored directory a pipeline of the data directory.
+/// Renames a completely restored directory to `name` in the data directory, which makes it a pipeline. Fails
+/// if that name is taken.
 pub(crate) fn move_into_place(restored: &Path, data: &Path, name: &str) -> Result<(), Refusal> {
-    // The rename is atomic only within one file system, and a start cleans up only that directory.
+    // The rename is atomic only within one file system. Also, after a crash the next start removes unpacked
+    // backups only from `UNFINISHED_RESTORES`.
     assert!(
         restored.starts_with(data.join(UNFINISHED_RESTORES)),
         "a backup is unpacked in the data directory"
@@ -175,8 +183,9 @@ impl Pipelines {
         Ok(())
     }
 
-    /// Opens a restored directory as a local pipeline, and then replicates the pipeline if its definition
-    /// asks for that. If that fails or is interrupted, the cluster finishes it.
+    /// Opens a restored directory as a local pipeline. It then converts the pipeline to a replicated one, if
+    /// the definition is replicated and `is_local` is false. If the conversion fails, this returns the error,
+    /// and the cluster keeps trying, also after a restart.
     pub(crate) fn adopt_restored(
         &self,
         restored: &Path,
@@ -210,8 +219,9 @@ impl Pipelines {
             Ok(hosted) => return Ok(hosted),
             Err(problems) => problems,
         };
-        // No client has used the pipeline yet, and the backup still has all its data. A directory that stays
-        // must be known, because a repeated restore skips it.
+        // No client has used the pipeline yet, and the backup still has all its data. If the directory can't
+        // be removed, record the failure so that it is visible, because a repeated restore skips a pipeline
+        // that exists.
         if remove_directory(&self.directory.join(name)).is_err() {
             self.fail(name, problems.clone());
         }

@@ -43,7 +43,9 @@ impl Builder {
     }
 }
 
-/// Reads the configuration, and returns it together with the stage kinds and their permissions.
+/// Reads the configuration file, if there is one, and merges the builder's settings into it. The builder's
+/// cluster settings override the file's, and its tokens, origins and pipelines are added. Also returns the
+/// stage kinds, with the permissions that the file grants.
 pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
     builder.embedded.check()?;
     let mut kinds = builder.kinds.clone();
@@ -99,8 +101,9 @@ fn check_address(address: &str, config: &Config) -> Option<Problem> {
     None
 }
 
-/// Applies the table `server.services`. Only a start checks that table, because other programs and machines
-/// may validate the same file.
+/// Gives the services their cores and wait strategies from the table `server.services`. Only a start checks
+/// that table, because a mere validation of the file may run in another program or on a machine with other
+/// cores.
 pub(super) fn place_services(builder: &Builder, config: &Config) -> Result<(), Error> {
     let problems = builder.kinds.services.place(&config.options.services);
     match &builder.config {

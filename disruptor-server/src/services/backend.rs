@@ -93,21 +93,28 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn hold_sessions(&self);
     /// Returns the schemas of the types that clients see.
     fn published(&self) -> Published;
+    /// Returns the function that writes an output event as JSON, if the service's contract has one.
     fn output_as_json(&self) -> Option<WriteJson>;
     /// Makes blocking requests wait for the service's first start, instead of failing.
     fn expect_start(&self);
+    /// Adds the service to `channels` under this name, so that it can exchange messages with the others.
     fn add_to(&self, channels: Channels, name: &str) -> Channels;
-    /// Answers the request of a courier on another server. It blocks for a few seconds at most.
+    /// Handles a request of a channel from a service on another server, and returns the response. It blocks
+    /// for a few seconds at most.
     fn receive(&self, request: &[u8]) -> Vec<u8>;
+    /// Returns the names of the services to which this one sends messages.
     fn receivers(&self) -> Vec<String>;
     /// Pauses the channels for a backup.
     fn hold_channels(&self, log: &Stream);
-    /// Ends that pause, and returns whether it has lasted for these entries.
+    /// Ends the pause of `hold_channels`. Returns true if no entry of a channel has entered the log within
+    /// the sequences `held`.
     fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure>;
     /// Returns a future for the service's next progress. Call this before the attempt that may have to be
     /// repeated.
     fn changed(&self) -> Changed;
     fn query_names(&self) -> Vec<String>;
+    /// Starts the query with this name, or an unnamed one. Fails at once if there is no such query, if the
+    /// body can't be parsed, or if a recovery would delay the answer.
     fn query(
         &self,
         name: Option<&str>,

@@ -30,7 +30,9 @@ impl<D: Declaration> BinaryFormat<D> {
         }
     }
 
-    /// Turns the body of a call into an input as the log has it.
+    /// Turns the postcard body of a call into the bytes that the log stores. The body is always parsed, to
+    /// validate it. It is then stored unchanged if the input's type has `stored_as_binary!(unchecked: …)`,
+    /// and is otherwise encoded again. An input that is stored as JSON is refused.
     #[inline]
     pub(super) fn encode<'a>(
         &self,
@@ -52,6 +54,8 @@ impl<D: Declaration> BinaryFormat<D> {
         }
     }
 
+    /// Appends a reply as postcard. Fails if the reply wouldn't read back the same. That check uses
+    /// `scratch`.
     #[inline]
     pub(super) fn show(
         &self,

@@ -51,7 +51,8 @@ pub(crate) trait Calls: Send {
     fn fate(&self) -> Option<Fate>;
     fn acknowledge_messages(&self, below: u64);
     fn leave(&self);
-    /// Returns how many calls may be unanswered. It is below the credit while replies are large.
+    /// Returns how many calls may be unanswered. That is the `credit`, or less while replies are large, so
+    /// that the waiting replies take limited memory.
     fn window(&self) -> usize;
     /// Whether the service may already have this call, which then must not be refused.
     fn is_retry(&self, number: u64) -> bool;
@@ -66,8 +67,9 @@ pub(crate) trait Calls: Send {
     fn discard(&mut self) -> usize;
     /// Collects the outcomes that have arrived. An error means that no more will.
     fn poll_outcomes(&mut self, acknowledged: u64, context: &mut Context<'_>) -> Result<(), CallError>;
-    /// Appends replies and private messages as frames while the message is shorter than `max_bytes`, and returns
-    /// the number of replies. It stops after a call without a reply, and also returns that call.
+    /// Appends replies and private messages to `message` as frames, while it is shorter than `max_bytes`.
+    /// Returns the number of replies that it has appended. If a call has failed, or its reply can't be
+    /// encoded, this stops there, and also returns that call's number and error.
     fn write_replies(
         &mut self,
         message: &mut Vec<u8>,
@@ -216,6 +218,8 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             self.formats.binary()?;
         }
         let most = self.connection.max_input_bytes();
+        // A retry is staged with an empty input, because the service already has the call. Its body is only
+        // compared with the logged one.
         let input = if self.connection.is_retry(number) {
             self.expect_input(number, body);
             &[]
@@ -241,6 +245,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         self.connection.try_compare()?;
         let mut admitted = 0;
         let mut result = Ok(());
+        // Send the calls in runs of consecutive numbers, because `try_send` takes only the first number.
         for run in self.staged.chunk_by(|one, next| one.number + 1 == next.number) {
             let first = run[0].number;
             let inputs = run.iter().map(|call| &self.inputs[call.start..call.end]);

@@ -106,9 +106,12 @@ impl Published {
     }
 }
 
-/// Adds the schemas of the types that the service reads and writes to a document, under their final names.
+/// Adds the schemas of the types that the service reads and writes to a document, under their final names. If
+/// any type is written differently than it is read, every type that is both read and written gets a second
+/// schema with the suffix `Written`.
 fn with_definitions(mut document: Value, read: &Map<String, Value>, written: &Map<String, Value>) -> Value {
-    // A type whose results differ from what it accepts needs two schemas, and so do the types around it.
+    // One difference is enough to rename them all, because the types that contain the differing type need two
+    // schemas too.
     let differs = |(name, schema): (&String, &Value)| {
         read.get(name).is_some_and(|read| *read != with_references(schema.clone(), &str::to_owned))
     };
@@ -120,7 +123,8 @@ fn with_definitions(mut document: Value, read: &Map<String, Value>, written: &Ma
     with_references(document, &rename)
 }
 
-/// Points the references to the schemas of results at their final names.
+/// Rewrites every reference below `WRITTEN`, where the schemas of results are at first, to the name that
+/// `rename` gives it below `SCHEMAS`. Also rewrites the schemas of maps that use `patternProperties`.
 fn with_references(mut value: Value, rename: &dyn Fn(&str) -> String) -> Value {
     match &mut value {
         Value::Array(items) => {
@@ -151,8 +155,8 @@ fn with_references(mut value: Value, rename: &dyn Fn(&str) -> String) -> Value {
     value
 }
 
-/// Gives each variant with fields a schema of its own, such as `CommandBid`. Generators would number these, and
-/// some fail on them.
+/// Gives each enum variant with fields a named schema of its own, such as `CommandBid` for `Command::Bid`.
+/// Client generators would give unnamed variants numbers instead, and some fail on them.
 fn name_variants(schemas: &mut Map<String, Value>) {
     for (name, mut schema) in schemas.clone() {
         for variant in schema.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten() {

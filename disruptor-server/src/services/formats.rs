@@ -34,7 +34,8 @@ pub(super) enum Syntax {
 }
 
 impl<D: Declaration> Formats<D> {
-    /// Uses JSON and postcard. An input of bytes or text is the body itself.
+    /// Returns the formats for types with serde's traits: JSON, and postcard for binary calls. If the input's
+    /// type is `Vec<u8>` or `String`, the body isn't parsed as JSON, but becomes the input unchanged.
     pub(super) fn with_serde() -> Self
     where
         D::Input: DeserializeOwned,

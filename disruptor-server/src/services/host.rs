@@ -105,8 +105,9 @@ impl ServiceHost {
         Arc::strong_count(&self.connections) - 1
     }
 
-    /// Adjusts the options of the outputs stream. If the stream is new and the log's snapshot covers earlier
-    /// outputs, the stream's sequences continue after those outputs.
+    /// Adjusts the options of the outputs stream, and chooses its first sequence in case it is new. That is
+    /// the sequence from `set_first_output`, or else the one after the outputs that the log's snapshot
+    /// covers, because a recovery doesn't produce those outputs again.
     pub(crate) fn outputs_options(&self, options: Options) -> Options {
         let options = options.fallocate_in_bulk();
         let options = if self.replica.is_clustered() { options.share_retention() } else { options };
@@ -135,7 +136,8 @@ impl ServiceHost {
         let is_log = is_log(definition);
         let mut streams = lock(&self.streams);
         if is_log {
-            // The stream measures only once it has been asked, and the first calls should count too.
+            // The stream starts to measure latencies only when they are first requested. Request them now, so
+            // that the first calls count too.
             drop(stream.latencies());
             streams.log = Some(stream);
             self.replica.set_unconverted(self.replica.needs_replication() && !definition.is_replicated());
@@ -211,7 +213,8 @@ impl Link {
         self.is_log || self.host.replica.runs_stages()
     }
 
-    /// Lets the service accept calls, because this server may write to the log.
+    /// Lets the service accept calls, because this server may write to the log. Does nothing for the link of
+    /// the outputs, for a released link, or while the log still waits to be replicated.
     pub(crate) fn lead(&self) {
         let mut streams = lock(&self.host.streams);
         // Relaxed: the lock orders all accesses.

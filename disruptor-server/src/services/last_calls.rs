@@ -7,7 +7,9 @@ use disruptor_service::is_internal;
 const MAX_SEARCHED_ENTRIES: Sequence = 1 << 18;
 
 /// Returns the sequence at which the last `calls` calls in a service's log begin. The service's internal
-/// entries aren't counted, because readers don't receive them.
+/// entries aren't counted, because readers don't receive them. `calls` must be at least 1.
+///
+/// It searches backwards in growing steps, through at most `MAX_SEARCHED_ENTRIES` entries.
 pub(crate) fn find_last_calls(log: &Stream, mut calls: u64) -> Result<Sequence, ConsumeError> {
     let mut end = log.committed();
     let mut step = 64;

@@ -27,7 +27,8 @@ pub(super) struct LogStages(Mutex<[RecentLatency; 2]>);
 impl LogStages {
     /// Returns the status of both stages, without their place in the declaration.
     pub(super) fn status(&self, log: &Stream) -> [StageStatus; 2] {
-        // Reading against the flow of events keeps the three sequences in order.
+        // All three sequences only grow. Reading the smallest first therefore ensures that `committed <=
+        // synced <= published`.
         let committed = log.committed();
         let synced = log.synced();
         let published = log.next_sequence();
@@ -59,7 +60,8 @@ struct RecentLatency {
 }
 
 impl RecentLatency {
-    /// Returns the median of the entries since the last call, or the last result if there were none.
+    /// Returns the median latency of the entries since the last call, or the previous result if there were no
+    /// such entries. `all` is the cumulative histogram of all entries.
     fn update(&mut self, all: LatencyHistogram) -> Option<Duration> {
         self.median = all.since(&self.seen).summary().map(|new| new.p50).or(self.median);
         self.seen = all;

@@ -128,7 +128,8 @@ impl Services {
         Ok(services)
     }
 
-    /// Lets the services send messages to each other. Without a relay, this server must lead them all.
+    /// Lets the services send messages to each other. `relay` reaches the services that other servers lead.
+    /// Without it, this server must lead all of them.
     pub(crate) fn connect(&self, relay: Option<Relay>) -> Result<(), disruptor_service::Error> {
         let mut channels = Channels::new().relay(relay);
         for host in self.all() {

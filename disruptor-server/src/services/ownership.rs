@@ -18,8 +18,9 @@ fn protection(pipeline: &str, service: &str) -> Problem {
 }
 
 impl Services {
-    /// Records in a user's definition which service owns the pipeline. `stored` is the owner in the
-    /// pipeline's stored definition. That owner applies even if this program doesn't run the service.
+    /// Sets the key `service` of a user's definition to the service that owns the pipeline, if any. `stored`
+    /// is the owner in the pipeline's stored definition, and applies even if this program doesn't run that
+    /// service. Fails if the user has set the key to anything else.
     pub(crate) fn adopt(
         &self,
         mut definition: Definition,

@@ -6,7 +6,9 @@ use disruptor_service::{FailureKind, Phase};
 use super::ServiceHost;
 
 impl ServiceHost {
-    /// Returns whether this replica could serve calls. `leads` says whether it is the leader already.
+    /// Returns whether this replica could serve calls as the leader. `leads` says whether it is the leader
+    /// already. A replica that is `NotReady` leads only if no other is ready, and one that is `Barred`
+    /// doesn't stand for election.
     pub(crate) fn readiness(&self, leads: bool) -> Readiness {
         if self.replica.is_overruled() {
             return Readiness::Ready;

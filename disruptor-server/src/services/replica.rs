@@ -59,12 +59,13 @@ impl ReplicaState {
         *lock(&self.outputs) = state;
     }
 
-    /// Set while the open log is local, although it must be replicated.
+    /// Records whether the open log is still local, although the configuration says that it is replicated.
     pub(super) fn set_unconverted(&self, is_unconverted: bool) {
         self.is_unconverted.store(is_unconverted, Ordering::Relaxed);
     }
 
-    /// Whether the service must refuse calls, because the cluster may have another log under its name.
+    /// Whether the open log is still local, although it must be replicated. The service must then refuse
+    /// calls, because the cluster may have another log under the same name.
     pub(super) fn is_unconverted(&self) -> bool {
         self.is_unconverted.load(Ordering::Relaxed)
     }
@@ -90,7 +91,8 @@ impl ReplicaState {
         self.is_overruled.load(Ordering::Relaxed)
     }
 
-    /// Treats the replica as ready during this call.
+    /// Reports the replica as ready to lead while `call` runs, so that an operator can make a diverged
+    /// replica the leader.
     pub(crate) fn overrule<T>(&self, call: impl FnOnce() -> T) -> T {
         self.is_overruled.store(true, Ordering::Relaxed);
         let result = call();

@@ -20,7 +20,7 @@ impl ServiceHost {
         self.describe(&self.backend.status())
     }
 
-    /// Returns why the service answers no requests on this server.
+    /// Returns why the service answers no requests on this server, or `None` if it works.
     pub(crate) fn outage(&self) -> Option<String> {
         self.outage_in(&self.status())
     }
@@ -37,7 +37,8 @@ impl ServiceHost {
     pub(crate) fn complete(&self, pipeline: &mut PipelineStatus, log: &Stream) {
         let status = self.backend.status();
         let service = self.describe(&status);
-        // A handover closes the log, and is logged already.
+        // Don't log the failure that a handover causes by closing the service's log. The handover has its own
+        // line in the server's log.
         let is_handover =
             self.replica.is_clustered() && status.failure.as_ref().is_some_and(Failure::is_log_closed);
         if !is_handover {
@@ -268,7 +269,7 @@ fn describe_warning(Warning { stage, reason, count, .. }: &Warning) -> ServiceWa
     build!(ServiceWarning { stage: stage.clone(), reason: reason.clone(), count: *count })
 }
 
-/// Returns why a service with this status answers no requests, if it doesn't.
+/// Returns why a service with this status answers no requests, or `None` if the status shows no such reason.
 fn outage(status: &ServiceStatus) -> Option<String> {
     match (&status.failure, status.recovery) {
         (Some(failure), _) => Some(failure.reason.clone()),

@@ -372,6 +372,7 @@ impl<D: Declaration> Backend for Served<D> {
         caller: Option<&Caller>,
         arrived: Instant,
     ) -> Result<Responding, RequestError> {
+        // An invalid body doesn't fail here, because the call can still be a retry of an earlier call.
         let input = self.formats.parse(body);
         let mut request = self.service.request().arrived(arrived);
         if let Some(id) = id {
@@ -466,7 +467,8 @@ impl<D: Declaration> Backend for Served<D> {
         limits: QueryLimits,
     ) -> Result<Responding, RequestError> {
         let mut reasons = Vec::new();
-        // The last query comes first, because earlier releases kept only that one.
+        // Several queries may have no name. Try the one that was added last first, because earlier releases
+        // kept only that one. The first that can parse the body answers.
         for added in self.queries.iter().rev().filter(|added| added.name.as_deref() == name) {
             match (added.query)(self.service.clone(), body, caller, limits) {
                 // Fail immediately during a recovery, instead of letting the query block until its timeout.

@@ -197,7 +197,8 @@ impl ClusterSettings {
         }
     }
 
-    /// Returns what a start would refuse, and what can't work. Pointers are relative to `server.cluster`.
+    /// Returns the problems of these settings: values that a starting server would refuse, and values that
+    /// can't work. The problems' JSON pointers are relative to `server.cluster`.
     pub(crate) fn check(&self, options: &ClusterOptions) -> Vec<Problem> {
         let mut problems = Vec::new();
         let mut add = |key: &str, text: String| problems.push(Problem::new(text).at(format!("/{key}")));
@@ -209,7 +210,8 @@ impl ClusterSettings {
         if let Some(peers) = &options.peers {
             // All servers can share a file, and get their names from `--node`.
             settings.node = settings.node.or_else(|| peers.keys().next().cloned());
-            // This stands for the server's address in `peers`.
+            // A start would use the server's address in `peers`. This check looks up no host names, so it
+            // uses a placeholder.
             settings.advertise = settings.advertise.or(Some(([127, 0, 0, 1], 7946).into()));
             if let Some(expected) = options.bootstrap_expect.filter(|it| !(1..=peers.len()).contains(it)) {
                 let named = peers.len();
@@ -270,6 +272,8 @@ impl ClusterSettings {
     }
 
     /// Returns the fingerprints of the secrets, or the single fingerprint `none` if there are no secrets.
+    /// They are stored with the entries in the list of pipelines, so that a server can recognize an entry of
+    /// another cluster.
     pub(crate) fn fingerprints(&self) -> Result<BTreeSet<String>, membership::Error> {
         if self.secrets.is_empty() {
             return Ok(BTreeSet::from(["none".to_owned()]));

@@ -42,6 +42,8 @@ pub(crate) fn forget_routed(stream: &Stream, stage: &str) -> Result<(), Error> {
 }
 
 impl Ahead {
+    /// Reads the stage's note, which lists the events that some targets have already received from an
+    /// unfinished batch. A missing or empty note lists none.
     pub(super) fn load(stream: Stream, stage: &str) -> Result<Self, Failure> {
         let failed =
             |error: &dyn std::fmt::Display| Failure::Wait(format!("cannot read what was routed: {error}"));
@@ -71,8 +73,8 @@ impl Ahead {
         }
     }
 
-    /// Empties the note if its batch ends at or before `finished`, an event that the stored position has
-    /// passed.
+    /// Empties the note once a restart can't send its batch again. `finished` is an event that lies before
+    /// the stage's stored position, so the batch must end at or before that event.
     pub(super) fn forget_up_to(&mut self, finished: Sequence) {
         if !self.note.delivered.is_empty() && self.note.last <= finished {
             self.save(Note::default());

@@ -98,7 +98,8 @@ impl Deliveries {
         routed_id(&self.source, event)
     }
 
-    /// Returns the targets and ids of the events that have arrived although [`send`](Self::send) has failed.
+    /// Returns the target and the id of each event that was delivered since [`send`](Self::send) last
+    /// succeeded for all targets. After a failure, these are the events that must not be sent again.
     pub(super) fn ahead(&self) -> impl Iterator<Item = (&str, &str)> {
         self.targets.iter().flat_map(|(name, target)| target.ahead.iter().map(move |id| (&**name, &**id)))
     }
@@ -113,7 +114,8 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Replaces the data of a pipeline's pending events, in order. Events that get no data aren't published.
+    /// Replaces the data of the events that wait for `target`. `replacements` has one item for each event, in
+    /// order. An event whose item is `None` or missing is dropped instead of published.
     pub(super) fn replace(&mut self, target: &str, replacements: Vec<Option<Replacement>>) {
         let Some(target) = self.targets.get_mut(target) else { return };
         let mut replacements = replacements.into_iter();
@@ -139,9 +141,10 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Whether the stage's position must be stored now, because a target may otherwise forget the ids of
-    /// events that a restart would send again. That is so after the first delivery of a run, and whenever a
-    /// target has grown by [`MAX_UNSTORED_EVENTS`].
+    /// Whether the stage's position must be stored now. A restart sends the events after the stored position
+    /// again, and a target drops these duplicates only while it remembers their ids. So the position is
+    /// stored after the stage's first delivery since it started, and whenever a target has grown by more than
+    /// [`MAX_UNSTORED_EVENTS`] since the first delivery after a store.
     pub(super) fn must_store(&self) -> bool {
         let may_forget_ids = |target: &Target| {
             let Some(first) = target.first_unstored else { return false };
@@ -161,7 +164,8 @@ impl Deliveries {
 }
 
 impl Target {
-    /// Publishes the waiting events on this server, or else through the pipeline's leader.
+    /// Publishes the waiting events on this server, or else through the pipeline's leader. Returns the
+    /// sequence of the last event in the target.
     fn publish(&mut self, name: &str, neighbours: &Neighbours) -> Result<Sequence, InletError> {
         let inlet = self.inlet.as_mut().expect("`find_targets` has resolved each target with waiting events");
         let published = inlet.publish(self.waiting.iter().map(Delivery::message));

@@ -50,7 +50,8 @@ impl Delivery {
     pub(super) fn replace_data(&mut self, replacement: Replacement) {
         self.data = replacement.data;
         self.is_json = replacement.is_json;
-        // Readers correct the type of JSON themselves, but would trust it for any other data.
+        // The original event's content type doesn't describe the new data. For JSON, readers correct the type
+        // themselves. For any other data they would trust it, so remove it.
         if !self.is_json {
             self.correlation = self.correlation.as_deref().and_then(Attributes::remove_content_type);
         }
@@ -76,8 +77,9 @@ impl Delivery {
 
 /// Returns the event's id for deduplication. The id is the same for every target and every retry.
 ///
-/// A pipeline that is deleted and recreated restarts at sequence 0, so the id includes the event's time.
-/// Routed events of one batch all have the same time, so the id also includes the event's own id.
+/// A pipeline that is deleted and recreated restarts at sequence 0, so the id includes the event's time. An
+/// event that was itself routed here may share its time with the rest of its batch, so a hash of its existing
+/// id is added.
 pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
     let time = event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
     let Some(id) = event.id().filter(|id| id.starts_with(ID_PREFIX)) else {

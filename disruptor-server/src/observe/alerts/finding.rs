@@ -27,6 +27,7 @@ impl Finding {
         Self { alert: build!(Alert { level, kind, text, help: help.into() }), since: None, key: None }
     }
 
+    /// Names the pipeline that the finding is about.
     pub(super) fn of(mut self, pipeline: &str) -> Self {
         self.alert.pipeline = Some(pipeline.to_owned());
         self
@@ -46,6 +47,8 @@ impl Finding {
         Self { since, ..self }
     }
 
+    /// Sets a key that tells this finding from others with the same kind, pipeline and stage, so that each
+    /// keeps its own start time.
     pub(super) fn with_key(self, key: &str) -> Self {
         Self { key: Some(key.to_owned()), ..self }
     }

@@ -13,12 +13,16 @@ use super::finding::{Finding, level};
 const WARNING_AFTER: Duration = Duration::from_secs(30);
 const CRITICAL_AFTER: Duration = Duration::from_secs(600);
 
+/// Describes a group as if it were a stage, so that the engine's rules for stages can judge it.
 pub(super) fn reading(group: &GroupStatus) -> Reading {
     let GroupStatus { lag, waiting, redeliveries, .. } = *group;
-    // The group's position stands still while one event is retried, although other events are finished.
+    // Measure progress by the number of finished events. The group's real position stands still while one
+    // event is retried, although other events are finished.
     Reading { position: group.finished(), lag, waiting, errors: redeliveries, ..Reading::default() }
 }
 
+/// Returns the alert limits of a group. They include `ack_wait`, because a worker may hold an event for that
+/// long.
 pub(super) fn limits(group: &GroupStatus) -> AlertLimits {
     let ack_wait = group.ack_wait.0;
     AlertLimits::default().critical_after(ack_wait + CRITICAL_AFTER).busy_for(ack_wait + WARNING_AFTER)

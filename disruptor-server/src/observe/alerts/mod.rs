@@ -85,8 +85,8 @@ struct Losses {
 }
 
 impl Losses {
-    /// Takes a new value of the counter. The recent losses add up until none has occurred for
-    /// [`LOSS_WINDOW`].
+    /// Returns the losses after the counter has been read as `total`. `recent` keeps growing with each loss,
+    /// and is reset once there has been no loss for [`LOSS_WINDOW`].
     fn update(self, total: u64, now: Instant) -> Self {
         // A counter that decreases has been reset.
         let added = total.checked_sub(self.total).unwrap_or(total);
@@ -115,7 +115,8 @@ impl Alerts {
         self.to_alerts(found, now)
     }
 
-    /// Continues a pipeline's counts of skipped events from the `earlier` ones.
+    /// Updates the counters of the events that a pipeline's inputs, stages and groups have skipped or lost.
+    /// `earlier` has the counters of the previous observation. On a standby, the groups aren't counted.
     fn count_losses(
         &mut self,
         sample: &Sample,
@@ -180,11 +181,13 @@ impl Alerts {
         self.to_alerts(self.find(observed, overrides, now), now)
     }
 
+    /// Applies all rules to an observation. `overrides` replaces some of the default limits.
     fn find(&self, observed: &Observed, overrides: &AlertOverrides, now: SystemTime) -> Vec<Finding> {
         let mut found = Vec::new();
         found.extend(observed.space.and_then(rules::disk));
         found.extend(observed.limits.iter().filter_map(rules::system_limit));
         found.extend(rules::servers(&observed.down));
+        // An outage of the whole cluster gets a critical alert below, which makes this warning redundant.
         if !observed.outages.0.contains_key(CLUSTER) {
             found.extend(observed.cluster.as_deref().map(rules::cluster));
         }

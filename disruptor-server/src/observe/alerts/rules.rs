@@ -41,6 +41,8 @@ pub(super) fn system_limit(&LimitUse { limit, used, max, .. }: &LimitUse) -> Opt
     Some(Finding::new(level, AlertKind::SystemLimit, text, help).with_key(limit.name()))
 }
 
+/// Reports why the pipeline `name` takes no events. If `name` is `CLUSTER`, the alert names no pipeline.
+/// Returns `None` for the outage of a service.
 pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Finding> {
     let critical =
         |kind, text: &str, help: &str| Finding::new(Critical, kind, format!("{text}: {reason}"), help);
@@ -66,7 +68,8 @@ pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Fi
     Some(if name == CLUSTER { finding } else { finding.of(name) })
 }
 
-/// Reports what is wrong with the files of a pipeline, or of the cluster's list.
+/// Reports the damage, and any difference between replicas, that the scrub has recorded for a pipeline. The
+/// name `CLUSTER` stands for the cluster's list of pipelines.
 pub(super) fn files(name: &str, record: &Record) -> impl Iterator<Item = Finding> {
     let damaged = record.damage.clone().map(|text| {
         let help = "A replica repairs itself once another server has an intact copy, so start those that are \
@@ -155,6 +158,8 @@ pub(super) fn cluster(reason: &str) -> Finding {
     )
 }
 
+/// Reports a problem of replication that doesn't prevent publishing yet. Without a `pipeline`, the problem
+/// concerns the whole cluster.
 pub(super) fn warning(pipeline: Option<&str>, text: &str) -> Finding {
     let kind = if pipeline.is_some() { AlertKind::Replication } else { AlertKind::Cluster };
     let help = "Fix the cause before a second failure occurs.";
@@ -233,6 +238,7 @@ pub(super) fn dead(letters: &OpenLetters) -> Finding {
     Finding::new(Warning, AlertKind::DeadLetters, text, help).with_events(*count).with_since(Some(*since))
 }
 
+/// Warns that the server can't tell whether a pipeline has open dead letters, which nobody has settled yet.
 pub(super) fn unreadable_letters(reason: &str) -> Finding {
     let text = format!("The dead letters can't be read: {reason}");
     let help = "Some of them may be open. Check the disk, and the files of the pipeline.";

@@ -14,7 +14,8 @@ const MAX_STALL_SECONDS: f64 = 30.0;
 /// When the alert becomes critical, as for other stages.
 const CRITICAL_STALL_SECONDS: f64 = 60.0;
 
-/// Judges the service with this name. The phase doesn't matter, because an effect can hold up a recovery.
+/// Reports a service's stuck effects, the problems of its channels, and its warnings. This applies to a
+/// recovering service too, because a stuck effect can hold up the recovery.
 pub(super) fn judge(
     name: &str,
     service: &ServiceStatus,

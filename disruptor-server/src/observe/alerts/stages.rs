@@ -96,7 +96,8 @@ impl Stage<'_> {
         Finding::new(AlertLevel::Warning, AlertKind::Backlog, text, help).with_events(*waiting)
     }
 
-    /// Reports an embedded source's state and dead letters. For a served pipeline, other rules report these.
+    /// Reports that a stage of an embedded source is paused or stopped, or else that it has recent dead
+    /// letters. Returns `None` for a served pipeline, because other rules report these problems there.
     fn embedded(&self) -> Option<Finding> {
         if self.source.is_served() {
             return None;
@@ -122,6 +123,7 @@ impl Stage<'_> {
         })
     }
 
+    /// Returns why the stage has halted, if it has.
     fn halted(&self) -> Option<&str> {
         self.details.supervised.as_ref()?.halted.as_deref()
     }
@@ -162,6 +164,7 @@ impl Stage<'_> {
             Some(target) => {
                 format!("{target} is too slow: give the stage a larger batch, or scale the target.")
             }
+            // The stage is a service's `journal` or `replicate`, so the disk or the replicas are slow.
             None if self.details.log_latencies.is_some() => self.stuck_help(),
             None => "The stage is too slow for the load: make it faster, or publish less.".to_owned(),
         }

@@ -79,9 +79,11 @@ impl Track {
         }
     }
 
-    /// Adds `point`, with the rate and the failures by which the counters have grown in the `seconds` since
-    /// the last sample. Without an earlier sample, they count from zero, unless `is_first` makes `now` the
-    /// baseline.
+    /// Adds `point` at `step`, after filling in its rate and its failures. Both come from the growth of the
+    /// counters `now` in the `seconds` since the last sample.
+    ///
+    /// If the track has no earlier sample, the counters are taken to have started at zero. With `is_first`,
+    /// `now` only becomes the baseline instead, and the step gets no data.
     fn record(&mut self, step: u64, seconds: f64, now: Counters, point: Point, is_first: bool) {
         let last = match self.last.replace(now) {
             None if !is_first => Some(Counters::default()),
@@ -98,8 +100,8 @@ impl Track {
 }
 
 impl History {
-    /// Returns the step to which a time belongs. Samples may be slightly late, or early if the clock was
-    /// adjusted.
+    /// Returns the number of the step whose end is nearest to `time`. It rounds, because samples may be
+    /// slightly late, or early if the clock was adjusted.
     fn step(time: SystemTime) -> u64 {
         (time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + STEP_SECONDS / 2) / STEP_SECONDS
     }

@@ -20,8 +20,8 @@ struct Frame {
 }
 
 impl Frame {
-    /// Returns a frame that ends at the last sample, and merges steps so that it has at most `points` of
-    /// them.
+    /// Returns the frame for a response that covers `span` and ends at the last sample. Consecutive steps of
+    /// the series are merged, so that the response has at most `points` steps.
     fn new(history: &History, span: Span, points: Option<u64>) -> Self {
         let (all, end) = match span {
             Span::Day => (DAY_POINTS, history.now / MERGED_POINTS),
@@ -45,6 +45,7 @@ impl Frame {
         humantime::format_rfc3339_seconds(time_of(start)).to_string()
     }
 
+    /// Returns one point of the track for each step of the response, or `None` for a step without data.
     fn points(&self, track: &Track) -> Vec<Option<Point>> {
         let series: &Series = if self.span == Span::Day { &track.day } else { &track.hour };
         let mut points = series.window(self.first..=self.first + self.merged * self.count - 1);
@@ -56,7 +57,7 @@ fn list(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<Option<f
     points.iter().map(|point| point.as_ref().map(&value)).collect()
 }
 
-/// Returns a latency for each step in which an event was handled.
+/// Returns a latency for each step, or `None` for a step without data or without handled events.
 fn latencies(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<Option<f32>> {
     points.iter().map(|point| point.as_ref().map(&value).filter(|latency| *latency > 0.0)).collect()
 }
@@ -92,6 +93,8 @@ impl History {
     pub(crate) fn all(&self, span: Span, points: Option<u64>) -> ServerHistory {
         let frame = Frame::new(self, span, points);
         let summary = |(name, tracks): (&String, &Tracks)| {
+            // For each step, merge the points of all stages: the highest backlog and latency, and the sum of
+            // the failures.
             let mut worst = vec![None::<Point>; frame.count as usize];
             for track in tracks.stages.values() {
                 for (worst, point) in worst.iter_mut().zip(frame.points(track)) {

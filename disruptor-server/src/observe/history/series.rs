@@ -133,8 +133,9 @@ impl Series {
         repeat_n(None, before as usize).chain(known).chain(std::iter::repeat(None)).take(count as usize)
     }
 
-    /// Rebuilds a series from what [`runs`](Self::runs) returned. Runs that exceed `most` points in total, or
-    /// begin before the first step, are damaged, and give an empty series.
+    /// Rebuilds a series from what [`runs`](Self::runs) returned. `end` is the number of its last step.
+    /// Returns an empty series if the data is damaged: the runs have more than `most` points in total, or
+    /// more points than there are steps up to `end`.
     pub(super) fn restore(end: u64, runs: impl Iterator<Item = Run>, most: u64) -> Self {
         let mut series = Self::default();
         for run in runs {

@@ -38,6 +38,7 @@ impl Steps {
         Self { end: series.end(), runs: series.runs().map(run).collect() }
     }
 
+    /// Converts the stored runs back to a series of at most `most` points.
     fn read(&self, most: u64) -> Series {
         let run = |numbers: &Vec<f32>| {
             let point = match numbers[..] {
@@ -76,7 +77,8 @@ impl History {
         Ok(history)
     }
 
-    /// Returns the content of the file.
+    /// Returns the content of the history file: for each pipeline, a line of JSON for publishing and one for
+    /// each stage.
     pub(in crate::observe) fn encode(&self) -> Vec<u8> {
         let mut file = Vec::new();
         for (pipeline, tracks) in &self.pipelines {

@@ -38,7 +38,8 @@ pub(crate) struct CrashGuard {
 }
 
 impl PipelineCrashes {
-    /// Returns the guard for a stage. The stage's backlog ends at the sequence `committed`.
+    /// Returns the guard for a stage. `committed` is the end of the stage's backlog, for whose events the
+    /// guard writes markers if the previous process has crashed.
     pub(crate) fn guard(&self, stage: &str, committed: Sequence) -> CrashGuard {
         let id = StageId { pipeline: hash(&self.pipeline), stage: hash(stage) };
         let suspect = self.open.as_ref().and_then(|open| Some(lock(&open.state).pending(id)?.place.sequence));
@@ -90,8 +91,11 @@ impl CrashGuard {
         run()
     }
 
-    /// Fails if the verdict on the stage's last crash forbids the event or activity at `place`. Otherwise,
-    /// sets a marker if the stage has crashed there, or if it is still working off its backlog after a crash.
+    /// Fails if the verdict on the stage's last crash forbids the event or activity at `place`. Otherwise, it
+    /// may set a marker, which tells the next process what the stage was doing if this one is killed.
+    ///
+    /// It sets a marker if the stage has crashed at `place`, or is still working off its backlog after a
+    /// crash. `None` means that the stage may run without a marker.
     fn admit<'a>(
         &self,
         open: &'a Open,
@@ -128,7 +132,8 @@ impl CrashGuard {
         if is_marked { Ok(Some(open.mark(place, is_suspect, stopper))) } else { Ok(None) }
     }
 
-    /// Returns the reason why the stage must not retry the event or activity at which it last crashed.
+    /// Returns why the stage must not retry the event or activity at which it last crashed, or `None` if it
+    /// may retry.
     fn refusal(&self, open: &Open, record: &Record) -> Option<Failure> {
         let Record { place, signals, kills, stage_signals, .. } = *record;
         let task = match place.sequence {

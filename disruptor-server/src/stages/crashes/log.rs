@@ -77,7 +77,8 @@ pub(super) struct Crash {
     pub(super) marked: Vec<Place>,
 }
 
-/// Returns the crash of the previous process, if there was one.
+/// Returns the crash of the previous process, or `None` if there is no readable file, as after a clean stop.
+/// A file that is too short or has another version counts as a crash without details.
 pub(super) fn read(directory: &Path) -> Option<Crash> {
     let bytes = fs::read(directory.join(NAME)).ok()?;
     let [header, fatal, markers @ ..] = bytes.as_chunks().0 else { return Some(Crash::default()) };
@@ -86,7 +87,8 @@ pub(super) fn read(directory: &Path) -> Option<Crash> {
     Some(Crash { started, earlier_crashes, fatal: Place::decode(fatal), marked })
 }
 
-/// Starts the file for this process.
+/// Creates the file `.running` for this process, or empties the one that a crash has left. The header gets
+/// the start time in seconds since 1970, and the number of crashes in a row before this start.
 pub(super) fn create(directory: &Path, started: u64, earlier_crashes: u64) -> io::Result<File> {
     // An existing file is overwritten in place, which needs no free space.
     let file = File::options().write(true).create(true).truncate(false).open(directory.join(NAME))?;

@@ -50,7 +50,8 @@ pub(crate) struct Crashes(Mutex<Option<Arc<Open>>>);
 pub(crate) struct CrashWatch(Option<Arc<Open>>);
 
 impl CrashWatch {
-    /// The caller must still hold the lock on the data directory.
+    /// Marks the server's stop as clean, by removing the file `.running`. The caller must still hold the lock
+    /// on the data directory, or the file could be another server's.
     pub(crate) fn close(&self) {
         if let Some(open) = &self.0 {
             open.close();

@@ -51,7 +51,8 @@ struct Turn {
 }
 
 impl State {
-    /// Returns a stage's record, unless the stage has advanced beyond the point of its last crash.
+    /// Returns the record of a stage's last crash. Returns `None` if there is no record, or if the stage has
+    /// since got past the event or activity at which it crashed.
     pub(super) fn pending(&mut self, id: StageId) -> Option<&mut Record> {
         self.records.iter_mut().find(|record| record.place.id == id && record.verdict != Verdict::Cleared)
     }
@@ -77,6 +78,8 @@ impl Open {
         }
     }
 
+    /// Writes the records to the file `.crashes`, unless the server has stopped. The directory may then
+    /// belong to another server.
     fn store(&self, state: &State) {
         if !state.is_closed {
             records::store(&self.directory, &state.records);
@@ -92,8 +95,9 @@ impl Open {
         }
     }
 
-    /// Waits until no other suspect is running, and then writes a marker. A suspect also waits until the
-    /// other markers are cleared.
+    /// Writes a marker for `place`, after waiting until no suspect is running. A suspect is a stage that
+    /// retries the place of its last crash. With `is_suspect`, this also waits until the other stages have
+    /// cleared their markers, so that another crash can have only one cause. Each wait has a time limit.
     pub(super) fn mark(&self, place: Place, is_suspect: bool, stopper: &Stopper) -> Marker<'_> {
         let is_recent = |began: Instant| began.elapsed() < ISOLATION_TIMEOUT;
         let mut state = self.wait(stopper, |state| state.turn.is_some_and(|turn| is_recent(turn.began)));

@@ -36,7 +36,8 @@ struct ServiceCrashes {
 }
 
 impl PipelineCrashes {
-    /// Returns the isolation for the service whose log is this pipeline.
+    /// Returns the hooks through which the service whose log is this pipeline records its crashes. Returns
+    /// `None` if crashes aren't recorded, as in a dry run.
     pub(crate) fn isolation(&self) -> Option<Arc<dyn Isolation>> {
         Some(Arc::new(ServiceCrashes {
             open: self.open.clone()?,
@@ -53,12 +54,13 @@ impl ServiceCrashes {
         Place { id: StageId { pipeline: self.pipeline, stage: handler }, sequence }
     }
 
-    /// Returns what the marker of the service's recovery holds.
+    /// Returns the place that stands for the service's whole recovery, in markers and in records.
     fn recovery(&self) -> Place {
         self.place(RECOVERY, Activity::Start as Sequence)
     }
 
-    /// Whether a record is about a handler of this service that has crashed too often to run there again.
+    /// Whether a record is about a handler of this service that has raised too many fatal signals at one
+    /// sequence. The handler must not run at that sequence again.
     fn is_culprit(&self, record: &Record) -> bool {
         record.place.id.pipeline == self.pipeline && record.signals >= MAX_SIGNALS
     }
@@ -84,6 +86,7 @@ impl ServiceCrashes {
 }
 
 impl Isolation for ServiceCrashes {
+    /// No record forbids a sequence above `last_culprit`, so most calls skip `check` and its lock.
     fn enter(&self, handler: u64, sequence: Option<Sequence>) -> Result<(), String> {
         let place = self.place(handler, sequence.unwrap_or(Activity::Save as Sequence));
         if place.sequence <= self.last_culprit.load(Ordering::Relaxed) {

@@ -45,7 +45,8 @@ impl Drop for Attribution<'_> {
     }
 }
 
-/// Like an [`Attribution`], for a caller that can't hold a guard. The file must stay open until [`leave`].
+/// Makes a fatal signal on this thread write `place` to the file, until [`leave`] is called. The file must
+/// stay open until then. This is for a caller that can't hold an [`Attribution`] as a guard.
 #[inline]
 pub(super) fn enter(file: &File, place: Place) {
     CURRENT.set(Some((file.as_raw_fd(), place)));

@@ -99,7 +99,10 @@ pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
     }
 }
 
-/// Returns the verdict on a record whose counts include this crash.
+/// Returns the verdict on a record whose counts already include this crash. An event that has caused enough
+/// fatal signals becomes a dead letter. The stage halts if the same happens in an activity between events, if
+/// it has caused too many signals in total, or after too many kills. Otherwise it tries again, after a pause
+/// if one more kill would halt it.
 fn decide(record: &Record, crash: &Crash) -> Verdict {
     let Record { place, signals, kills, stage_signals, .. } = *record;
     let is_culprit = crash.fatal == Some(place);

@@ -99,7 +99,8 @@ impl Exec {
         }
     }
 
-    /// Sends the batch to the program, and returns its responses.
+    /// Sends the batch to the program, and returns one response for each event. If the program isn't running,
+    /// this starts it first, and discards any banner that it prints.
     fn ask(&mut self) -> Result<Vec<Vec<u8>>, Trouble> {
         let program = match &mut self.program {
             Some(program) => program,
@@ -134,9 +135,13 @@ impl Exec {
     }
 }
 
-/// Returns the rejection or error in the program's response, if any. If `may_be_data` is true, a response
-/// counts as a verdict only if its sole key is `reject` or `error` and the value is a string. Otherwise any
-/// value set under these keys is a verdict, so that a stage used as a gate fails closed.
+/// Returns the outcome if the program's response rejects the event or reports an error, and otherwise `None`.
+/// The response `false` rejects the event, and so can an object with the key `reject`. The key `error` makes
+/// the event a dead letter.
+///
+/// With `may_be_data`, the object may be ordinary data, so such a key counts only if it is the sole key and
+/// has a string. Without `may_be_data`, any value but `null`, `false`, `0` or an empty string counts as well,
+/// so that a stage that is used as a gate fails closed.
 fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
     if answer == b"false" {
         return Some(Outcome::Rejected("the program answered `false`".to_owned()));

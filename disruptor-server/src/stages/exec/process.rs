@@ -143,7 +143,9 @@ impl Program {
     }
 
     /// Waits up to `limit` for the program to read its input, and discards any lines that the program wrote
-    /// before that. `is_final` is true if `limit` is the longest that the program should need to start.
+    /// before that. `is_final` is true if `limit` is the longest that the program should need to start. If
+    /// `is_final` is false and the program isn't seen reading, extra lines in the first batch may still be a
+    /// late banner, and don't count against the events.
     pub(super) fn skip_banner(&mut self, limit: Duration, is_final: bool) -> Result<(), Trouble> {
         let deadline = Instant::now() + limit;
         loop {
@@ -169,8 +171,9 @@ impl Program {
         if self.answers.is_empty() { Ok(()) } else { Err(self.surplus(may_be_old)) }
     }
 
-    /// Reports that the program wrote too many lines. `may_be_old` means that one of the lines may be the
-    /// response to an earlier event.
+    /// Returns the trouble for a program that has written more lines than it received. `may_be_old` means
+    /// that one of the lines may be the response to an earlier event, so the current events aren't blamed.
+    /// They aren't blamed either if the lines may be the banner of a program that was still starting.
     fn surplus(&self, may_be_old: bool) -> Trouble {
         let name = &self.name;
         let output = quote(&self.answers);
@@ -196,8 +199,9 @@ impl Program {
         self.input.as_ref().and_then(|input| ioctl_fionread(input).ok()).unwrap_or(0)
     }
 
-    /// Waits until the program blocks on its input, writes output or exits. If none of these happens before
-    /// the deadline, the program has no reliable [`Reader`].
+    /// Waits until the program blocks on its input, writes output or exits, but not beyond the deadline. It
+    /// also looks for the thread that reads the input, and keeps it as the [`Reader`]. At the deadline, the
+    /// reader is forgotten, because it has failed to show that the program is waiting.
     fn settle(&mut self, deadline: Instant) -> Result<(), Trouble> {
         for round in 0_u32.. {
             // The order of these checks matters. If the pipe is empty and the thread is blocked afterwards,
@@ -305,9 +309,12 @@ impl Program {
         }
     }
 
-    /// Returns how long, at most, to watch for a stray line before these responses are accepted. That is
-    /// `timeout` if the program has unread input, or if its [`Reader`] will show when it is done. Otherwise
-    /// only its first responses are watched, and the first that aren't JSON, which may be log lines.
+    /// Returns how long, at most, to watch for a stray line before these responses are accepted.
+    ///
+    /// That is `timeout` if the program has unread input, or if its [`Reader`] will end the wait by showing
+    /// that the program is done. Without a reader, the whole time would be spent, so there is a short wait in
+    /// only two cases: the first time that a response isn't JSON, because it may be a log line, and while the
+    /// program may still be starting.
     fn settle_time(&mut self, answers: &[Vec<u8>], has_read_all: bool, timeout: Duration) -> Duration {
         let is_text = |answer: &Vec<u8>| !answer.trim_ascii().is_empty() && !is_value(answer.trim_ascii());
         if self.reader.is_some() || !has_read_all {
@@ -395,7 +402,8 @@ impl Program {
         Trouble::Failed(format!("the program `{}` was stopped: {reason}{}", self.name, self.stderr_suffix()))
     }
 
-    /// Describes how the program exited.
+    /// Returns the trouble for a program that has closed its output, after a short wait for its exit status.
+    /// The current events can be the cause only if the program has read any of them.
     fn ended(&mut self) -> Trouble {
         let status = self.wait_for_exit();
         let was_terminated = status.is_some_and(|status| status.signal() == Some(Signal::TERM.as_raw()));

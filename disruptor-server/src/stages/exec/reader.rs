@@ -37,6 +37,7 @@ impl Reader {
         })
     }
 
+    /// Whether the thread is blocked in a read of its standard input right now.
     pub(super) fn is_reading(&self) -> bool {
         let mut call = [0; 8];
         self.0.read_at(&mut call, 0).is_ok() && READS.iter().any(|read| call.starts_with(read))

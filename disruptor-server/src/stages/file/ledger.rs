@@ -75,6 +75,8 @@ impl Entry {
         Ok(line)
     }
 
+    /// Parses a line of the ledger. Returns `None` if the line is damaged, or if its suffix could name a file
+    /// in another directory.
     fn decode(line: &[u8]) -> Option<Self> {
         let Line { entry, checksum } = serde_json::from_slice(line).ok()?;
         let is_intact = checksum.is_none_or(|stored| stored == entry.checksum());
@@ -137,6 +139,8 @@ impl Ledger {
         ledger.entries.reverse();
         ledger.forget_missing()?;
         ledger.save()?;
+        // The witness shows that a missing ledger was lost, rather than never written. Only a ledger in the
+        // pipeline's own directory gets one.
         if ledger.location.ledger.starts_with(&ledger.location.home) {
             files::add_witness(&ledger.location.ledger);
         }
@@ -166,7 +170,9 @@ impl Ledger {
         Ok(Candidates { entries: found, is_listed: false })
     }
 
-    /// Returns the files that a stage without a ledger may have written.
+    /// Returns the files that an earlier release, which kept no ledger, may have written for this stage. In a
+    /// configured directory, it returns none if the files may be another stage's: that is, if any ledger lies
+    /// in the directory, or if this stage has never handled an event.
     fn unlisted(&self) -> io::Result<Vec<Entry>> {
         let is_shared = self.names()?.iter().any(|name| name.starts_with('.') && name.ends_with(".ledger"));
         let may_be_foreign = !self.location.is_private && (is_shared || !self.location.has_run);
@@ -176,7 +182,9 @@ impl Ledger {
         self.find_files("")
     }
 
-    /// Adds the files that the lost lines of a ledger may have named.
+    /// Completes the intact `entries` of a damaged or lost ledger with the stage's files in the directory. It
+    /// looks for files with the suffix `.PIPELINE.STAGE`. If there are none, it looks for the last entry's
+    /// suffix, or for no suffix if there is no entry.
     fn rebuild(&self, mut entries: Vec<Entry>) -> io::Result<Vec<Entry>> {
         let ledger = self.location.ledger.display();
         log(format_args!("{ledger} is incomplete or missing, so the stage looks for its files"));
@@ -287,7 +295,8 @@ impl Ledger {
         let line = entry.encode()?;
         self.entries.retain(|known| *known != entry);
         self.entries.push(entry);
-        // Checking only when the count is a power of two keeps the amortized cost per file constant.
+        // Looking for missing files opens every listed file. Doing that only when the count is a power of two
+        // keeps the amortized cost per file constant.
         if self.entries.len().is_power_of_two() {
             self.forget_missing()?;
         }
@@ -312,8 +321,8 @@ impl Ledger {
         self.save()
     }
 
-    /// Drops the entries of files that were removed or replaced. The newest entry is kept, because its suffix
-    /// is still needed.
+    /// Drops the entries of files that were removed or replaced. The newest entry is always kept, because the
+    /// next file takes over its suffix.
     fn forget_missing(&mut self) -> io::Result<()> {
         let mut entries = Vec::new();
         for (index, entry) in self.entries.iter().enumerate() {
@@ -353,7 +362,8 @@ pub(super) fn open_plain(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Returns the first bytes of a file, which hold its first stamp, or `None` if [`open_plain`] does.
+/// Returns the first bytes of a file, which hold the stamp of its first event. Returns `None` if
+/// [`open_plain`] finds no plain file that it may read.
 fn head(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let Some(file) = open_plain(path)? else { return Ok(None) };
     let mut head = Vec::new();

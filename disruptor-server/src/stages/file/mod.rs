@@ -129,14 +129,16 @@ struct Current {
 }
 
 impl Current {
-    /// Reopens a file to append after its last complete line. Returns `None` if that line isn't an event.
+    /// Reopens a file to append after its last complete line. Returns `None` if the file has no such line, if
+    /// that line isn't an event, or if the server may not write to the file.
     fn resume(path: PathBuf) -> io::Result<Option<Self>> {
         let file = match File::options().read(true).append(true).open(&path) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
             opened => opened?,
         };
-        // A sync may have failed before, in this process or another. The sync below covers only the lines
-        // that the kernel hasn't tried to write yet, so all other lines must be read from the disk.
+        // An earlier sync may have failed, in this process or another. The page cache then still shows lines
+        // that never reached the disk, and the sync below wouldn't write them. So drop the cached pages, and
+        // read what the disk really has.
         evict(&file);
         let End { length, last } = find_end(&file)?;
         // Cut off an incomplete line, unless the line before it shows that another program has written here.
@@ -195,8 +197,8 @@ impl Files {
         Failure::Wait(format!("cannot write to {}: {error}", self.ledger.directory().display()))
     }
 
-    /// Whether the buffer's last line, which begins at `start`, was already written before a crash or a
-    /// failure.
+    /// Whether the stage's files already contain the line of the event `sequence`, because it was written
+    /// before a crash or a failure. That line is the last in the buffer, and begins at the offset `start`.
     fn has_line(&mut self, sequence: Sequence, start: usize) -> io::Result<bool> {
         // A search only moves forward, so a batch that is retried needs a new one.
         let mut search = match self.search.take() {
@@ -205,7 +207,7 @@ impl Files {
         };
         let has_line = search.has(sequence, &self.buffer[start..])?;
         if search.has_ended() {
-            // The files have no later events, so these need no search.
+            // The files end here, so later events can't be in them, and need no search.
             self.written = self.written.min(sequence);
         } else if sequence < self.written {
             self.search = Some(search);
@@ -213,7 +215,8 @@ impl Files {
         Ok(has_line)
     }
 
-    /// Whether the lines in the buffer can follow those in the current file.
+    /// Whether the buffer, which begins with the event `first`, can be appended to the current file. It can't
+    /// if the file is full, already has that event or a later one, or was changed by another process.
     fn can_append(&self, first: Sequence) -> bool {
         self.current.as_ref().is_some_and(|current| {
             current.length < self.rotate_bytes
