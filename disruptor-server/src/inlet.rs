@@ -49,7 +49,8 @@ impl Turns {
 pub struct Turn(Option<Arc<AtomicBool>>);
 
 impl Turn {
-    /// Whether other publishers have to wait.
+    /// Whether the pipeline has a single producer, so that nobody else can publish until this turn is
+    /// dropped.
     pub(crate) fn is_exclusive(&self) -> bool {
         self.0.is_some()
     }
@@ -127,6 +128,8 @@ impl Inlet {
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<Sequence, InletError> {
         let _turn = self.turns.take().ok_or(InletError::Busy)?;
+        // After a crash, the caller may publish these events again. The stream recognizes duplicates by the
+        // ids of its stored events, so retention must keep them until the caller has stored its position.
         self.publisher.hold_retention(RESEND_TIME);
         let published = self.publisher.publish_batch(messages);
         // The inlet may be unused for a long time, and must not keep the queue of an idle pipeline in memory.

@@ -161,6 +161,8 @@ fn note_name(index: usize) -> String {
     format!("settled-{index}")
 }
 
+/// Appends a settlement to the text of a note: `SCOPE EVENT SEQUENCE` if the event was sent again, or `SCOPE
+/// EVENT -` if it was dismissed. If the event's time is known, a line `@TIME` comes first.
 fn write_line(text: &mut String, scope: &str, subject: Subject, settlement: Settlement) {
     let Subject { sequence: event, time } = subject;
     if let Some(time) = time {
@@ -192,7 +194,8 @@ impl Note {
 }
 
 impl Known {
-    /// Starts from the file that an earlier version wrote.
+    /// Returns the settlements in the file `settled`, which earlier versions wrote, or an empty set if there
+    /// is no such file. The notes aren't read here.
     fn from_file(path: &Path, letters: &DeadLetters) -> io::Result<Self> {
         let mut known = Self { notes: vec![Note::default(); NOTES], ..Self::default() };
         let mut file = match std::fs::File::open(path) {
@@ -241,7 +244,8 @@ impl Known {
         &self.open_numbers
     }
 
-    /// Like `find`, but ignores settlements made through other stages' dead letters for the same event.
+    /// Like `find`, but looks only at the settlements for this letter or its stage, and not at those for all
+    /// stages.
     pub(crate) fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         self.find_in(&scope(letter), letter).or_else(|| self.find_in(letter.consumer, letter))
     }
@@ -420,7 +424,8 @@ impl Settled {
         Ok(())
     }
 
-    /// Returns the unsettled dead letters, or `None` if there are none.
+    /// Returns a summary of the unsettled dead letters. Returns `None` if there are none, or if the dead
+    /// letters are still locked by an earlier instance of the pipeline.
     pub(crate) fn open_letters(&self) -> io::Result<Option<OpenLetters>> {
         let letters = match dead_letters(&self.stream) {
             Ok(Some(letters)) => letters,

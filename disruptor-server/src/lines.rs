@@ -60,6 +60,9 @@ impl Writer {
         self.frame
     }
 
+    /// Appends an event in this writer's framing: as a JSON object with its sequence, time, fields and data,
+    /// or only its data if `is_bare` is set. Data that isn't JSON is converted if possible, and otherwise
+    /// written as a string or in base64.
     pub(crate) fn write(&mut self, event: &Event<'_>, into: &mut BytesMut) {
         let mut digits = itoa::Buffer::new();
         let sequence = digits.format(event.sequence).as_bytes();

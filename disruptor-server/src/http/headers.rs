@@ -48,12 +48,14 @@ fn ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, f32)> {
     })
 }
 
-/// Returns the weight of exactly this range.
+/// Returns the `q` value that `Accept` gives to exactly this media range, or `None` if the range isn't
+/// listed.
 fn listed_weight(headers: &HeaderMap, range: &str) -> Option<f32> {
     ranges(headers).find(|(media, _)| media.eq_ignore_ascii_case(range)).map(|(_, weight)| weight)
 }
 
-/// Returns the weight of the most specific range that covers a type in `application` (RFC 9110, section 12.5.1).
+/// Returns how much the `Accept` header favours `media`, which must be an `application/` type. That is the
+/// `q` value of the most specific range that covers it (RFC 9110, section 12.5.1), or 0 if none does.
 fn weight(headers: &HeaderMap, media: &str) -> f32 {
     [media, "application/*", "*/*"].into_iter().find_map(|range| listed_weight(headers, range)).unwrap_or(0.0)
 }

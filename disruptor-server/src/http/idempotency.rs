@@ -11,7 +11,8 @@ const RESERVED: [&str; 4] = ["timer/", "dead/", "route/", "input/"];
 
 const MAX_KEY_BYTES: usize = 1000;
 
-/// Returns the value of the header `Idempotency-Key`, if the request has a valid one.
+/// Returns the key in the header `Idempotency-Key`, or `None` if there is no such header. Fails if the key is
+/// invalid, or if the request has several different ones.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
     let Some(key) = keys.next().map(|key| key.to_str().unwrap_or_default()) else { return Ok(None) };

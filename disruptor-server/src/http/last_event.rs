@@ -63,12 +63,15 @@ impl LastEvent {
         Self { sequence, time: hosted.time_of(sequence), instance: hosted.instance }
     }
 
-    /// Returns the id as a strict `ETag`.
+    /// Returns the whole id as an `ETag` header. Unlike the tag from `entity_tag`, it includes the time and
+    /// the instance if they are known, so it doesn't match another event with the same sequence.
     pub(super) fn to_tag(self) -> (HeaderName, HeaderValue) {
         (ETAG, HeaderValue::try_from(format!("\"{self}\"")).expect("it is ASCII"))
     }
 
-    /// Whether the id has a time, and names no event that this pipeline has committed.
+    /// Whether this id names an event that the pipeline doesn't have: its sequence isn't committed, or its
+    /// instance or time shows that it was another event. An id without a time is only a sequence, and is
+    /// never foreign.
     pub(super) fn is_foreign_to(self, hosted: &Hosted) -> bool {
         let Some(time) = self.time else { return false };
         self.sequence >= hosted.pipeline.stream().committed()

@@ -81,7 +81,9 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
     while connections.join_next().await.is_some() {}
 }
 
-/// Starts the task of a new connection in `connections`, unless a limit or the memory budget forbids that.
+/// Starts the task of a new connection in `connections`, or responds with 503 if a limit or the memory budget
+/// forbids that. `refusals` has the tasks that keep refused connections open until their clients have read
+/// the response. If too many sockets are open, a refused connection is closed at once instead.
 fn serve_or_refuse(
     stream: TcpStream,
     peer: SocketAddr,

@@ -24,8 +24,8 @@ pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     if let Some(hosted) = app.pipelines.get(name) {
         return Ok(hosted);
     }
-    // The cluster's doubt ends when a replica appears, which can happen at any moment. Checking the doubt
-    // first ensures that one of the two is seen.
+    // `may_have` turns false when this server's replica appears, which can happen at any moment. Asking it
+    // before `is_replicated` ensures that at least one of the two is true for such a pipeline.
     let is_in_doubt = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
     if let Some(problems) = app.pipelines.failure(name) {
         return Err(ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems));

@@ -132,8 +132,9 @@ impl ApiError {
         self
     }
 
-    /// Turns a temporary failure into that of a request that may have taken effect, and that isn't safe to
-    /// repeat. It loses its status, because clients retry a 503 even without an idempotency key.
+    /// Turns a temporary failure into a 504 `outcome_unknown`, for a request that may have taken effect and
+    /// isn't safe to repeat. Only the detail is kept. The status must change, because clients retry a 503
+    /// even without an idempotency key.
     pub(crate) fn into_unknown_outcome(self) -> Self {
         Self::new(StatusCode::GATEWAY_TIMEOUT, self.0.detail).code(Code::OutcomeUnknown)
     }
@@ -237,6 +238,8 @@ impl From<PublishError> for ApiError {
     }
 }
 
+/// The error for a retry whose first events are too old to compare. `last` is the last event with that
+/// idempotency key, and `is_complete` says whether the original request was stored completely.
 fn key_expired(last: Sequence, is_complete: bool) -> ApiError {
     let detail = format!(
         "the Idempotency-Key was last used for event {last}, and its first events are too old to compare \

@@ -10,7 +10,8 @@ pub(super) fn find_pipeline(target: &str) -> Option<&str> {
     if is_plain && !name.is_empty() { Some(name) } else { None }
 }
 
-/// Whether this route supports `If-Match`. The router rejects the methods that the route lacks.
+/// Whether `path` is one of the two routes for a pipeline's events, which support `If-Match`. The method
+/// isn't checked here, because the router rejects a method that the route lacks.
 pub(super) fn takes_conditions(path: &str) -> bool {
     let route = path.strip_prefix("/api/v1/disruptor/").and_then(|rest| rest.split_once('/'));
     matches!(route, Some((_, "events" | "events/batch")))

@@ -60,8 +60,8 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Whether a request asks for another version than [`VERSION`]. Its refusal must then name that one: RFC 6455,
-/// section 4.2.2.
+/// Whether a request asks for a WebSocket version other than [`VERSION`]. The response that rejects it must
+/// then name the supported version (RFC 6455, section 4.2.2).
 pub(super) fn has_other_version(headers: &HeaderMap) -> bool {
     headers.get(SEC_WEBSOCKET_VERSION).is_some_and(|version| version != VERSION)
 }

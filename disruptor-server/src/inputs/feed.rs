@@ -54,7 +54,8 @@ impl Progress {
         self.stops.load(Ordering::Relaxed)
     }
 
-    /// Waits for a write that has begun, and refuses all later ones.
+    /// Forbids further writes to the pipeline's directory through `unless_fenced`. If such a write is in
+    /// progress, this waits for it.
     pub(super) fn fence(&self) {
         *lock(&self.is_fenced) = true;
     }
@@ -196,8 +197,9 @@ impl Feed {
         self.next
     }
 
-    /// Publishes events, and returns when they are on disk. If an event is rejected, the following events
-    /// are published only if `skips_errors` is set.
+    /// Publishes events in batches, and returns when they are on disk. The result has, in order, an outcome
+    /// for each published batch and for each rejected event. After a rejected event, the following events are
+    /// published only if `skips_errors` is set. Without `ids`, the events get no ids.
     pub(super) fn publish(
         &mut self,
         events: &Events,

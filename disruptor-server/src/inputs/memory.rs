@@ -57,7 +57,8 @@ pub(super) fn wait(
 pub(super) struct Buffers(Option<Reservation>);
 
 impl Buffers {
-    /// Changes the size. Call this on the input's thread.
+    /// Reserves this many bytes for the buffers. If the budget has no room within `FILE_TIMEOUT`, or the
+    /// input is told to stop, it exceeds the budget. Call this on the input's thread, whose account it uses.
     pub(super) fn resize(&mut self, bytes: usize) {
         INPUT.with_borrow(|Input { account, progress }| {
             let reservation = self.0.get_or_insert_with(|| account.empty(Use::Inputs));

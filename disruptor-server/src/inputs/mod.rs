@@ -161,8 +161,9 @@ impl Inputs {
         pairs.map(|((name, definition), progress)| Running { name, definition, progress })
     }
 
-    /// Tells all inputs to stop, and waits up to [`STOP_TIMEOUT`] for those that write to the pipeline's
-    /// directory. A write that has begun is awaited however long it takes, and none follows.
+    /// Tells all inputs to stop, and waits up to [`STOP_TIMEOUT`] for those that write their positions to the
+    /// pipeline's directory. It then forbids further writes, and waits without a timeout for a write in
+    /// progress. So no input writes to the directory after this returns, even if its thread still runs.
     pub(crate) fn stop(&self) {
         for input in self.running() {
             input.progress.stop();

@@ -106,6 +106,9 @@ impl Reading {
         published
     }
 
+    /// Publishes the decoder's complete events, except the first `self.published` of the source, which an
+    /// earlier pass has published. Updates the counts and the checksum. Fails at an invalid or rejected event
+    /// that can't be skipped.
     fn publish_complete(&mut self, feed: &mut Feed) -> Result<(), Stop> {
         while let Some(found) = self.decoder.next() {
             let mut events = match found {

@@ -185,7 +185,8 @@ fn admit(
     }
 }
 
-/// Waits briefly for a connection.
+/// Whether a client is waiting to be accepted. Waits up to `POLL_INTERVAL` for one, so that the caller can
+/// check in between whether the input should stop.
 fn is_ready(listener: &TcpListener) -> bool {
     let limit = Timespec { tv_sec: 0, tv_nsec: POLL_INTERVAL.subsec_nanos().into() };
     poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
@@ -269,8 +270,9 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
     Ok(())
 }
 
-/// Publishes the complete events, and sends a response for each event. If acks are disabled, an error closes
-/// the connection, so that the client notices the error.
+/// Publishes the complete events, and appends a line to `responses` for each event or error. `responses` is
+/// `None` if acks are disabled. An invalid or rejected event then makes this fail, which closes the
+/// connection, so that the client notices.
 fn publish(decoder: &mut Decoder, feed: &mut Feed, mut responses: Option<&mut Vec<u8>>) -> Result<(), Stop> {
     let responds = responses.is_some();
     let mut respond = |line: fmt::Arguments<'_>| {

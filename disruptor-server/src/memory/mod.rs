@@ -47,8 +47,10 @@ pub(crate) fn set_limit(budget: &Budget, setting: Option<ByteSize>) {
     allocator::configure(bytes);
 }
 
-/// Makes a stream count against an account. Fails if the queue of a new stream would exhaust the budget. The
-/// stream of an `existing` pipeline gets a smaller queue instead, because stored events must stay available.
+/// Returns the options with `account` set, so that the stream's memory counts against it. Fails if the queue
+/// of a new stream would exceed the budget's share for pipelines. `existing` is the pipeline's name if it
+/// exists already. It then gets a smaller queue and a warning instead, because stored events must stay
+/// available.
 pub(crate) fn attach(
     mut options: Options,
     account: Account,

@@ -16,8 +16,9 @@ const SCHEME: &str = "Ticket";
 
 const SEND_TOKEN: &str = "send the header `Authorization: Bearer TOKEN`";
 
-/// Returns what a ticket is signed for. A ticket for reading must not open a service's connection, which can
-/// write.
+/// Returns the text that a ticket's signature covers, which ties it to one pipeline and one kind of access.
+/// `connects` selects opening a service's connection instead of reading. The two differ because a connection
+/// can write, which a ticket for reading must not allow.
 pub(in crate::http) fn ticket_purpose(pipeline: &str, connects: bool) -> String {
     if connects { format!("{pipeline}/connect") } else { pipeline.to_owned() }
 }
@@ -47,7 +48,8 @@ pub(super) fn credential(headers: &HeaderMap) -> &str {
     headers.get(AUTHORIZATION).and_then(|sent| sent.to_str().ok()).unwrap_or_default()
 }
 
-/// Whether the credential must be verified. A server without tokens verifies only a user's ticket.
+/// Whether the credential must be verified. On a server with tokens, it always must. A server without tokens
+/// verifies only a ticket that names a user, because a service takes that user as the caller.
 pub(super) fn needs_check(policy: &Policy, credential: &str) -> bool {
     !policy.grants.is_empty()
         || credential.split_once(' ').is_some_and(|(_, ticket)| names_user(ticket.trim()))
@@ -62,7 +64,8 @@ pub(super) struct Tickets<'a> {
     pub(super) of_users: Option<&'a str>,
 }
 
-/// Returns what the holder of a credential may do.
+/// Returns what the holder of a credential may do. `credential` is the value of the `Authorization` header,
+/// with a token or a ticket, and `tickets` says which tickets the route accepts. Every failure is a 401.
 pub(super) fn identify(
     policy: &Policy,
     credential: &str,

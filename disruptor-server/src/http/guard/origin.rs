@@ -63,7 +63,8 @@ pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(
     Ok(())
 }
 
-/// Whether a `Host` header refers to this machine. IP addresses are safe, because DNS rebinding needs a name.
+/// Whether a `Host` header is safe from DNS rebinding: it is empty, `localhost`, a name below `.localhost`,
+/// or any IP address. Even a remote address is safe, because DNS rebinding needs a name.
 fn is_local(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,

@@ -77,7 +77,9 @@ fn quote(name: &str) -> String {
     format!("`{}`", name.chars().take(MAX_NAME_CHARS).flat_map(char::escape_default).collect::<String>())
 }
 
-/// Returns a warning for each part of a request that will have no effect.
+/// Returns warnings about the parts of a request that will have no effect, or none if the route is unknown.
+/// Fails for a part that is unsafe to ignore, such as an unsupported `Transfer-Encoding`, or `dry_run` on a
+/// route that would make its change anyway.
 pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiError> {
     let method = request.method();
     let path = request.uri().path();
@@ -112,7 +114,8 @@ impl Warnings {
     }
 }
 
-/// Warns of the unused parameters in a query, and rejects those that are unsafe to ignore.
+/// Warns of the unused parameters in a query, and rejects those that are unsafe to ignore. `publishes` says
+/// whether the request posts events to one pipeline.
 fn check_parameters(
     operation: &Operation,
     method: &Method,
@@ -142,12 +145,15 @@ fn check_parameters(
     Ok(())
 }
 
+/// Whether a client that sends this parameter means to prevent a change, so that ignoring it would be unsafe.
+/// Case, `_` and `-` don't matter.
 fn is_safeguard(parameter: &str) -> bool {
     let normalized = parameter.to_lowercase().replace(['_', '-'], "");
     SAFEGUARDS.contains(&normalized.as_str())
 }
 
-/// Whether a header that the server knows has no effect on this request.
+/// Whether a header that the server knows has no effect on this request. `publishes` says whether the request
+/// posts events to one pipeline.
 #[inline]
 fn is_unused(operation: &Operation, name: &HeaderName, headers: &HeaderMap, publishes: bool) -> bool {
     if name.as_str().starts_with(CLOUD_EVENT_PREFIX) {

@@ -66,7 +66,8 @@ impl Unread {
         lock(&self.0.dropped).take()
     }
 
-    /// Reads the rest of a body, so that the connection can serve another request.
+    /// Reads and discards the rest of a body, so that the connection can serve another request. After an
+    /// error, or if nothing arrives for `SKIP_TIMEOUT`, it gives up, and the input still counts as unread.
     pub(super) async fn skip(&self, mut body: Incoming) {
         while let Ok(frame) = timeout(SKIP_TIMEOUT, body.frame()).await {
             match frame {

@@ -76,6 +76,8 @@ where
             } else {
                 respond(request).await
             };
+            // If the handler has left a small body unfinished, read the rest, so that the connection can
+            // serve another request. After a 408, the client has already been too slow to send it.
             if let Some(body) = state.unread.take_dropped()
                 && response.status() != StatusCode::REQUEST_TIMEOUT
             {
@@ -142,7 +144,9 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
         request
     }
 
-    /// Prepares the connection for what follows this response.
+    /// Updates the connection's state before a response is sent: whether a request's head comes next, and how
+    /// long the client may take to receive a response that holds reserved memory. Adds `Connection: close` to
+    /// a complete response if the request's body wasn't read to its end.
     fn begin_response(&self, response: &mut Response) {
         // After a complete response, the next bytes from the client are a request head. During a streamed
         // response or a WebSocket, they may instead be the rest of the request body or messages.
@@ -188,6 +192,8 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
         }
     }
 
+    /// Whether the client has taken too long to receive a response that holds reserved memory. The connection
+    /// must then close.
     fn is_stalled(&self, context: &mut Context<'_>) -> bool {
         lock(&self.stalled).as_mut().is_some_and(|stalled| stalled.as_mut().poll(context).is_ready())
     }

@@ -125,7 +125,9 @@ fn decode_header(value: &[u8]) -> Option<String> {
 }
 
 impl Mode {
-    /// Returns `None` if the request doesn't carry CloudEvents.
+    /// Returns how a request carries CloudEvents: with their attributes in the body (structured), or in `ce-`
+    /// headers (binary). Returns `None` if it carries none. Fails if a `ce-` header is invalid, or a required
+    /// one is missing.
     pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let media = headers.get(CONTENT_TYPE);
         if is_structured(headers) {

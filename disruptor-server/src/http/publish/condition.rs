@@ -67,21 +67,23 @@ impl Expectation {
         }
     }
 
-    /// Whether the request names an event by more than its sequence.
+    /// Whether the condition is strict: it names an event as `SEQUENCE@TIME`, and not by its sequence alone.
+    /// The time tells the event from one that has the same sequence in a recreated pipeline.
     pub(super) fn is_strict(&self) -> bool {
         self.events().iter().any(|event| event.time.is_some())
     }
 
-    /// Whether the request names an event by more than its sequence, and this server hasn't committed that
+    /// Whether the condition names an event as `SEQUENCE@TIME`, and this server hasn't committed that
     /// sequence.
     pub(super) fn is_strictly_ahead_of(&self, hosted: &Hosted) -> bool {
         let committed = hosted.pipeline.stream().committed();
         self.events().iter().any(|event| event.time.is_some() && event.sequence >= committed)
     }
 
-    /// Returns the condition for a request with this key. Fails if the request names only events that belong
-    /// to another history. A committed event never changes while its pipeline is open, so the condition needs
-    /// only the sequence of an event that is verified here.
+    /// Returns the condition that the stream checks when it appends. `key` is the events' key, which
+    /// `If-Match` ignores. The stream compares only sequences, so times and instances are verified here,
+    /// which suffices because a committed event never changes while its pipeline is open. Fails with 412 if
+    /// that check rules out every event that the request names.
     pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, ApiError> {
         let own: Vec<Sequence> =
             self.events().iter().filter(|it| !it.is_foreign_to(hosted)).map(|it| it.sequence).collect();
@@ -97,8 +99,9 @@ impl Expectation {
             Self::Key(last) => Condition::key(key, expected(last.sequence)),
             Self::NoRetainedEvent => Condition::no_retained_event(key),
             Self::Pipeline(_) => {
-                // Older sequences can't match any more. If none is left, `MIN` makes the condition fail.
                 let committed = hosted.pipeline.stream().committed();
+                // The stream takes one sequence, so choose the lowest that can still be the last event. Those
+                // before the last committed event can't. If none is left, `MIN` makes the condition fail.
                 let last = own.into_iter().filter(|last| *last >= committed - 1).min();
                 Condition::stream(expected(last.unwrap_or(Sequence::MIN)))
             }

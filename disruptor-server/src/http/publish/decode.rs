@@ -47,7 +47,9 @@ fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Option<Resu
     if has_hit_limit { None } else { Some(decoded) }
 }
 
-/// Returns the events of a body that `memory` already covers, and adds their size to `memory`.
+/// Splits a body into events. `memory` must already cover the body, and grows by what the events need in
+/// addition. Decoding is repeated with a higher memory limit until it fits, and fails if the request may not
+/// use that much.
 pub(super) async fn decode(
     body: Bytes,
     layout: &Layout,

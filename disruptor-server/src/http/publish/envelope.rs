@@ -55,6 +55,9 @@ pub(super) struct Place<'a> {
 }
 
 impl RequestKey {
+    /// Returns `None` if the request has no idempotency key. `Idempotency-Part` marks a request as one of
+    /// several that share a key. The key then has the form `KEY-NUMBER`, with the number of the part, and the
+    /// header says whether more parts follow.
     fn parse(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let part = headers.get(IDEMPOTENCY_PART);
         let key = match (idempotency_key(headers)?, part) {
@@ -82,8 +85,9 @@ impl RequestKey {
         parse().map(Some).ok_or_else(|| ApiError::invalid_parameter(detail))
     }
 
-    /// Returns the idempotency key for a run of `events` events. `before` is the number of earlier events in
-    /// the request.
+    /// Returns the stream's idempotency key for `events` consecutive events that follow `before` earlier
+    /// events of the request. The key marks them as the request's last events, unless the caller overrides
+    /// that with `followed_by`. Fails if the request has more than `MAX_EVENTS_WITH_KEY` events.
     fn cover(&self, before: u64, events: usize) -> Result<IdempotencyKey<'_>, ApiError> {
         if before + events as u64 > MAX_EVENTS_WITH_KEY {
             let detail =
@@ -111,6 +115,7 @@ impl Envelope {
                 )));
             }
         }
+        // The stream stores attributes in the correlation field, and marks them with this prefix.
         if correlation.as_ref().is_some_and(|id| id.starts_with("\0attributes")) {
             return Err(ApiError::invalid_parameter(
                 "`correlation` can't begin with a NUL character and `attributes`",
@@ -201,7 +206,8 @@ impl Envelope {
         events * (id_bytes + attribute_bytes + text_bytes)
     }
 
-    /// Claims the idempotency key, if there is one.
+    /// Waits until no other request is publishing with this request's idempotency key, and keeps others from
+    /// using the key until the result is dropped. Returns `None` if the request has no key.
     pub(super) async fn claim<'a>(&self, hosted: &'a Hosted) -> Option<Claim<'a>> {
         match &self.key {
             Some(key) => Some(hosted.claim(&key.key).await),
@@ -236,16 +242,18 @@ impl Envelope {
         })
     }
 
-    /// Rejects the last events of a request if the idempotency key was already used for different events.
-    /// `before` is the number of earlier events in the request.
+    /// Fails if the idempotency key was already used for different events, and publishes nothing. `events`
+    /// must be the last events of the request, and `before` is the number of earlier ones. A request without
+    /// a key always passes.
     pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), ApiError> {
         let Some(key) = &self.key else { return Ok(()) };
         let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part, before));
         Ok(hosted.pipeline.stream().publisher().check_key(key.cover(before, events.len())?, messages)?)
     }
 
-    /// Publishes events in chunks of `max_events`, and adds each chunk to `sent`. The caller holds the
-    /// [claim](Self::claim).
+    /// Queues events in chunks of `max_events`, or all at once if the request has a condition. It doesn't
+    /// wait for their commit, but adds each chunk's receipt to `sent`, which keeps the earlier chunks after a
+    /// failure. The caller holds the [claim](Self::claim).
     pub(super) async fn publish(
         &self,
         hosted: &Hosted,
@@ -304,12 +312,13 @@ impl Envelope {
         Ok(hosted.publish_if(condition, key, &messages).await?)
     }
 
-    /// Whether the request's condition names an event by more than its sequence.
+    /// Whether the request's condition names an event as `SEQUENCE@TIME`, and not by its sequence alone.
     pub(super) fn is_strict(&self) -> bool {
         self.expectation.as_ref().is_some_and(Expectation::is_strict)
     }
 
-    /// Whether the request's condition is strict, and names an event beyond the committed ones.
+    /// Whether the request's condition names an event as `SEQUENCE@TIME` whose sequence this server hasn't
+    /// committed.
     pub(super) fn expects_later_event(&self, hosted: &Hosted) -> bool {
         self.expectation.as_ref().is_some_and(|expectation| expectation.is_strictly_ahead_of(hosted))
     }

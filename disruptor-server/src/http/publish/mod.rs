@@ -84,7 +84,9 @@ pub(super) async fn publish(
     publish_to(&app, &pipeline, caller, query, &headers, body, &|| ()).await
 }
 
-/// Publishes the events in a request's body. `on_logged` may run once they have their places in the log.
+/// Publishes the events in a request's body, and returns the response. `on_logged` tells the fast path that
+/// the events are queued, so that the connection's next request may start before they are committed. It isn't
+/// always called: streamed NDJSON and a single producer, for example, omit it.
 pub(super) async fn publish_to(
     app: &Shared,
     pipeline: &str,
@@ -139,8 +141,9 @@ pub(super) async fn publish_to(
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     if envelope.expects_later_event(&hosted) {
-        // The client would be told that the pipeline was replaced, but a successor of this leader may have
-        // the event. Box this future, so that the futures of all other requests stay small.
+        // The condition would fail, and tell the client that the pipeline was replaced. But this server may
+        // have lost the lead without knowing it, and the new leader may have the event, so confirm the lead
+        // first. Box this future, so that the futures of all other requests stay small.
         Box::pin(confirm_lead(app, pipeline)).await?;
         hosted = find_writable(app, pipeline)?;
     }

@@ -53,9 +53,10 @@ impl Progress {
     }
 }
 
-/// Waits until an event is committed. Replication can stall indefinitely, so this times out. A failure says
-/// how many events of the receipt's batch are stored. `is_idempotent` says whether the request is safe to
-/// repeat although its events may still be committed.
+/// Waits until the receipt's event is committed, and returns its sequence. Replication can stall
+/// indefinitely, so a replicated pipeline has a timeout. A failure says how many events of the receipt's
+/// batch are stored. If the events may still be committed, and repeating the request could store them twice
+/// (`is_idempotent` is false), the failure is `outcome_unknown`, so that clients don't retry.
 pub(super) async fn committed(
     hosted: &Hosted,
     receipt: &Receipt,

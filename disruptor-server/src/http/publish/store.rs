@@ -19,7 +19,9 @@ use crate::pipelines::{Claim, Hosted};
 const DEFAULT_WAIT_SECONDS: f64 = 30.0;
 const MAX_WAIT_SECONDS: f64 = 300.0;
 
-/// Publishes events, and waits for the outcome if the request asks for that.
+/// Publishes events, and waits until they are committed. With `until`, it also waits for that stage's
+/// outcome. `claim` on the idempotency key is released once the events are queued. `on_logged` runs then too,
+/// unless the pipeline has a single producer.
 pub(super) async fn store(
     hosted: &Hosted,
     envelope: &Envelope,

@@ -101,7 +101,9 @@ fn result(State { progress, end }: &State) -> Result<Progress, ApiError> {
     }
 }
 
-/// Publishes all lines, and meanwhile waits for their commits, which it reports in `state`.
+/// Publishes the lines of a body as they arrive. Concurrently, it waits for their commits, and counts the
+/// committed events in `state`. `linger` is how long lines with an idempotency key are held back to see
+/// whether more follow.
 async fn publish_and_commit(
     hosted: &Hosted,
     envelope: &Envelope,
@@ -213,7 +215,9 @@ impl Intake<'_> {
         }
     }
 
-    /// Publishes these events, or holds them back if the request has an idempotency key.
+    /// Publishes any events that were held back, and then these. With an idempotency key, these are held back
+    /// in turn, because the request's last event is stored with an end marker, and it isn't known yet whether
+    /// more follow.
     async fn add(&mut self, events: Events) -> Result<(), ApiError> {
         if events.is_empty() {
             return Ok(());

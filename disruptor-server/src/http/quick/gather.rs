@@ -28,8 +28,10 @@ pub(super) struct Gather {
 }
 
 impl Gather {
-    /// Calls `advance`, and holds back the sync of what it has published if other connections are active.
-    /// While they keep starting requests, further polls only yield to them, for up to [`MAX_TURNS`] turns.
+    /// Calls `advance`, which serves the connection. If that publishes events while other connections are
+    /// active, their sync is delayed, so that the others' events can share it. While a sync is delayed and
+    /// the others keep starting requests, a poll only yields to them without calling `advance`, for up to
+    /// [`MAX_TURNS`] turns.
     pub(super) fn poll<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -58,7 +60,8 @@ impl Gather {
         REQUESTS.set(self.seen);
     }
 
-    /// Returns true if the task should let others run first. It is then woken again.
+    /// Whether the task should return `Pending`, so that the other active connections run first. If so, this
+    /// has already scheduled the task's next wake-up.
     pub(super) fn gives_way(&self, context: &mut Context<'_>) -> bool {
         if self.has_company {
             wake_after_others(context);

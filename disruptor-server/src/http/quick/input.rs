@@ -38,7 +38,9 @@ impl Input {
         Self { read: BytesMut::new(), needs_more: true, next: None, enlarged: None, has_ended: false }
     }
 
-    /// Returns true if more bytes have arrived. `is_idle` says that no request is in flight.
+    /// Reads from the socket, and returns whether bytes have arrived. After false, `has_ended` tells whether
+    /// the fast path must stop reading. Otherwise the task is woken when there is more. `is_idle` says that
+    /// no request is in flight.
     pub(super) fn poll_read<S: AsyncRead + Unpin>(
         &mut self,
         stream: &mut S,

@@ -22,7 +22,8 @@ pub(super) const MAX_HEADERS: usize = 32;
 #[derive(Debug)]
 pub(super) struct Unusual;
 
-/// Takes the first request out of the read buffer, once it is complete.
+/// Takes the first request out of the read buffer. Returns `None` while the request is incomplete, and
+/// `Unusual` if it is one for hyper. In both cases, the buffer stays unchanged.
 pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> {
     if read.is_empty() {
         return Ok(None);

@@ -70,7 +70,9 @@ impl<'a> Queue<'a> {
         self.requests.is_empty()
     }
 
-    /// Advances the newest request, and returns whether the next one may start.
+    /// Returns whether another request may start. It may once the newest request is in the log or has its
+    /// response, which keeps the requests in order, and if the limits on requests in flight leave room. Polls
+    /// the newest request while it isn't in the log.
     pub(super) fn poll_turn(&mut self, context: &mut Context<'_>) -> bool {
         let Some(newest) = self.requests.back_mut() else { return true };
         // The poll can log the request without finishing it, so look at the flag again afterwards.
@@ -78,7 +80,8 @@ impl<'a> Queue<'a> {
         has_place && self.requests.len() < MAX_REQUESTS && self.bytes < MAX_BYTES
     }
 
-    /// Whether the budget has room for several requests in flight.
+    /// Whether several requests may be in flight at once. Tries to reserve the memory for that, unless it is
+    /// reserved already. The reservation stays until the queue is dropped.
     pub(super) fn may_overlap(&mut self, account: impl FnOnce() -> Account) -> bool {
         if self.memory.is_none() {
             let bytes = MAX_REQUESTS * REQUEST_BYTES + 3 * MAX_BYTES;
@@ -92,8 +95,8 @@ impl<'a> Queue<'a> {
         self.memory.is_some()
     }
 
-    /// Adds a request of this size. Unless it is in the log already, it starts with the next
-    /// [`poll_turn`](Self::poll_turn).
+    /// Adds a request whose size is `bytes`. `is_logged` says that it is in the log already. Otherwise it
+    /// starts when the next [`poll_turn`](Self::poll_turn) polls its future.
     pub(super) fn push(&mut self, future: BoxFuture<'a, Answer>, bytes: usize, is_logged: bool) {
         self.logged.set(is_logged);
         self.bytes += bytes;

@@ -52,23 +52,25 @@ pub(super) struct Repeated<'a> {
 }
 
 impl Repeats {
-    /// Returns the head at the start of `read`, if its repetitions could skip the checks.
+    /// Returns the head of the call at the start of `read`, with the current settings, under which it will be
+    /// checked. Returns `None` if later calls with this head couldn't skip the checks.
     pub(super) fn head_of(app: &App, read: &[u8]) -> Option<(Head, Arc<Policy>)> {
         let head = Head::parse(read)?;
-        // A repetition would be missing from the log and the traces.
+        // A call that skips the checks would be missing from the log of requests and from the traces.
         if app.logs() || traces::has_request_spans() {
             return None;
         }
         Some((head, app.settings()))
     }
 
-    /// Notes the head of the request that takes the usual way next.
+    /// Remembers the head of the request that goes through all checks next, until `confirm` says that it has
+    /// passed them. `None` means that this request can't serve as a model for later calls.
     pub(super) fn propose(&mut self, head: Option<(Head, Arc<Policy>)>) {
         self.proposed = head;
     }
 
-    /// Notes that this server has logged the newest request. Its head has therefore passed all checks, and
-    /// its repetitions may skip them.
+    /// Call this once the newest request is in this server's log, which shows that it has passed all checks.
+    /// Later calls with the head from `propose` may then skip them.
     pub(super) fn confirm(&mut self) {
         if let Some((head, policy)) = self.proposed.take() {
             let credential = str::from_utf8(&head.text[head.credential.clone()]).unwrap_or_default();
@@ -78,7 +80,9 @@ impl Repeats {
         }
     }
 
-    /// Logs the request at the start of `read`, if it is a repetition and the service accepts it now.
+    /// Appends the call at the start of `read` to the service's log, if its head repeats one that has passed
+    /// the checks, and the service accepts it now. Returns `None` if the call wasn't appended, and must go
+    /// through the parser and all checks.
     pub(super) fn try_call<'a>(
         &mut self,
         app: &'a App,
@@ -140,8 +144,8 @@ struct Call<'a> {
 }
 
 impl Head {
-    /// Returns the head at the start of `read`, if it is the complete head of a call, and has only a key, a
-    /// length and [`PLAIN_HEADERS`].
+    /// Returns the head at the start of `read`, if it is the complete head of a call, and has no headers
+    /// other than `Idempotency-Key`, `Content-Length` and [`PLAIN_HEADERS`].
     fn parse(read: &[u8]) -> Option<Self> {
         let target = read.strip_prefix(b"POST ")?.split(|byte| *byte == b' ').next()?;
         // Other requests are recognised before their headers are parsed.
@@ -180,7 +184,8 @@ impl Head {
         Some(Self { text: read[..end].into(), fields, credential, service: service.to_owned() })
     }
 
-    /// Returns the call at the start of `read`, if it is complete and has this head.
+    /// Returns the call at the start of `read`, if it is complete, and its head equals this one byte for
+    /// byte, apart from the values of the idempotency key and the length.
     fn find_call<'a>(&self, read: &'a [u8]) -> Option<Call<'a>> {
         let mut rest = read;
         let mut offset = 0;
@@ -188,7 +193,8 @@ impl Head {
         let mut length = None;
         for (field, range) in &self.fields {
             rest = rest.strip_prefix(&self.text[offset..range.start])?;
-            // Such characters can't end a header, so the head keeps its structure.
+            // A value consists of visible ASCII characters. They can't end a header, so the head keeps its
+            // structure.
             let (value, after) = rest.split_at(rest.iter().position(|byte| !byte.is_ascii_graphic())?);
             let value = str::from_utf8(value).ok()?;
             match field {

@@ -219,7 +219,9 @@ fn choose_frame(headers: &HeaderMap, query: &ReadQuery) -> Frame {
     }
 }
 
-/// Returns the response with this body. `until` is where reading ends, unless it follows new events.
+/// Returns the response to a read, with its headers. `resume` is the id with which the reader resumes if it
+/// receives no event. `until` is the sequence at which reading ends. It is `None` for a reader that follows
+/// new events, whose response has no `ETag`.
 fn with_headers(
     body: Body,
     frame: Frame,
@@ -241,8 +243,9 @@ fn with_headers(
         (VARY, HeaderValue::from_static("accept")),
         UNBUFFERED,
     ];
-    // The tag changes only with a new event. A stage's progress changes the response too, and so does
-    // retention, unless the request names its first event.
+    // The `ETag` changes only with a new event, but the response also changes with the progress of the stage
+    // in `after`, and with retention unless the request names its first event. In those cases, `Volatile`
+    // keeps a matching tag from leading to 304.
     let is_volatile = query.after.is_some() || (beginning.oldest > 0 && !beginning.is_named);
     let volatile = if is_volatile { Some(Extension(Volatile)) } else { None };
     let instance = hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
@@ -262,7 +265,8 @@ fn takes_heartbeats(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the body of a response. An error is reported as the body's last line, because the status has
-/// already been sent.
+/// already been sent. `greeting` is sent before the first event, and `heartbeat` whenever the connection has
+/// been silent for a while.
 fn body(reading: Reading, frame: Frame, greeting: Option<String>, heartbeat: Option<&'static str>) -> Body {
     let parts = stream::unfold(Some(Box::new(reading)), move |reading| async move {
         let mut reading = reading?;

@@ -69,7 +69,8 @@ impl Outlet {
         self.room = bytes;
     }
 
-    /// Waits until the memory that the reader previously failed to reserve is available.
+    /// If `keep` has failed to reserve memory, waits for that memory for up to `MEMORY_TIMEOUT`. Afterwards
+    /// the reader may send again, even without the reservation.
     pub(super) async fn wait_for_memory(&mut self) {
         if self.wanted > 0 {
             let _ = tokio::time::timeout(MEMORY_TIMEOUT, self.reservation.resize_async(self.wanted)).await;
@@ -78,7 +79,9 @@ impl Outlet {
         }
     }
 
-    /// Reserves memory for buffers of this size. Returns false if the reader must free them.
+    /// Reserves memory for the buffers that the reader keeps until its next chunk. Returns false if the
+    /// budget has no room, or if it is another reader's turn. The reader must then free its buffers, and call
+    /// `wait_for_memory` before it sends more.
     pub(super) fn keep(&mut self, bytes: usize) -> bool {
         if bytes <= FREE_BYTES {
             self.release();

@@ -131,7 +131,8 @@ impl Reading {
         }
     }
 
-    /// Lets reading begin later, if retention removes this first event before it is read.
+    /// Makes the reader skip to the oldest retained event, instead of failing, if retention removes `start`
+    /// before it is read. `start` is the sequence at which reading begins.
     pub(super) fn allow_later_start(&mut self, start: Sequence) {
         self.movable_start = Some(start);
     }
@@ -197,6 +198,8 @@ impl Reading {
         self.consumer.may_block() && self.partial.as_ref().is_none_or(|partial| partial.rest.is_empty())
     }
 
+    /// Waits for a permit to run filters, because each reader that filters blocks a thread. Returns `None`
+    /// only if the semaphore is closed.
     async fn wait_to_filter(&mut self) -> Option<OwnedSemaphorePermit> {
         self.wait(Box::pin(Arc::clone(&self.filtering).acquire_owned())).await.ok()
     }
@@ -223,7 +226,9 @@ impl Reading {
         future.await
     }
 
-    /// Waits until there may be new events. Returns a step if something else happens first.
+    /// Waits until there may be new events, and then returns `None`, so that the caller tries to read. A
+    /// timer can cause `None` too. Returns a step if a heartbeat is due or reading has ended. A long wait, or
+    /// a lack of memory, frees the reader's buffers.
     async fn wait_for_events(&mut self) -> Option<Step> {
         let limit = self.outlet.keep_timeout();
         if limit.is_none() {
@@ -235,7 +240,8 @@ impl Reading {
             ready = self.consumer.wait_async() => ready,
             _ = self.stops.wait_for(|stops| *stops) => return Some(Step::End(End::Stopping)),
             _ = self.ticks.tick() => {
-                // The heartbeat that follows a silent interval counts as sent in the next one.
+                // A heartbeat is due if nothing was sent since the last tick. It counts as data sent before
+                // the next tick, so an idle reader gets a heartbeat at every second tick.
                 let was_silent = !self.has_sent_since_tick;
                 self.has_sent_since_tick = was_silent;
                 let is_due = was_silent && self.partial.is_none();
@@ -268,7 +274,8 @@ impl Reading {
         self.outlet.release();
     }
 
-    /// Returns the next step, or `None` if there are no events. The permit allows running filters.
+    /// Returns a chunk of the available events, or the end of reading, or `None` if there is nothing to send
+    /// now. It doesn't wait for new events. The caller passes a `permit` if `must_filter` is true.
     fn step(&mut self, max_bytes: usize, permit: Option<OwnedSemaphorePermit>) -> Option<Step> {
         let max_bytes = max_bytes.min(self.outlet.room());
         // Filters may run for a while, so let tokio move this worker's other requests to another thread.
@@ -296,7 +303,8 @@ impl Reading {
         }
     }
 
-    /// Returns a chunk that begins with an event. If its last event is too large, the rest becomes `partial`.
+    /// Serializes the next events, and returns them as a chunk. If the last event goes too far beyond
+    /// `max_bytes`, the chunk ends there, and `partial` keeps the rest of that event.
     fn begin_events(&mut self, max_bytes: usize) -> Bytes {
         let mut buffer = BytesMut::with_capacity(self.capacity);
         // Each WebSocket message carries exactly one event, so stop after the first event.
@@ -313,7 +321,8 @@ impl Reading {
         bytes
     }
 
-    /// Returns the next chunk of a partly sent event, which is serialized again if its buffer was freed.
+    /// Returns the next chunk of a partly sent event, which is serialized again if its buffer was freed. The
+    /// chunk is empty if the event's filters were interrupted, or if the event is gone, which ends reading.
     fn continue_event(&mut self, mut partial: Partial, max_bytes: usize) -> Bytes {
         if partial.rest.is_empty() {
             let mut buffer = BytesMut::new();

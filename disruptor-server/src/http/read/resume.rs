@@ -15,7 +15,9 @@ use crate::http::problem::ApiError;
 use crate::pipelines::Hosted;
 
 impl LastEvent {
-    /// Rejects a reader whose last event doesn't belong to this pipeline.
+    /// Fails with 410 if the reader's last event isn't an event of this pipeline, as after the pipeline was
+    /// recreated. If the event isn't committed here, a standby asks the leader. Fails with 503 if the answer
+    /// isn't known yet.
     pub(super) async fn verify(
         self,
         app: &Shared,
@@ -57,8 +59,9 @@ impl LastEvent {
             .help("read the new pipeline from its first event"))
     }
 
-    /// Tells the reader to retry if this server has an event with this sequence, or is about to produce one.
-    /// `outputs_of` is the replicated service whose outputs the pipeline holds.
+    /// Succeeds only if this server has no event with this sequence, not even an uncommitted one, and isn't
+    /// about to produce one. Otherwise the error tells the reader to retry. `outputs_of` is the replicated
+    /// service whose outputs the pipeline holds, if any.
     fn check_absent(self, app: &Shared, hosted: &Hosted, outputs_of: Option<&str>) -> Result<(), ApiError> {
         // The service is asked first, so that the outputs with which it catches up aren't missed.
         let may_produce = outputs_of.is_some_and(|service| is_behind(app, service));

@@ -63,8 +63,9 @@ impl Beginning {
         Ok(Self { sequence, is_named, last, oldest })
     }
 
-    /// Returns the id with which a reader resumes if it receives no event. With `follows`, the event's
-    /// time is looked up if the request hasn't named it.
+    /// Returns the id of the event just before the first one to read. A reader that receives no event resumes
+    /// with this id. If the request hasn't given that event's time, it is looked up only for a reader that
+    /// `follows` new events.
     pub(super) fn event_before(&self, hosted: &Hosted, follows: bool) -> LastEvent {
         let sequence = self.sequence - 1;
         let mut time = self.last.and_then(|last| last.time);
@@ -107,9 +108,9 @@ async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Star
         let last = last_events.map(|count| find_last(&hosted.pipeline, key.as_deref(), count)).transpose()?;
         let from = if let Start::At(from) = start { Some(from) } else { last };
         let since = since.map(|time| stream.sequence_at(time)).transpose()?;
-        // If the time leads to the oldest retained event, removed events may match too. A reader whose `from`
-        // was removed must then get an error.
         let first = stream.first_sequence()?;
+        // If `since` leads to the oldest retained event, removed events may be recent enough too. Then let
+        // `from` alone decide, so that a reader whose `from` was removed gets an error.
         let since = since.filter(|since| *since > first || from.is_none());
         // `None` is less than any sequence, so this is the later of those that are set.
         let later = from.max(since);

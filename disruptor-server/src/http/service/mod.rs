@@ -246,9 +246,10 @@ pub(super) async fn respond(
     Ok(response)
 }
 
-/// Tries once to log a call whose request has passed all checks. Returns a future with the body of the
-/// response, or `None` if the call wasn't logged. `may_call` counts against the rate limit, so it runs only
-/// after the other checks. The call has the default timeout.
+/// Tries once to append a call to the service's log, for a request whose head has passed all checks. Returns
+/// a future with the body of the response, which has the default timeout, or `None` if the call wasn't
+/// appended. `id` is the idempotency key. `may_call` checks the rate limit and counts the call against it, so
+/// it runs only after the other checks.
 pub(super) fn try_call(
     app: &App,
     name: &str,

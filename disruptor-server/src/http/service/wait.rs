@@ -20,7 +20,9 @@ pub(super) async fn wait_for_reply(
     replied.unwrap_or(Err(CallError::Timeout.into()))
 }
 
-/// Returns the sequence that a linearizable query waits for, or -1 if it needn't wait.
+/// Returns the sequence that the service must have processed before it answers a linearizable query, or -1 if
+/// there is nothing to wait for, as without a cluster. Fails if the cluster can't confirm that sequence
+/// within the query's timeout.
 pub(super) async fn read_index(
     app: &App,
     service: &ServiceHost,
@@ -64,7 +66,9 @@ pub(super) async fn run_query(
     responding.await
 }
 
-/// Repeats `send` after each change of the service, while the service is busy or recovering.
+/// Calls `send`, and while the service is busy or recovering, calls it again after each change of the
+/// service. Returns the last error once `timeout` has passed since `arrived`, or if the server stops. A
+/// recovery is awaited for at most `RECOVERY_TIMEOUT`.
 pub(super) async fn send_patiently<T>(
     app: &App,
     service: &ServiceHost,

@@ -22,7 +22,8 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// Returns a value that is equal for fingerprints that [begin alike](Self::begins_like).
+    /// Returns the checksum of the first `SAMPLE_BYTES`, or of all bytes if there are fewer. An index uses it
+    /// as the key for fingerprints that may [begin alike](Self::begins_like).
     pub(super) fn beginning(&self) -> u32 {
         self.head
     }
@@ -58,7 +59,8 @@ impl Content {
         Ok(Self { file, is_compressed, hole })
     }
 
-    /// Returns a reader that starts at `offset`.
+    /// Returns a reader that starts at `offset` in the content, that is, after decompression and without the
+    /// leading zeros. A compressed file is decompressed from its start to get there.
     pub(super) fn reader(&self, offset: u64) -> io::Result<Box<dyn Read + Send>> {
         let from = |offset| FileReader { file: Arc::clone(&self.file), offset };
         if !self.is_compressed {
@@ -79,8 +81,8 @@ impl Content {
         Ok(bytes)
     }
 
-    /// Returns the fingerprint of a file whose size on disk is `size`. At most `max_bytes` of an archive are
-    /// read.
+    /// Returns the fingerprint of a file whose size on disk is `size`. For a compressed file, `size` is
+    /// ignored, and the fingerprint covers at most `max_bytes` of the decompressed content.
     pub(super) fn fingerprint(&self, size: u64, max_bytes: u64) -> io::Result<Fingerprint> {
         if !self.is_compressed {
             let length = size.saturating_sub(self.hole);
@@ -91,7 +93,7 @@ impl Content {
                 tail: sample(length.saturating_sub(SAMPLE_BYTES))?,
             });
         }
-        // An archive can only be read from its start. The window keeps the last bytes that were read.
+        // A compressed file can only be read from its start. The window keeps the last bytes that were read.
         let mut reader = self.reader(0)?.take(max_bytes);
         let mut window = Vec::new();
         let mut length = reader.by_ref().take(SAMPLE_BYTES).read_to_end(&mut window)? as u64;

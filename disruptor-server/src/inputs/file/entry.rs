@@ -151,8 +151,9 @@ impl Entry {
         Ok(self.cache.start.get_or_init(|| start))
     }
 
-    /// Returns the fingerprint of the whole content, which is computed once for each version. An archive's
-    /// damage is cached too, but not an error of the OS or a lack of memory, which may be temporary.
+    /// Returns the fingerprint of the whole content, which is computed once for each version of the file. The
+    /// error of a damaged compressed file is cached too, but not an error of the OS or a lack of memory,
+    /// which may be temporary.
     pub(super) fn fingerprint(&self) -> io::Result<Fingerprint> {
         if self.cache.fingerprint.get().is_none() {
             let content = self.open()?;
@@ -167,11 +168,13 @@ impl Entry {
         self.cache.fingerprint.wait().clone().map_err(io::Error::other)
     }
 
-    /// Whether the content now begins with the fingerprinted bytes.
+    /// Whether the file's content, as it is now, begins with the bytes that `fingerprint` identifies.
     pub(super) fn starts_with(&self, fingerprint: &Fingerprint) -> io::Result<bool> {
         let content = self.open()?;
         match self.cache.fingerprint.get() {
-            // An archive that isn't longer must be equal, which saves decompressing it again.
+            // If a compressed file's content is no longer than the fingerprinted bytes, it can begin with
+            // them only by being equal to them. Comparing the fingerprints saves decompressing the file
+            // again.
             Some(Ok(own)) if content.is_compressed && own.length <= fingerprint.length => {
                 Ok(own == fingerprint)
             }

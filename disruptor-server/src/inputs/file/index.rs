@@ -67,7 +67,8 @@ impl Starts {
         alike
     }
 
-    /// Returns the entries that begin with this file's head.
+    /// Returns the indices of the entries that begin with the bytes that `known.head` identifies. The first
+    /// lookup for each length of head hashes the beginnings of all entries, and caches the hashes.
     pub(super) fn with_head(&self, known: &Known) -> Vec<usize> {
         let (length, sha256) = &known.head;
         let mut heads = self.heads.borrow_mut();
@@ -106,7 +107,9 @@ impl Missing {
         all
     }
 
-    /// Returns the files that have the entry's name, or begin like the entry.
+    /// Returns the indices of the missing files that have the entry's name, or whose `head` the entry begins
+    /// with. For an entry that doesn't match the input's path, it adds the files that may still reappear, and
+    /// whose fingerprint has the same `beginning`.
     pub(super) fn candidates(&self, entry: &Entry, fingerprint: &Fingerprint) -> io::Result<Vec<usize>> {
         let start = entry.start()?;
         let heads = self.heads.range(..=start.len());

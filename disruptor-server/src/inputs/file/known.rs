@@ -107,7 +107,9 @@ impl Known {
         bytes
     }
 
-    /// Whether a file that begins with these bytes has the same head. Returns `None` if they are too few to tell.
+    /// Whether a file whose first bytes are `start` begins like this known file. If `start` is shorter than
+    /// the stored `head`, only the first two lines can be compared: the result is `Some(false)` if they
+    /// differ, and otherwise `None`.
     pub(super) fn has_head(&self, start: &[u8]) -> Option<bool> {
         let (head_bytes, sha256) = &self.head;
         if let Some(head) = start.get(..*head_bytes) {
@@ -126,18 +128,22 @@ impl Known {
         self.has_head(start).unwrap_or(!self.id.is_same(&entry.id))
     }
 
-    /// Whether another server may have read the file, and may still have it.
+    /// Whether a new leader should expect this file, because another server may have read it and may still
+    /// have it. That excludes skipped files and those that are gone. But a file that is gone only for a
+    /// leader that never had it (`is_elsewhere`) is still expected, unless another file has taken its name.
     pub(super) fn is_inheritable(&self) -> bool {
         let is_gone_only_here = self.is_elsewhere && !self.is_replaced;
         !self.is_left_out && (!self.is_gone || is_gone_only_here)
     }
 
-    /// Returns the number of bytes that don't have to be read again.
+    /// Returns the number of bytes at the start of the file whose events have all been handled. Publishing
+    /// resumes after these bytes.
     pub(super) fn consumed(&self) -> u64 {
         self.offset.max(self.replay)
     }
 
-    /// Returns the number of bytes that are known to exist.
+    /// Returns the length of the content when its fingerprint was taken. Without a fingerprint, returns a
+    /// lower bound: the bytes that were read, or the length of `head` if that is greater.
     pub(super) fn length(&self) -> u64 {
         self.fingerprint.map_or(self.consumed().max(self.head_bytes() as u64), |it| it.length)
     }
@@ -189,7 +195,8 @@ impl Known {
         self.is_elsewhere = false;
     }
 
-    /// Rereads the file from its start, skipping the events that are already published.
+    /// Resets the position, so that the file is read again from its start. `published` stays, so the events
+    /// that are already published will be skipped.
     pub(super) fn rewind(&mut self) {
         self.offset = 0;
         self.lines = 0;
@@ -229,7 +236,8 @@ impl AllKnown {
         Self { next: time(SystemTime::now()) / 1_000, ..Self::default() }
     }
 
-    /// Fills in the fields that the first release didn't store. Call this before `published` changes.
+    /// Fills in the fields that the first release didn't store. Call this before `published` changes, because
+    /// `events` is derived from its stored value.
     pub(super) fn migrate(&mut self) {
         for known in self.files.iter_mut().filter(|known| known.origin.is_empty()) {
             known.origin.clone_from(&known.name);
@@ -251,8 +259,10 @@ impl AllKnown {
         self.files.iter().map(|known| known.origin.as_str()).collect()
     }
 
-    /// Moves the schema of the previous file with the same name to an unread file. A program may not write
-    /// the header again after its log is rotated. Returns whether a schema was found.
+    /// Gives the unread file with this number the CSV schema of its predecessor, because a program may not
+    /// write the header again after its log is rotated. The predecessor is the most recently modified file
+    /// that has a schema and the same original name, apart from a rotation suffix. It loses its schema.
+    /// Returns whether a schema was moved.
     pub(super) fn inherit(&mut self, number: u64) -> bool {
         let is_unread = |it: &&mut Known| it.published == 0 && it.consumed() == 0 && it.inherited.is_none();
         let Some(name) = self.get(number).filter(is_unread).map(|it| without_suffix(&it.origin).to_owned())

@@ -87,8 +87,9 @@ impl Selector {
         naming(name, &|original| self.matches(original))
     }
 
-    /// Like `naming`, but considers only current and former names of the input's own files. Other programs
-    /// may use the same archive directory.
+    /// Like `naming`, but for a pattern, the name before rotation must also be in `origins`, or exist in the
+    /// input's directory. Other programs may rotate files that match the pattern into the same archive
+    /// directory.
     fn own_naming(&self, name: &str, origins: &HashSet<&str>) -> Option<Naming> {
         let is_own = |name: &str| {
             self.pattern.is_none() || origins.contains(name) || self.directory.join(name).exists()
@@ -96,8 +97,8 @@ impl Selector {
         naming(name, &|original| self.matches(original) && is_own(original))
     }
 
-    /// Opens files by inode, whatever their names are, in the directory of the files that match the input's
-    /// path.
+    /// Searches the directory of the input's path for the files with these ids, whatever their names are now.
+    /// Returns the files that it can open, as entries with the role `Held`.
     pub(super) fn find_moved(&self, ids: &[FileId]) -> Vec<Entry> {
         let mut listing = Listing::default();
         let files = fs::read_dir(&self.directory).into_iter().flatten().flatten();
@@ -125,8 +126,9 @@ impl Selector {
         directory.ancestors().take(2).any(|it| it == self.directory)
     }
 
-    /// Lists the files that match the input's path, and the rotated files in the same directory and in
-    /// `archives`.
+    /// Lists the files that match the input's path, and the rotated files in the same directory and in the
+    /// directories of `archives`. `origins` has the names under which the known files were first found. Fails
+    /// only if the input's own directory can't be read.
     pub(super) fn list(&self, archives: &[Archive], origins: &HashSet<&str>) -> Result<Listing, String> {
         let mut listing = Listing::default();
         let rotated = |directory: &Path, name: &str| {
@@ -169,7 +171,10 @@ impl Selector {
     }
 
     /// Lists rotated files that [`list`](Self::list) doesn't find. It searches the input's directory, the
-    /// directories that the operator allows, and their direct subdirectories.
+    /// directories that the operator allows, and their direct subdirectories. `known` has the archive
+    /// directories that `list` already covers, and `origins` the names under which the known files were first
+    /// found. The directories in `foreign` are skipped, and any other that turns out to be another program's
+    /// is added to `foreign`.
     pub(super) fn search(
         &self,
         known: &[Archive],
@@ -205,6 +210,8 @@ impl Selector {
             for entry in listing.entries {
                 let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
                 let base = without_suffix(&entry.name);
+                // The file obviously belongs to the input if it is nearby, and its name is that of an
+                // existing file of the input plus a rotation suffix.
                 let is_obvious = self.is_near(&directory)
                     && base != without_compression(&entry.name)
                     && self.matches(base)
@@ -227,8 +234,9 @@ impl Selector {
         directories
     }
 
-    /// Whether a directory belongs to another program. It does if the directory or its parent contains a live
-    /// file with the same name as this input's file.
+    /// Whether a directory belongs to another program. It does if the directory or its parent has a file
+    /// whose name matches this input's path and isn't a rotated name. The input's own directory is never
+    /// foreign, and doesn't count as such a parent.
     fn is_foreign(&self, directory: &Path) -> bool {
         let has_live_file = |directory: &Path| {
             let is_live = |name: &str| self.matches(name) && self.naming(name).is_none();
@@ -272,7 +280,8 @@ impl Selector {
     }
 }
 
-/// Returns the rotation scheme that would produce `name` from an original file name.
+/// Returns the rotation scheme that would produce `name` from a name that `is_original` accepts, or `None` if
+/// `name` isn't a rotated form of such a name.
 pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<Naming> {
     let base = without_suffix(name);
     if base != name && is_original(base) {

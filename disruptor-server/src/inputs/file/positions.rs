@@ -76,7 +76,8 @@ struct Note {
 }
 
 impl Positions {
-    /// `directory` is the pipeline's directory.
+    /// `directory` is the pipeline's directory, and `input` the input's name. `replicated` is the pipeline's
+    /// stream if the positions belong in one of its notes, and `None` if they belong in a file.
     pub(super) fn new(directory: &Path, input: &str, replicated: Option<&Stream>) -> Self {
         // Use a hash of the input's name, because the name itself may be too long for a note.
         let name = || format!("{POSITIONS_NOTE_PREFIX}{}", &digest(input.as_bytes())[..32]);
@@ -110,6 +111,8 @@ impl Positions {
         self.note.as_ref().map_or(Ok(None), |note| note.stream.note(&note.name))
     }
 
+    /// Returns the content of the file with the positions, or `None` if there is no such file. A missing file
+    /// is an error instead if its witness, an empty file beside it, shows that it should exist.
     fn read_file(&self) -> io::Result<Option<Vec<u8>>> {
         match files::read_sealed(&self.file) {
             Err(error)
@@ -138,7 +141,8 @@ impl Positions {
         }
     }
 
-    /// Waits until the stored positions are replicated.
+    /// Waits until the stored positions are replicated, and then removes the file that the note replaces.
+    /// Returns at once in a local pipeline. Fails only if the input is told to stop.
     pub(super) fn wait_for_replicas(&self, progress: &Progress) -> Result<(), Stop> {
         let Some(Note { stream, .. }) = &self.note else { return Ok(()) };
         while !stream.wait_for_notes(POLL_INTERVAL) {

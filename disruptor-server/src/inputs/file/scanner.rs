@@ -54,8 +54,8 @@ pub(super) struct Scan {
 
 impl Scanner {
     /// Finds the input's files, and matches them to those that were known `before`. `held` has the open
-    /// files. The scan is repeated if it finds a new archive or a moved file. Returns `None` if files were
-    /// renamed or truncated meanwhile.
+    /// files. The scan is repeated if it finds a new directory with rotated files, or a file that was moved.
+    /// Returns `None` if files were renamed or truncated meanwhile, so that the caller must scan again.
     pub(super) fn scan(
         &mut self,
         before: &AllKnown,
@@ -89,7 +89,9 @@ impl Scanner {
         Ok(Some(scan))
     }
 
-    /// Lists and matches the files once. Returns `None` if they have changed too much in the meantime.
+    /// Lists the files, and matches them to `known`. Returns `None` if a file was renamed or truncated during
+    /// the matching. It also does if the matches have changed and a second listing has other files, but at
+    /// most `MAX_RETRIES` times in a row.
     fn scan_once(
         &mut self,
         mut known: AllKnown,
@@ -115,6 +117,8 @@ impl Scanner {
         for (index, error) in matches.errors.drain(..) {
             let entry = &entries[index];
             let is_new = self.seen.get(&entry.id).is_some_and(|seen| seen.since.elapsed() < SETTLE_TIME);
+            // A compressed file that has only just appeared or changed may still be being written, so its
+            // damage isn't reported yet.
             let may_be_unfinished_archive = rules.waits && is_new && entry.cache.is_damaged();
             if !may_be_unfinished_archive {
                 unreadable.push(Unreadable {
@@ -127,8 +131,9 @@ impl Scanner {
         Ok(Some(Scan { known, entries, unreadable, matches, notes: Vec::new() }))
     }
 
-    /// Gives each unchanged file what the last scan has read of it. Removes the archives that are still being
-    /// written, so that they aren't decompressed again until they stop growing.
+    /// Gives each unchanged entry the first bytes and the fingerprint that an earlier scan has cached.
+    /// Removes from `entries` the compressed files that were incomplete in the last scan and have changed
+    /// since, so that they aren't decompressed again until they stop growing.
     fn attach_caches(&mut self, entries: &mut Vec<Entry>) {
         let mut all = HashMap::new();
         entries.retain_mut(|entry| {
@@ -145,8 +150,10 @@ impl Scanner {
         self.seen = all;
     }
 
-    /// Searches for further archives to which files of the input were rotated, and adds them to `before`.
-    /// Returns whether it has added any.
+    /// Searches for further directories to which files of the input were rotated, and adds them to
+    /// `before.archives`. A directory counts if it holds a missing file's content, or a file that obviously
+    /// belongs to the input and was modified after the input first started. Returns whether it has added any.
+    /// While no file is missing, it searches only once in each `SEARCH_INTERVAL`.
     fn find_archives(&mut self, before: &mut AllKnown, scan: &Scan, selector: &Selector) -> bool {
         let listed = scan.entries.iter().zip(&scan.matches.numbers).filter(|(entry, _)| !entry.is_held());
         let listed: HashMap<_, _> = listed.filter_map(|(entry, number)| Some(((*number)?, entry))).collect();
@@ -198,8 +205,9 @@ impl Scanner {
     }
 }
 
-/// Whether a file has changed since it was matched, and no longer begins with the bytes that were used for
-/// that. `now` is a later listing.
+/// Whether any file was truncated or overwritten during the matching. Such a file has another version in
+/// `now`, which is a later listing, and no longer begins with the bytes of a fingerprint that the matching
+/// has taken or relied on.
 fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, now: &[Entry]) -> bool {
     let versions: HashMap<_, _> = now.iter().map(|entry| (entry.id, entry.version)).collect();
     let taken = matches.numbers.iter().enumerate();
@@ -212,7 +220,9 @@ fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, now
 }
 
 impl Scan {
-    /// Looks for the inodes of the files that have gone missing since `before`.
+    /// Finds by inode the files that were present in `before` and are missing in this scan, and returns them
+    /// opened. It omits a file that the scan has listed anyway, or that has the name of a missing file that
+    /// was read to its end.
     fn find_moved(&self, before: &AllKnown, selector: &Selector) -> Vec<Entry> {
         let is_missing = |it: &&Known| it.missing_since.is_some() && !it.is_left_out && !it.is_invalid;
         let is_new = |it: &&Known| {

@@ -79,7 +79,8 @@ impl Tail {
         })
     }
 
-    /// Returns the open file as a scan entry.
+    /// Returns the open file as an entry for the next scan, so that the file can still be read after it was
+    /// moved away or deleted. Returns `None` if the file isn't open, or its metadata can't be read.
     pub(super) fn held(&self) -> Option<Entry> {
         let file = Arc::clone(self.file.as_ref()?);
         let metadata = file.metadata().ok()?;
@@ -100,7 +101,9 @@ impl Tail {
         }
     }
 
-    /// Publishes the decoder's events, and records the position.
+    /// Publishes the decoder's complete events, and records in `known` how many are published, even after an
+    /// error. Unless there is an error, it also advances the position in `known`, if a restart could resume
+    /// there.
     pub(super) fn publish(&mut self, known: &mut Known, feed: &mut Feed) -> Result<(), Stop> {
         let result = self.reading.publish(feed);
         let Reading { decoder, events, published, checksum, .. } = &self.reading;
@@ -143,7 +146,8 @@ pub(super) fn options(input: &FileInput, known: &Known) -> Options {
     options
 }
 
-/// Returns the checksum of the first events of a file, or `None` if the file has too few events.
+/// Returns the checksum of the first `count` events of a file, or `None` if the file has fewer. Invalid lines
+/// are ignored.
 pub(super) fn checksum_of(entry: &Entry, options: Options, mut count: u64) -> io::Result<Option<u32>> {
     let mut reader = entry.open()?.reader(0)?;
     let mut decoder = Decoder::new(options);

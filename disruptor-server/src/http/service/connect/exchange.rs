@@ -127,6 +127,8 @@ impl<'a> Exchange<'a> {
         }
     }
 
+    /// Serves the connection, and completes with the reason why it ends. After `finish`, it first waits until
+    /// the requests in flight are answered. An error from `advance` ends the connection at once.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<End> {
         match self.advance(context) {
             Ok(()) if self.is_waiting() => Poll::Pending,
@@ -186,7 +188,9 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Stops reading. Calls that aren't in the log yet get no outcome.
+    /// Begins to end the connection: no more frames are read, but the requests in flight are still answered.
+    /// Calls that aren't in the log yet are dropped without an outcome. If this is called again, the first
+    /// reason stays.
     fn finish(&mut self, end: End) {
         self.end.get_or_insert(end);
         self.busy = None;
@@ -195,7 +199,9 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Admits the requests that have arrived, up to one batch. Returns whether there were any.
+    /// Reads the requests that have arrived, up to one batch, starts the queries, and appends the calls to
+    /// the log. Returns whether it has read any. Fails only if the client is gone: any other error goes to
+    /// `finish`.
     fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
         let before = self.requests;
         self.is_drained = false;
@@ -219,7 +225,8 @@ impl<'a> Exchange<'a> {
         Ok(self.requests != before)
     }
 
-    /// Handles the frames that have arrived, as far as there is room: it stages calls, and starts queries.
+    /// Handles the frames that have arrived, as far as there is room. It starts queries, and stages calls,
+    /// that is, collects them for `admit` to append to the log together.
     fn read(&mut self, context: &mut Context<'_>) -> Result<(), End> {
         let peer = self.peer;
         let window = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
@@ -265,7 +272,8 @@ impl<'a> Exchange<'a> {
     /// credit alone doesn't bound them, because a client can acknowledge replies that it hasn't read.
     #[inline]
     fn may_read(&mut self, window: usize) -> bool {
-        // A client with a session is heard even while the window is full, but only up to its next request.
+        // A client with a session must show that it is alive, so its frames are read even while the window is
+        // full. That stops at a message with calls or queries, which have to wait for room.
         let awaits_sign_of_life = self.silence.of_client.is_some() && !self.inbox.has_requests();
         (self.unanswered < window || awaits_sign_of_life)
             && self.queries.len() <= MAX_QUERIES
@@ -335,7 +343,8 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Appends some outcomes to the message. Returns false if there are none.
+    /// Appends the first of these that is ready to the outgoing message: the error of a refused call, a batch
+    /// of replies to calls, or the answer to one query. Returns false if nothing is ready.
     fn write_outcomes(&mut self, context: &mut Context<'_>) -> bool {
         let max_bytes = self.socket.outgoing_bytes();
         let counters = &self.peer.app.counters;
@@ -396,7 +405,9 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Ends the connection if the client doesn't read or sends nothing, or the service doesn't reply.
+    /// Checks the timeouts, once for each tick. Fails if no majority confirms this leader, if the client
+    /// doesn't read, if the service doesn't reply, or if the client has been silent or idle for too long. It
+    /// also begins to end a connection whose large buffer other requests need.
     fn check_progress(&mut self, tick: Duration) -> Result<(), End> {
         let mut limit = self.silence.of_client.unwrap_or(self.peer.app.settings().limits.pause.0);
         if self.peer.app.is_stopping() || self.socket.is_in_the_way() {
@@ -419,7 +430,9 @@ impl<'a> Exchange<'a> {
             return Err(self.peer.failure(error).into());
         }
         let is_idle = !self.is_waiting() && backlog.is_none() && !self.inbox.is_throttled();
-        // Outgoing messages prove nothing, because the kernel takes them for a client that is long gone.
+        // A client with a session must keep sending bytes, unless the server is behind with reading them. Any
+        // other client must send requests while it awaits nothing. Outgoing messages prove nothing, because
+        // the kernel takes them for a client that is long gone.
         let progress = match self.silence.of_client {
             Some(_) if self.is_drained => Some(self.socket.received_bytes()),
             None if is_idle => Some(self.requests),

@@ -144,8 +144,9 @@ impl Inbox {
         self.poll_allowance(peer, context).map(Ok)
     }
 
-    /// Takes the next frame. An acknowledgement of replies is applied here, and gives `None`. Fails if the
-    /// frame violates the protocol.
+    /// Takes the next frame, after `poll_frame` has said that there is one. Returns `None` for an
+    /// acknowledgement of replies, which is applied here. `credit` is how far a call's number may be ahead of
+    /// the acknowledged one. Fails if the frame violates the protocol.
     #[inline]
     pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, ApiError> {
         let mut frames = Frames::at(&self.message, self.offset);

@@ -47,8 +47,9 @@ pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Completes with the error once [`confirm`] fails, so that a returning client doesn't spend its grace period
-/// waiting for this server. Never completes unless an earlier connection has called `confirm`.
+/// Calls [`confirm`] periodically, and returns its first error. A client that resumes a session then doesn't
+/// spend its grace period waiting for a server that may no longer lead. Never completes unless an earlier
+/// connection has called `confirm`, because it uses the `silence` of the last such call.
 pub(super) async fn doubt(peer: &Peer) -> ApiError {
     let Some(silence) = lock(&peer.service.leader_check).silence else { return std::future::pending().await };
     loop {

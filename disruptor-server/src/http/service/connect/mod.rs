@@ -71,7 +71,7 @@ struct Peer {
 impl Peer {
     /// Converts the error of a call, or of the whole connection.
     fn failure(&self, error: impl Into<RequestError>) -> ApiError {
-        // The texts for HTTP refer to the Idempotency-Key.
+        // The messages for HTTP refer to the Idempotency-Key, which these calls don't have, so replace them.
         let failure = match error.into() {
             RequestError::Service(CallError::IdReused { sequence }) => return reused_number(sequence),
             error => failure(&self.service, Route::Call, error),
@@ -168,8 +168,9 @@ pub(in crate::http) async fn connect(
     Ok(upgrade::switch_protocols(&headers))
 }
 
-/// Greets the client, and exchanges frames until the connection ends. `Ok` and `Err` both say why it has
-/// ended: the result exists only for `?`.
+/// Waits for the client's hello, sends the welcome, and exchanges frames until the connection ends. `Ok` and
+/// `Err` both say why it has ended: the result exists only for `?`. `may_call` is an error if the client may
+/// only query, and each of its calls then gets that error.
 async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>) -> Result<End, End> {
     let mut inbox = Inbox::new(peer);
     let mut stops = peer.app.stops();
@@ -220,8 +221,9 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
     Ok(end)
 }
 
-/// Opens the client's connection to the service, and waits briefly for a recovery. Clients give up their
-/// calls if this fails with an unknown outcome, so only a forgotten client may get that error.
+/// Opens the client's connection to the service, and waits briefly if the service is recovering. A client
+/// abandons its unanswered calls if this fails with `outcome_unknown`. Only a client that the service has
+/// forgotten may get that error, so a timeout here is a 503 instead.
 async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, ApiError> {
     let backend = &peer.service.backend;
     let deadline = Instant::now() + RECOVERY_TIMEOUT;

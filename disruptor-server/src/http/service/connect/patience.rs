@@ -14,7 +14,8 @@ const MIN_TICK: Duration = Duration::from_millis(10);
 pub(super) struct Ticks(Interval);
 
 impl Ticks {
-    /// `limit` is the shortest time that the checks must measure.
+    /// Creates a timer that ticks four times in each `limit`, which is the shortest timeout to be checked.
+    /// The period stays between `MIN_TICK` and `MAX_TICK`.
     pub(super) fn new(limit: Duration) -> Self {
         let period = (limit / 4).clamp(MIN_TICK, MAX_TICK);
         let mut interval = interval_at(Instant::now() + period, period);
@@ -36,7 +37,9 @@ pub(super) struct Wait {
 }
 
 impl Wait {
-    /// Returns for how long the count has stayed the same. `progress` is `None` if nothing is awaited.
+    /// Returns for how long `progress` has stayed the same. Call this at every tick, with the tick's length.
+    /// `progress` is a counter that changes whenever the awaited work advances, or `None` if nothing is
+    /// awaited, which resets the time.
     pub(super) fn stuck(&mut self, progress: Option<u64>, tick: Duration) -> Duration {
         let is_stuck = progress.is_some() && progress == self.progress;
         *self = Self { progress, stuck: if is_stuck { self.stuck + tick } else { Duration::ZERO } };

@@ -25,18 +25,23 @@ impl Silence {
         Self { of_client: None, of_server: asked.map(|asked| asked.max(MIN_SERVER_SILENCE)) }
     }
 
-    /// Sets and returns for how long a client with a session may be silent.
+    /// Sets and returns for how long a client with a session may be silent: the session's grace period,
+    /// raised to `MIN_CLIENT_SILENCE`, and then limited to `read_timeout`.
     pub(super) fn allow_client(&mut self, grace: Duration, read_timeout: Duration) -> Duration {
         *self.of_client.insert(grace.max(MIN_CLIENT_SILENCE).min(read_timeout))
     }
 
-    /// Returns the time in which the client needs several heartbeats, if it needs any.
+    /// Returns the shorter of the two silences, within which the server must send several heartbeats. The
+    /// client's silence counts too, because the client responds to heartbeats. Returns `None` if the
+    /// connection needs no heartbeats.
     pub(super) fn for_heartbeats(self) -> Option<Duration> {
         [self.of_client, self.of_server].into_iter().flatten().min()
     }
 
-    /// Returns the silence for [`confirm`](super::leadership::confirm), which waits for a quarter of it. A leader
-    /// that is cut off then sends its client away about as soon as the client would leave a frozen one.
+    /// Returns the `silence` to pass to [`confirm`](super::leadership::confirm), or `None` if the connection
+    /// has no heartbeats. `confirm` fails after a quarter of it, which is half of the server's allowed
+    /// silence, or a quarter of the client's if that is shorter. A leader that is cut off thus ends the
+    /// connection about as soon as the client would give up on a frozen server.
     pub(super) fn for_leadership(self) -> Option<Duration> {
         [self.of_client, self.of_server.map(|silence| 2 * silence)].into_iter().flatten().min()
     }

@@ -161,7 +161,9 @@ impl Socket {
         if self.large_batches.is_some() { LARGE_BATCH_BYTES } else { SMALL_BATCH_BYTES }
     }
 
-    /// Whether a batch of this size may grow. The first full batch asks the budget for larger ones.
+    /// Whether a batch of calls or replies that has `bytes` is still below its size limit. Once a batch
+    /// reaches the small limit, this tries to reserve memory for large batches, which raises the limit for
+    /// the rest of the connection.
     pub(super) fn may_grow(&mut self, bytes: usize) -> bool {
         if bytes >= SMALL_BATCH_BYTES && self.large_batches.is_none() {
             self.large_batches =
@@ -176,7 +178,7 @@ impl Socket {
         self.has_small_messages = true;
     }
 
-    /// Returns the size at which an outgoing message ends.
+    /// Returns the size from which no more frames are appended to an outgoing message.
     pub(super) fn outgoing_bytes(&self) -> usize {
         if self.has_small_messages { SMALL_BATCH_BYTES } else { self.batch_bytes() }
     }
@@ -207,7 +209,9 @@ impl Socket {
             && self.excess.account().is_contended(Use::Requests)
     }
 
-    /// Whether other requests wait for the buffer that an earlier large message has left behind.
+    /// Whether this connection should close to free memory: its receive buffer is still large from an earlier
+    /// message, no large message is arriving now, and other requests are waiting for memory. The buffer never
+    /// shrinks, so only closing frees it.
     pub(super) fn hoards_memory(&self) -> bool {
         let Metered { memory, message_bytes, .. } = self.stream.get_ref();
         let has_large_buffer = memory.bytes() > BATCH_COPIES * LARGE_BATCH_BYTES;

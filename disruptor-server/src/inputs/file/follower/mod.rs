@@ -135,7 +135,8 @@ impl Follower {
     }
 
     /// Recovers the positions, and tries again until the disk works or an operator has restored them.
-    /// `loaded` is the result of the first [`load`](Self::load). Returns false if the input must end.
+    /// `loaded` is the result of the first [`load`](Self::load). Returns false if the input is told to stop,
+    /// or at the first error under `disruptor run`.
     fn start(&mut self, mut loaded: Result<(), String>, stream: Stream) -> bool {
         let unrecovered = |error| format!("cannot recover the read positions of the files: {error}");
         while let Err(reason) = loaded.and_then(|()| self.recover(&stream).map_err(unrecovered)) {
@@ -153,6 +154,8 @@ impl Follower {
         true
     }
 
+    /// Scans and reads the files until the input is told to stop, and retries after an error. Under
+    /// `disruptor run`, it ends after the first complete pass or the first error.
     fn run(mut self) {
         let progress = Arc::clone(&self.feed.progress);
         loop {
@@ -319,7 +322,9 @@ impl Follower {
         Ok(())
     }
 
-    /// Drops what the follower remembers about files that a scan has found or given up.
+    /// Removes from `unseen` the files that the scan has found or recorded as gone, and from `inherited`
+    /// those that were found or whose name another file has taken. Also drops the tails and errors of files
+    /// that are no longer known.
     fn forget_settled(&mut self, scan: &Scan) {
         self.unseen.retain(|number| {
             self.known.get(*number).is_some_and(|it| it.missing_since.is_some() && !it.is_gone)

@@ -54,8 +54,9 @@ impl Follower {
         self.known.get(number).expect("the scan has found it")
     }
 
-    /// Reads the new data in a file. An error doesn't block other files. Returns false if the file has
-    /// changed in the meantime.
+    /// Reads and publishes the new data in a file. Returns false if the file has changed since the scan,
+    /// which must then be repeated. An error blocks only this file, and the result is then true: the file is
+    /// retried after a delay, and after invalid content only once it has also changed.
     pub(super) fn follow(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
         let is_blocked = |it: &Blocked| Instant::now() < it.retry || it.version == Some(entry.version);
         let is_finished = self.known(number).is_read() && !self.tails.contains_key(&number);
@@ -119,9 +120,12 @@ impl Follower {
         Ok(true)
     }
 
-    /// Resumes at a file's stored position. Returns `None` if the file has changed since the scan.
+    /// Returns a tail that reads a file from its stored position, or `None` if the file has changed since the
+    /// scan.
     fn begin_tail(&mut self, file: &Opened<'_>) -> Result<Option<Tail>, ReadError> {
         let Opened { number, entry, .. } = *file;
+        // A CSV schema that comes from the previous file affects this file's events. So store it before
+        // publishing any, to decode the file in the same way after a restart or a failover.
         if self.known.inherit(number) {
             self.store().map_err(ReadError::Io)?;
             self.positions.wait_for_replicas(&self.feed.progress).map_err(ReadError::Io)?;
@@ -168,7 +172,10 @@ impl Follower {
         Ok(true)
     }
 
-    /// Decides whether an unfinished last line is complete, and whether the file stays open.
+    /// Handles a file that has been read to its current end. An unterminated last line is published if the
+    /// file has been idle, or if no more data is expected because the file is compressed or the input runs
+    /// under `disruptor run`. If more data is expected, the tail is kept for the next scan while the file
+    /// stays open, or while a part of an event is buffered.
     fn reach_end(&mut self, file: Opened<'_>, mut tail: Tail) -> Result<(), ReadError> {
         let Opened { number, entry, content, .. } = file;
         // Also require that this input has seen no change for a while. The file's modification time isn't
@@ -189,6 +196,8 @@ impl Follower {
             }
             self.publish(number, &mut tail)?;
         }
+        // The input's single file always stays open. Others do while they aren't idle and the limit allows
+        // it.
         let is_live = entry.is_named() && self.selector.single_file().is_some();
         let stays_open = is_live || !is_idle && self.tails.len() < MAX_OPEN_FILES;
         if !has_ended && (stays_open || !tail.reading.decoder.is_settled()) {

@@ -15,7 +15,9 @@ struct Obstacle {
 }
 
 impl Follower {
-    /// Reports the files that can't be read. Under `disruptor run`, an unreadable file stops the input.
+    /// Shows in the input's status what keeps files from being read, and sets the input's state: waiting if a
+    /// problem blocks the whole input, and otherwise running. Under `disruptor run`, a blocking problem is
+    /// returned as an error instead, and without one the input has ended.
     pub(super) fn report(&self, scan: &Scan) -> Result<(), Stop> {
         let progress = &self.feed.progress;
         let obstacles = self.obstacles(scan);
@@ -30,8 +32,9 @@ impl Follower {
         Ok(())
     }
 
-    /// Returns everything that keeps a file from being read. A problem with one file of a pattern doesn't
-    /// block the input, unless reading that file has stopped at an error, or `disruptor run` needs the file.
+    /// Returns everything that keeps a file from being read, and whether each problem blocks the whole input.
+    /// If the path is a pattern, a problem blocks only if reading a file has stopped at an error, or if a
+    /// file is unreadable under `disruptor run` and the input doesn't skip mistakes.
     fn obstacles(&self, scan: &Scan) -> Vec<Obstacle> {
         let single_file = self.selector.single_file();
         let mut all = Vec::new();
@@ -79,8 +82,8 @@ impl Follower {
         })
     }
 
-    /// Describes the newest file of a pattern, if the former leader had it and this server lacks it. Older
-    /// files may have been removed on purpose, so the alert ends once the input has found a newer one.
+    /// Returns a warning if this server lacks the newest file of a pattern that the former leader had. Older
+    /// files may have been removed on purpose, so the warning ends once the input has found a newer file.
     fn missing_file(&self) -> Option<String> {
         let is_missing = |file: &&Known| file.is_elsewhere && self.inherited.contains(&file.number);
         let newest = self.known.files.last().filter(is_missing)?;

@@ -78,7 +78,8 @@ impl Matcher<'_> {
         }
     }
 
-    /// Returns the missing content that a file may have, the longest first.
+    /// Returns the indices of the known files that have no entry yet, and whose content `file` may hold. The
+    /// longest comes first. `unmatched` and `all` are as in `match_by_content`.
     fn candidates(
         &self,
         file: &Newcomer,
@@ -115,7 +116,7 @@ impl Matcher<'_> {
         Ok(missing)
     }
 
-    /// Returns the missing content with which a file begins.
+    /// Returns the first of the `missing` known files whose whole content is at the start of `file`.
     fn find_continued(&self, file: &Newcomer, missing: &[usize]) -> io::Result<Option<usize>> {
         let Newcomer { entry, fingerprint, .. } = file;
         find(missing, |at| {
@@ -125,13 +126,16 @@ impl Matcher<'_> {
             // fingerprinted.
             let may_grow =
                 !known.is_left_out || known.copy_of.is_none() && known.length() >= MAX_LEFT_OUT_BYTES;
+            // Without a fingerprint, the known length may be only that of the head, so the real length is
+            // unknown.
             let is_unmeasured = known.fingerprint.is_none() && known.length() == entry.start()?.len() as u64;
             Ok((may_grow || is_unmeasured || known.length() == fingerprint.length)
                 && known.is_continued_by(entry)?)
         })
     }
 
-    /// Returns the missing content whose events a file of the same name has in other bytes.
+    /// Returns the first of the `missing` known files of which `entry` is an edited version: it has the same
+    /// name, and begins with the same published events, although its bytes differ.
     fn find_rewritten(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
         find(missing, |at| {
             let known = &self.all.files[at];
@@ -141,7 +145,9 @@ impl Matcher<'_> {
         })
     }
 
-    /// Postpones a file until it is as long as the known file that another server has read.
+    /// Leaves `file` undecided in this scan, because it may be this server's incomplete copy of the known
+    /// file at `at`, which another server has read. Reports the wait, and keeps that known file from counting
+    /// as gone.
     fn await_rest(&mut self, file: &Newcomer, at: usize) {
         let known = &self.all.files[at];
         self.result.short.push(format!(
@@ -163,6 +169,8 @@ impl Matcher<'_> {
                 continue;
             }
             let is_alike = known.fingerprint.is_some_and(|it| it.begins_like(fingerprint));
+            // A shorter file under the same name may be in the middle of a rewrite, so give it time to grow.
+            // A shorter rotated file that begins alike is a copy, if the original was read to its end.
             if known.name == entry.name && entry.is_named() {
                 if self.rules.waits && (is_settling(known) || is_alike && entry.version.age() < SETTLE_TIME) {
                     return Some(Shorter::Unfinished);
@@ -201,13 +209,15 @@ impl Matcher<'_> {
         let length = entry.fingerprint()?.length;
         let start = entry.start()?;
         let is_inherited = |known: &Known| self.rules.inherited.contains(&known.number);
-        // If this server lacks the other server's file of this name, `entry` may even be a file that the
-        // other server no longer had.
+        // The other server may have had a file with the name of `entry` that nothing here matches. This
+        // server is then behind with its rotations, so `entry` may even be a file that the other server no
+        // longer had.
         let lacks_namesake = self.named(&entry.name).iter().any(|at| {
             let known = &self.all.files[*at];
             known.name == entry.name && self.entry_of[*at].is_none() && is_inherited(known)
         });
-        // Otherwise this server has rotated that file too, so the first bytes must be known to be equal.
+        // Without such an unmatched file, this server has rotated that name too. Then it isn't enough that
+        // the first bytes may be equal: they must be known to be.
         let begins_alike = |known: &Known| {
             if lacks_namesake {
                 known.may_begin_with(start, entry)
@@ -228,8 +238,9 @@ impl Matcher<'_> {
         Ok(self.all.files.iter().zip(&self.entry_of).position(is_wanted))
     }
 
-    /// Whether a file may be this server's copy of one that another server has read further. Only its
-    /// first bytes can be compared.
+    /// Whether `entry` may be this server's incomplete copy of `known`, from which another server has
+    /// published events. It must have the same name, and be shorter. The fingerprint of `known` covers bytes
+    /// that `entry` lacks, so only the first bytes can be compared.
     fn is_short_copy(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
         let is_counterpart = self.rules.inherited.contains(&known.number) && known.name == entry.name;
         if !is_counterpart || known.published == 0 || entry.fingerprint()?.length >= known.length() {
@@ -253,8 +264,8 @@ impl Matcher<'_> {
         self.assign(at, index)
     }
 
-    /// Returns the known content of an entry. A deleted file is never matched, but it can be the original of
-    /// a copy.
+    /// Returns the known file that the entry at `index` is matched to. A deleted file that is still open may
+    /// be unmatched, and yet be the original of a copy, so its record is looked up by inode.
     fn content_of(&self, index: usize) -> Option<&Known> {
         let entry = &self.entries[index];
         match self.known_of[index] {
@@ -267,7 +278,9 @@ impl Matcher<'_> {
         }
     }
 
-    /// Returns the entry that the entry at `index` is a copy of.
+    /// Returns the index of an entry that begins with the whole content of the entry at `index`, which is
+    /// then its copy. Only entries that are already known or postponed count as originals. Returns `None` if
+    /// there is no such entry.
     fn find_original(&self, index: usize) -> io::Result<Option<usize>> {
         let entry = &self.entries[index];
         let is_decided = |it: &usize| self.content_of(*it).is_some() || self.postponed.contains(it);
@@ -311,7 +324,9 @@ impl Matcher<'_> {
     }
 }
 
-/// Whether a file has the same name as known content, or a rotated version of that name.
+/// Whether the name of `entry` explains why it has the content of `known`. It does if it is the current or
+/// original name of `known`, or a rotated form of either. An entry that doesn't match the input's path always
+/// counts as related, because it is a rotated file or one that is still open.
 fn is_related(entry: &Entry, known: &Known) -> bool {
     let is_original =
         |name: &str| [&known.name, &known.origin].into_iter().any(|it| without_suffix(it) == name);

@@ -67,7 +67,9 @@ pub(super) struct Matches {
     pub(super) has_changed: bool,
 }
 
-/// Updates `all` with the results of a scan. Fails if a file was renamed after the scan.
+/// Decides which known file each of the `entries` is, and updates `all` accordingly, which includes adding
+/// new files. Fails only if a file was renamed or removed after it was listed. Other errors are in the
+/// result.
 pub(super) fn match_files(
     all: &mut AllKnown,
     entries: &mut [Entry],
@@ -179,17 +181,21 @@ impl Matcher<'_> {
         self.starts.get_or_init(|| Starts::new(self.entries))
     }
 
-    /// Returns the entries that may continue known content.
+    /// Returns the indices of the entries whose first bytes are those of `known`. Only they can have all of
+    /// its content, which `Known::is_continued_by` checks.
     fn continuations(&self, known: &Known) -> Vec<usize> {
         self.starts().with_head(known)
     }
 
-    /// Returns the known files that may have this name or origin.
+    /// Returns the indices of the known files whose current or original name is `name`. A file that was
+    /// renamed during this scan may still be listed under its earlier name, so the caller must check.
     fn named(&self, name: &str) -> &[usize] {
         self.names.get_or_init(|| Names::new(&self.all.files)).get(name)
     }
 
-    /// Assigns known content to a file, and extends the known content to cover the rest of the file.
+    /// Matches the entry at `index` to the known file at `known`, and updates that record to the entry's
+    /// name, inode and fingerprint. Reports an edit in the part that was already published, if it detects
+    /// one.
     fn assign(&mut self, known: usize, index: usize) -> io::Result<()> {
         let file = &mut self.all.files[known];
         let entry = &self.entries[index];
@@ -225,7 +231,9 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Assigns known content to a file that has the same events in different bytes.
+    /// Matches the entry at `index` to the known file at `known`, whose published events the entry has in
+    /// different bytes. The stored offsets no longer apply, so the file is read from its start, skipping
+    /// those events. Copies of the old bytes no longer count as copies of this file.
     fn restart(&mut self, known: usize, index: usize) -> io::Result<()> {
         self.all.files[known].rewind();
         let number = self.all.files[known].number;
@@ -236,7 +244,9 @@ impl Matcher<'_> {
         self.assign(known, index)
     }
 
-    /// Whether a program writes to a file of this name. Such a file is never treated as a copy.
+    /// Whether a program presumably writes to this file, which is then never treated as a copy. That holds
+    /// for the file at the input's path. If the path is a pattern, the name must not look rotated, and a
+    /// known file that isn't a copy must have first appeared under that name.
     fn is_live(&self, entry: &Entry) -> bool {
         let selector = self.rules.selector;
         let is_original = |it: &Known| it.origin == entry.name && it.copy_of.is_none();
@@ -293,7 +303,9 @@ impl Matcher<'_> {
         result
     }
 
-    /// Returns the unmatched files that aren't empty. Originals are ordered before their possible copies.
+    /// Returns the indices of the listed entries that are neither matched nor empty, with originals before
+    /// their possible copies. In the input's very first scan, it instead records rotated files as skipped,
+    /// because they predate the input.
     fn unmatched(&mut self) -> io::Result<Vec<usize>> {
         let mut unmatched = Vec::new();
         for index in 0..self.entries.len() {
@@ -345,7 +357,9 @@ impl Matcher<'_> {
         }
     }
 
-    /// Matches a file in which an error was corrected. The editor may have kept the original as a backup.
+    /// Matches the entry at `index` to a file whose reading stopped at an error, if the entry is a corrected
+    /// version of that file. `invalid` has the indices of those known files. An editor may have kept the
+    /// faulty file as a backup, which the inode has already matched. That backup is skipped from now on.
     fn match_correction(&mut self, index: usize, invalid: &[usize]) -> io::Result<()> {
         for &at in invalid {
             let known = &self.all.files[at];
@@ -392,6 +406,7 @@ impl Matcher<'_> {
             };
             let has_better_file =
                 self.continuations(known).iter().filter(|it| unmatched.contains(it)).any(has_more);
+            // An incomplete copy has nothing to add if reading has already passed its end.
             let is_short_and_read = length < known.length() && length <= known.consumed();
             if has_better_file || is_short_and_read {
                 continue;
@@ -432,8 +447,9 @@ impl Matcher<'_> {
         }
     }
 
-    /// Returns the result. A known file without an entry counts as gone once it has been missing for
-    /// [`SETTLE_TIME`], unless the input still expects it.
+    /// Returns the result, after marking as gone the known files that have had no entry for [`SETTLE_TIME`].
+    /// A file isn't gone yet while the input still expects it, as after a failover. An input that doesn't
+    /// wait for missing files marks them all at once.
     fn finish(mut self) -> Matches {
         self.result.numbers = self.known_of.iter().map(|at| at.map(|at| self.all.files[at].number)).collect();
         let postponed: HashSet<_> = self.postponed.iter().map(|index| &self.entries[*index].name).collect();
