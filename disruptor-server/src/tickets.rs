@@ -145,7 +145,9 @@ impl TicketKeys {
         if now < expiry { Ok(grant) } else { Err(Rejection::Expired) }
     }
 
-    /// Returns `None` unless one of these tokens has issued the ticket for this pipeline, and still may.
+    /// Checks that one of these tokens has issued the ticket for this pipeline, and returns the holder's
+    /// rights and the expiry, which it doesn't check. Returns `None` for an invalid ticket, and for a user's
+    /// ticket whose token may no longer issue it.
     fn authenticate(&self, ticket: &str, grants: &[Arc<Grant>], pipeline: &str) -> Option<Authentic> {
         let mut parts = ticket.splitn(4, '.');
         let expiry_seconds = parts.next()?.parse().ok()?;

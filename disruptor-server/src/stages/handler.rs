@@ -21,9 +21,9 @@ pub(crate) trait Handler: Send {
         1
     }
 
-    /// Returns the maximum number of events beyond the position, if the handler works on several events at a
-    /// time instead of on batches. Only such a handler implements the next four methods, which are those of
-    /// `Task`.
+    /// Returns how many events the handler may take beyond its position, if it works on several events at a
+    /// time instead of on batches. Only such a handler implements `poll`, `has_reports`, `wake_within` and
+    /// `drain`, which mean the same as in `Task`.
     fn window(&self) -> Option<usize> {
         None
     }

@@ -11,7 +11,8 @@ use super::neighbours::Neighbours;
 /// How often a stage asks again whether its pipeline is replicated by Raft, as it is after a migration.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the pipeline whose leader runs the stages and groups of this one.
+/// Returns the name of the pipeline whose leader runs this pipeline's stages and groups. That is the pipeline
+/// itself, except that a service's outputs follow the leader of the service's log.
 pub(crate) fn led_with(definition: &Definition) -> &str {
     definition.service.as_ref().unwrap_or(&definition.name)
 }

@@ -243,7 +243,8 @@ pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::
         }
         for (relative, _) in kind.secrets().iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
             let secret_pointer = format!("{stage_pointer}{relative}");
-            // A rotation moves a webhook's masked secret to `previous_secret`.
+            // To rotate a webhook's secret, an editor moves the `***` from `secret` to `previous_secret`. If
+            // the original has no `previous_secret`, that `***` stands for its `secret`.
             let rotated =
                 || old.pointer(&format!("{}/secret", secret_pointer.strip_suffix("/previous_secret")?));
             if let Some(masked) = new.pointer_mut(&secret_pointer)

@@ -115,7 +115,8 @@ impl Neighbours {
     }
 }
 
-/// Finds pipelines in a file that would publish to each other in a cycle.
+/// Finds the pipelines of one file that would publish to each other in a cycle. Returns each problem with the
+/// index of its definition.
 pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)> {
     let all: BTreeMap<_, BTreeSet<_>> = definitions
         .iter()

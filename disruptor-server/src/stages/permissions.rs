@@ -48,8 +48,8 @@ pub(crate) struct Permissions {
 }
 
 impl Permissions {
-    /// Returns the permissions even if some entries are invalid, so that the same errors aren't reported
-    /// again for each stage.
+    /// Returns the permissions, and the problems of any invalid entries. The permissions are returned even if
+    /// there are problems, so that the same errors aren't reported again for each stage.
     pub(crate) fn new(allowed: &Allowed) -> (Self, Vec<Problem>) {
         let mut problems = Vec::new();
         let targets = match Targets::new(&allowed.targets) {

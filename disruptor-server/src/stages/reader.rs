@@ -184,6 +184,8 @@ impl Reader {
     /// Moves to the next event that passes.
     fn advance(&mut self) -> Result<Found, ConsumeError> {
         loop {
+            // An event whose filters were interrupted is still the consumer's current one, and is tried
+            // again.
             if !self.is_undecided {
                 if self.is_slice_over() {
                     return Ok(Found::Interrupted);

@@ -198,8 +198,9 @@ impl View {
         }
     }
 
-    /// Returns the filter's memory limit. If a large event raises that limit above half of the server's
-    /// budget, returns half of the budget instead.
+    /// Returns the most memory that a filter may get for the current event. That is the filter's own limit,
+    /// which grows with the event's size, but at most half of the server's budget. The limit for an event of
+    /// the usual size is granted even if the budget is smaller.
     fn max_grant(&self) -> usize {
         let half_of_budget = self.memory.account().share(Use::Filters).saturating_mul(2);
         let usual_limit = Allowance::new(USUAL_EVENT_BYTES).max_memory_bytes();

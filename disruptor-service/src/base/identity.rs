@@ -37,8 +37,10 @@ impl Caller {
         Self([USER, name].concat().into())
     }
 
-    /// The service with this name, which has sent a [message](crate::To). Only a message has such a caller: a
-    /// call that names one has none.
+    /// The service with this name, which has sent a [message](crate::To).
+    ///
+    /// Only messages have such a caller. If you name a service as the caller of an ordinary call, the stages
+    /// see that call without a caller.
     #[must_use]
     pub fn service(name: &str) -> Self {
         Self([SERVICE, name].concat().into())
@@ -148,7 +150,8 @@ impl Identities {
         Self { capacity: ring_slots + 1, recent: Mutex::default(), added: Condvar::new() }
     }
 
-    /// Returns the index of the new identity.
+    /// Adds an identity, and returns the index by which slots refer to it. At the capacity, this drops the
+    /// oldest identity, which no slot in the ring can still refer to.
     pub(crate) fn push(&self, identity: Identity) -> u64 {
         let mut recent = lock(&self.recent);
         if recent.identities.len() == self.capacity {

@@ -95,8 +95,10 @@ impl Header {
         self.sequence
     }
 
-    /// Returns the value of an effect's argument `effect_key`. A restored log uses its sequences again, but
-    /// at other times. Only scheduled calls can have the same time again.
+    /// Returns the value of an effect's argument `effect_key`, which identifies the call.
+    ///
+    /// The key includes the time, because a restored log uses its sequences again. A scheduled call can even
+    /// get the same time again, so its key also includes the timer.
     #[must_use]
     pub fn effect_key(&self) -> String {
         let Self { sequence, time, timer, .. } = self;

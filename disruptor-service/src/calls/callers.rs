@@ -99,7 +99,8 @@ impl<R> Callers<R> {
         Self { new: VecDeque::new(), has_open_block: false, retries: Vec::new(), connects: Vec::new() }
     }
 
-    /// Adds the caller of the calls from `first` up to that of the receipt.
+    /// Registers `target` for the replies to the consecutive calls from the sequence `first` up to and
+    /// including the receipt's call.
     pub(crate) fn push(&mut self, first: Sequence, receipt: &Receipt, target: Target<R>) {
         self.seal();
         let end = receipt.sequence() + 1;
@@ -129,7 +130,8 @@ impl<R> Callers<R> {
         promise.add(deadline)
     }
 
-    /// Ends the open block, which starts the timeouts of its calls.
+    /// Closes the block of answers that the latest single calls share, so that the next call begins a new
+    /// block. This starts the timeouts of the block's calls.
     pub(crate) fn seal(&mut self) {
         let had_open_block = std::mem::take(&mut self.has_open_block);
         if had_open_block && let Some(Caller { target: Target::Singles(promise), .. }) = self.new.back() {
@@ -148,7 +150,8 @@ impl<R> Callers<R> {
     /// Fails the callers whose calls were lost in a disk failure. The log reuses those sequences, so this
     /// must happen before any later reply is passed on.
     pub(crate) fn fail_lost(&mut self) {
-        // Journals fail in order, so if that of the oldest caller hasn't, no caller has lost a call.
+        // A failed journal is replaced by a new one. So if the oldest caller's journal hasn't failed, no
+        // later caller has lost a call either.
         if self.new.front().is_some_and(|oldest| oldest.receipt.lost_from().is_some()) {
             for mut caller in std::mem::take(&mut self.new) {
                 if let Some(lost) = caller.receipt.lost_from()
@@ -201,7 +204,9 @@ impl<R> Callers<R> {
         }
     }
 
-    /// Fails all callers. `refused` is the call that the service has skipped by itself.
+    /// Fails all callers, mostly with `Interrupted`, which leaves open whether a call was applied. `refused`
+    /// is the sequence of a call that the service has skipped by itself. If that is a single call, its caller
+    /// and its retries get `Invalid` instead, because the call certainly had no effect.
     pub(crate) fn interrupt(self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
         let error = CallError::interrupted(reason);
         let refusal = CallError::Invalid { reason: reason.to_string() };

@@ -102,7 +102,8 @@ pub(crate) struct Promise<T> {
     settled: usize,
 }
 
-/// Returns the two sides of one request.
+/// Creates the two ends for a single answer: the `Promise` gives the answer, and the `Pending` waits for it
+/// until `deadline`.
 pub(crate) fn promise<T>(deadline: Option<Instant>) -> (Promise<T>, Pending<T>) {
     let mut promise = Promise::new();
     let pending = promise.add(Deadline::At(deadline));
@@ -219,8 +220,8 @@ impl<T> Pending<T> {
         }
     }
 
-    /// Takes the outcome if it has arrived. Otherwise registers the waiter in place of this call's earlier
-    /// one, and fixes the deadline.
+    /// Takes the outcome if it has arrived. Otherwise registers a waiter to be woken, in place of any earlier
+    /// one of this call, and returns the deadline. The first wait turns a relative timeout into a fixed time.
     #[inline]
     fn take_or_register(&mut self, waiter: impl FnOnce() -> Waiter) -> Progress<T> {
         let mut block = lock(&self.block);

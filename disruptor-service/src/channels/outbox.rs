@@ -72,7 +72,8 @@ impl Outbox {
         assert!(self.bytes == 0 || !self.messages.is_empty(), "an empty outbox counts no bytes");
     }
 
-    /// Returns how many of the outbox's messages a receiver at this position has.
+    /// Returns how many of the outbox's messages a receiver at this position has already got. Fails if the
+    /// position isn't a place in the outbox, because one of the two ends has lost or changed messages.
     pub(crate) fn find(&self, receiver: Position) -> Result<usize, Mismatch> {
         if receiver == self.start {
             return Ok(0);
@@ -110,10 +111,12 @@ impl Outbox {
         batch
     }
 
-    /// Returns the position from which a halted channel goes on: after the messages that the receiver has
-    /// applied, which a restored sender may still have. Those are no newer than the receiver's last message,
-    /// unlike the ones that were sent after the restore. The numbers only break ties between times, because
-    /// an accepted divergence may have shifted them.
+    /// Returns the position from which a halted channel goes on. A sender that was restored from a backup may
+    /// still hold messages that the receiver has applied, and the position skips those.
+    ///
+    /// A message counts as applied if it is no newer than the receiver's last message, because the messages
+    /// that were sent after the restore are newer. The messages' numbers only break ties between times,
+    /// because an accepted divergence may have shifted the numbers.
     pub(crate) fn resume_at(&self, receiver: Position) -> Position {
         let is_applied = |end: &Position| (end.time, end.next) <= (receiver.time, receiver.next);
         let ends = self.messages.iter().map(|message| message.end);

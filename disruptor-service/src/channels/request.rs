@@ -41,9 +41,10 @@ impl<'a> Batch<'a> {
         Self { start, messages: messages.iter().map(|it| (it.end.time, &*it.input)).collect() }
     }
 
-    /// Returns the entries that a receiver at the position `inbox` logs, which are none unless the batch
-    /// starts there. They end before a message that the receiver can't take, because in its log that message
-    /// would stop the service. If it is the first message, the error says why.
+    /// Returns the log entries for the batch's messages. There are none unless the batch starts at `inbox`,
+    /// the receiver's position. The entries end before the first message that is too large or can't be
+    /// decoded, because logging that message would stop the receiver. If the batch begins with such a
+    /// message, this fails and says why.
     pub(crate) fn entries<D: Declaration>(
         &self,
         sender: &'a str,

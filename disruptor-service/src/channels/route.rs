@@ -30,7 +30,8 @@ pub(crate) fn is_same_name(target: &str, service: &str) -> bool {
     target == service.replace('-', "_")
 }
 
-/// Returns the index of a target among these services, if that one has the right input.
+/// Returns the index in `services` of the service that `target` names. Fails if there is no such service, or
+/// if its input isn't the type that `sender` sends to it.
 pub(crate) fn resolve(
     sender: &str,
     target: &Target,
@@ -71,6 +72,8 @@ impl Route {
     /// there is one and the target's replica in this process doesn't lead.
     pub(crate) fn deliver(&self, target: &str, request: &[u8]) -> Result<Vec<u8>, String> {
         let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
+        // This build's targets were checked when the services were connected. So an unknown target can only
+        // come from an outbox that an earlier build has left.
         let index = find_target(&names, target).map_err(|reason| format!("an earlier build {reason}"))?;
         let endpoint = self.members[index].endpoint.upgrade().ok_or("the receiver was dropped")?;
         match &self.relay {

@@ -31,7 +31,8 @@ pub(crate) struct SavedChannels {
 }
 
 impl SavedChannels {
-    /// Leaves out the channels that were never used, so that a build without channels can load the snapshot.
+    /// Leaves out the outboxes that never had a message, so that a build without channels can load the
+    /// snapshot.
     pub(crate) fn new(inboxes: Inboxes, mut outboxes: Outboxes) -> Self {
         outboxes.retain(|_, outbox| outbox.end().next > 0);
         Self { inboxes, outboxes }
@@ -112,11 +113,13 @@ impl ChannelPorts {
         SavedChannels::new(lock(&self.inboxes).clone(), lock(&self.outboxes).clone())
     }
 
+    /// Returns the position after the last message that this service has accepted from the sender.
     pub(crate) fn inbox(&self, sender: &str) -> Position {
         lock(&self.inboxes).get(sender).copied().unwrap_or_default()
     }
 
-    /// Moves an inbox past a message. Returns false, and changes nothing, unless the message is the next one.
+    /// Advances the sender's inbox to `end`, the position after a message with this input. Returns false, and
+    /// changes nothing, unless that message directly follows the inbox's current position.
     pub(crate) fn accept(&self, sender: &str, end: Position, input: &[u8]) -> bool {
         self.move_inbox(sender, end, |inbox| inbox.after(end.time, input) == end)
     }
@@ -141,6 +144,8 @@ impl ChannelPorts {
         is_full(outbox, max_backlog)
     }
 
+    /// Queues the fact that the target has got the first `delivered` messages of its channel. The collector
+    /// calls `apply_delivery` when it reaches the entry that says so.
     pub(crate) fn queue_delivery(&self, target: &str, delivered: u64) {
         lock(&self.deliveries).push_back((target.to_owned(), delivered));
     }
@@ -166,8 +171,9 @@ impl ChannelPorts {
         confirmations
     }
 
-    /// Returns the error for clients' calls if a channel is full. It is `Busy`, so that they only wait,
-    /// unless a full channel also has a problem.
+    /// Returns the error for clients' calls while a channel is full, or `None` if no channel is. The error is
+    /// `ChannelFull` if a full channel can't deliver its messages. Otherwise it is `Busy`, which only makes
+    /// the calls wait.
     pub(crate) fn refusal(&self, max_backlog: usize) -> Option<CallError> {
         let outboxes = lock(&self.outboxes);
         let progress = lock(&self.progress);

@@ -77,7 +77,8 @@ impl<S> Sender for To<S> {
     type Service = S;
 }
 
-/// Describes the channel of the type `T`.
+/// Describes a channel of a declaration: the name of its target, and the input type of the service to which
+/// `T` sends.
 #[must_use]
 pub const fn target<T: Sender<Service: Receiver>>(name: &'static str) -> Target {
     Target { name, input: InputType::of::<<T::Service as Receiver>::Declaration> }

@@ -34,13 +34,13 @@ pub fn lend_mut<'call, T>(_: &'call (), part: &'call mut T) -> &'call mut T {
     part
 }
 
-/// Returns the type of a field.
+/// Returns a zero-sized value that stands for a field's type, from which rustc infers a handler's parameter.
 #[must_use]
 pub fn kind_of<T>(_: &T) -> Kind<T> {
     kind()
 }
 
-/// Returns the type of a field of a generated event.
+/// Like `kind_of`, for a field of a generated event, which is wrapped in an `Option`.
 #[must_use]
 pub fn kind_in<T>(_: &Option<T>) -> Kind<T> {
     kind()
@@ -68,7 +68,7 @@ pub fn not_returned(field: &str) -> HandlerResult {
     .into())
 }
 
-/// Requires that several threads may read the value at the same time.
+/// Does nothing, but compiles only if several threads may read the value at the same time.
 #[inline(always)]
 pub fn read_together<T: ReadTogether>(_: &T) {}
 

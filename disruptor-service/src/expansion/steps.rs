@@ -23,7 +23,7 @@ pub struct Step<E, H, C> {
     event: PhantomData<fn(E) -> E>,
 }
 
-/// Creates a step.
+/// Pairs a stage's handler with the closure that calls the handler for a slot.
 pub fn step<E, H, C>(handler: H, call: C) -> Step<E, H, C>
 where
     H: Send,
@@ -81,8 +81,9 @@ pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, threads: &[u
     cores
 }
 
-/// Turns a step into a stage whose work is done after each slot. If the stage fails, later stages
-/// therefore still get every slot before the failure.
+/// Turns a step into a stage of the ring, for which a slot counts as handled as soon as the step returns.
+///
+/// So if the stage fails, later stages still get every slot before the failure.
 ///
 /// # Safety
 /// The step must only read the header, and access the parts of the event that its stage declares.
@@ -110,7 +111,7 @@ where
     unsafe { each(event(), |slot| slot, given(handler), call) }
 }
 
-/// Turns a step into a stage whose work is done only at the end of a batch.
+/// Turns a step into a stage of the ring, for which slots count as handled only at the end of their batch.
 ///
 /// # Safety
 /// The same as for [`stage`].

@@ -13,7 +13,7 @@ pub type Decoded<T> = Result<T, BoxError>;
 /// Lets the expansion choose code by the traits of `T`: rustc skips a method whose bounds `T` doesn't meet.
 pub struct Probe<T>(PhantomData<T>);
 
-/// Creates a probe.
+/// Creates a value on which the expansion calls methods that depend on the traits of `T`.
 #[must_use]
 pub fn probe<T>() -> Probe<T> {
     Probe(PhantomData)
@@ -30,7 +30,7 @@ impl<T: Default> Probe<T> {
 
 /// The method that rustc finds if the type isn't `Default`.
 pub trait NotDefault<T>: Sized {
-    /// Returns `None`.
+    /// Returns `None`, because `T` has no default value.
     #[inline(always)]
     fn disruptor_default(self) -> Option<T> {
         None
@@ -59,7 +59,7 @@ impl<T: Decode + Default> ByDefault<T> for &&Probe<T> {
 
 /// The method for a type that isn't `Default`.
 pub trait ByFromBytes<T> {
-    /// Returns the function of `FromBytes`.
+    /// Returns `FromBytes::decode_new`, which needs no existing value to decode into.
     fn disruptor_decoder(&self) -> Decoder<T>
     where
         T: DecodesAlone,
@@ -72,7 +72,8 @@ impl<T: Stored> ByFromBytes<T> for &Probe<T> {}
 
 /// The method for a type that can't be stored at all, which [`Stored`] reports.
 pub trait NotDecode<T> {
-    /// Never called.
+    /// Never called, because a declaration with such a type doesn't compile. The method exists so that rustc
+    /// doesn't also report a missing method.
     fn disruptor_decoder(&self) -> Decoder<T> {
         unreachable!("the declaration doesn't compile")
     }
@@ -80,7 +81,8 @@ pub trait NotDecode<T> {
 
 impl<T> NotDecode<T> for Probe<T> {}
 
-/// Decodes an input into a generated event. An earlier input in the slot lends its buffers.
+/// Decodes an input into the field of a generated event. If the field still holds an earlier input, that
+/// value is overwritten, so that its buffers are reused.
 ///
 /// # Errors
 /// Returns the error of the decoder.

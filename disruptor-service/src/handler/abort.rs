@@ -14,7 +14,8 @@ thread_local! {
     static SEQUENCE: Cell<Option<(Sequence, FailureKind)>> = const { Cell::new(None) };
 }
 
-/// Runs the user's code for an input, a timer or an effect at this sequence.
+/// Runs the user's code for an input, a timer or an effect. With `panic = "abort"`, it notes the sequence and
+/// the kind meanwhile, so that the panic hook can print where the service stopped.
 #[inline(always)]
 pub(crate) fn at<T>(sequence: Sequence, kind: FailureKind, call: impl FnOnce() -> T) -> T {
     if !cfg!(panic = "abort") {

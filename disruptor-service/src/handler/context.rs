@@ -257,8 +257,8 @@ impl Context {
         XxHash64::oneshot(self.seed, &state.to_le_bytes())
     }
 
-    /// Fails the stage if this entry was first handled by other workers, for which `method` gave other
-    /// results.
+    /// Fails the stage if the current entry is from before the stage's last reshard. The results of `method`
+    /// depend on the worker, so a replay with the new workers couldn't reproduce them.
     #[inline]
     fn check_workers(&mut self, method: &'static str) {
         if self.header.sequence < self.resharded_at {
@@ -282,19 +282,23 @@ impl Context {
 
     /// Sets a timer that is due this long after the current [time](Self::time).
     pub fn set_timer_after(&mut self, id: u64, delay: Duration) {
-        // A timer that repeats without a delay fires once for each entry.
+        // A timer that sets itself again gets a delay of at least 1 ns, so that it fires at most once for
+        // each entry.
         let is_repeating = self.firing.is_some_and(|firing| firing.id == id);
         let delay_nanos = duration_nanos(delay).max(u64::from(is_repeating));
         self.set_timer_nanos(id, self.header.time.saturating_add(delay_nanos));
     }
 
+    /// Sets a plain timer, in place of any timer with this id. Timers that set one another for the same
+    /// instant form a chain, and `depths` counts its length, so that a cycle of timers can't run forever.
     fn set_timer_nanos(&mut self, id: u64, due: u64) {
         let next_entry = self.header.time.saturating_add(1);
         self.depths.remove(&id);
         let due = match self.firing {
-            // Entries before `strict_from` keep the rule under which they were answered.
+            // Entries before `strict_from` keep the rule under which they were answered: an overdue timer
+            // waits for a later entry.
             _ if !self.header.has(Header::STRICT) => due.max(next_entry),
-            // An overdue timer that sets itself, or that ends a long chain, waits so that a cycle ends.
+            // An overdue timer waits for a later entry if it sets itself, or if the chain is too long.
             Some(firing) if due <= firing.due && (firing.id == id || firing.depth == MAX_CHAINED_TIMERS) => {
                 next_entry
             }
@@ -309,8 +313,9 @@ impl Context {
         self.timers.set(id, due, None);
     }
 
-    /// Adds a change of the scheduled calls to the entry's outputs, where it is only hashed. That lets other
-    /// builds and replicas check that they expect the same scheduled calls in the log.
+    /// Adds the new due time of a scheduled call to the entry's outputs, with `NEVER` for a cancellation.
+    /// This output is never published, but only hashed. The hash lets other builds and replicas check that
+    /// they expect the same scheduled calls in the log.
     fn note_schedule(&mut self, id: u64, due: u64) {
         let payload = (u128::from(id) << 64 | u128::from(due)).to_le_bytes();
         let output =
@@ -330,7 +335,9 @@ impl Context {
         let wrong_type =
             || format!("it is a `{}`, and the service's input is `{expected}`", type_name::<I>());
         let encoded = encode(&mut self.buffer, input).unwrap_or_else(|| Err(wrong_type()));
-        // A chain of scheduled calls must advance in time, or it would keep all clients waiting forever.
+        // If a scheduled call schedules another one for a time that such calls have already reached, the new
+        // call is moved just past the current time. Otherwise the chain could keep all clients waiting
+        // forever.
         let is_cycle = self.header.has(Header::SCHEDULED) && nanos(due) <= self.timers.arrived;
         self.timers.clock = self.header.time;
         let due = if is_cycle { self.header.time.saturating_add(1) } else { nanos(due) };
@@ -353,7 +360,8 @@ impl Context {
         self.timers.cancel(id)
     }
 
-    /// Returns false in a replay of entries at which `state_as_json!` didn't call `on_timer`.
+    /// Returns false while the service replays entries from an earlier release, in which `state_as_json!`
+    /// never called `on_timer`. Those entries must replay as they first ran.
     #[doc(hidden)]
     #[must_use]
     pub fn has_exact_timers(&self) -> bool {

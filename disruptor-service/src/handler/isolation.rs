@@ -81,6 +81,9 @@ impl Guard {
         self.isolate(handler, None, call)
     }
 
+    /// Runs `call`, and turns a panic into an error. The isolation, if there is one, is told before and
+    /// after, so that it can trace a crash of the process to this handler. It may also refuse to let the
+    /// handler run.
     #[inline(always)]
     fn isolate<T>(&self, handler: u64, at: Option<Sequence>, call: impl FnOnce() -> T) -> Result<T, String> {
         if let Some(isolation) = &self.isolation {

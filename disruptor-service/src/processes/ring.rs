@@ -45,7 +45,7 @@ pub struct Starter<E>(pub PhantomData<E>);
 
 /// The methods of a [`Starter`] for events that processes can't share.
 pub trait NotShareable: Sized {
-    /// Returns false.
+    /// Returns false, because the event isn't `Shareable`. Its stages must all run in one process.
     fn disruptor_is_shareable(self) -> bool {
         false
     }
@@ -59,7 +59,7 @@ pub trait NotShareable: Sized {
 impl<E> NotShareable for Starter<E> {}
 
 impl<E: Shareable> Starter<E> {
-    /// Returns true.
+    /// Returns true, because the event is `Shareable`. Its stages may run in other processes.
     #[must_use]
     pub fn disruptor_is_shareable(self) -> bool {
         true
@@ -127,7 +127,8 @@ fn not_attached(error: disruptor_ipc::Error) -> Failure {
     Failure::new(kind, error)
 }
 
-/// Starts the stage processes on the new ring, and waits until they are ready.
+/// Starts the stage processes on the new ring, and waits until they are ready. Returns the launched ring with
+/// a `join` that also closes the links, and joins their threads. After a failure, the ring is halted.
 fn connect<D: Declaration>(
     Launched { feed, monitor, join, .. }: Launched<D>,
     wiring: &Wiring<D>,

@@ -178,8 +178,11 @@ impl<D: Declaration> Builder<D> {
         })
     }
 
-    /// Acts on the main process's messages until the run ends. If the run becomes a side run, a new thread
-    /// takes over its connection, and this thread joins the runs that start beside it.
+    /// Acts on the main process's messages until the run ends.
+    ///
+    /// If an effect is stuck, the main process turns the run into a side run, and starts other runs beside
+    /// it. A new thread then takes over the side run's connection, and this thread joins those other runs
+    /// until the side run has ended.
     fn follow<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
@@ -194,7 +197,8 @@ impl<D: Declaration> Builder<D> {
                 return Ok(());
             }
         }
-        // Handlers are cloned on this thread, so another one goes on with the side run's connection.
+        // Joining a run clones the handlers, which happens on this thread. So the side run gets the new
+        // thread.
         let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
         let follow = move || while handle_next(config, &mut reader, uplink, ports) {};
         match thread.spawn_scoped(scope, follow) {
@@ -246,8 +250,9 @@ fn apply(status: &Status, ports: &Ports) {
     }
 }
 
-/// Serializes the frozen states outside the stages' threads, and sends them to the main process. In between,
-/// sends the changes to the ports at this interval.
+/// Serializes the states that the workers have frozen for a snapshot, and sends them to the main process.
+/// This keeps that work off the stages' threads. Whenever no part arrives within `interval`, it sends what
+/// has changed in the ports, such as the positions of effects.
 fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: Duration) {
     loop {
         match parts.recv_timeout(interval) {

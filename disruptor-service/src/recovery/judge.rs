@@ -73,7 +73,9 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    /// Drops the stored stages that this build lacks.
+    /// Records that this build lacks the `vanished` stages. The ids of the stateful ones are never used
+    /// again, and the results of earlier entries can't be reproduced without those stages. `UNRECORDED`
+    /// stands for the end of the log, until a leader fills in that sequence.
     fn retire(&mut self, vanished: &[&Stage]) {
         for stage in vanished.iter().filter(|stage| !stage.is_effect) {
             self.manifest.retired.push(stage.id.clone());
@@ -84,7 +86,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Adds a declared stage, which may continue a stored one.
+    /// Adds a declared stage to the new manifest. `stored` is the same stage in the old manifest, perhaps
+    /// under another name, or `None` for a new stage.
     fn add_stage(&mut self, info: &StageInfo, stored: Option<&Stage>) -> Result<(), Failure> {
         let mut stage = match stored {
             Some(stored) => stored.clone(),
@@ -102,7 +105,9 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// An effect or an announced stage starts at the end of the log. Any other stage needs the whole log.
+    /// Creates the manifest's record of a stage that the stored data lacks. An effect, or a stage that the
+    /// program has announced with the setting `new_stage`, starts at the end of the log. Any other stage must
+    /// replay the whole log, so it is refused if the run starts from a snapshot.
     fn new_stage(&mut self, info: &StageInfo) -> Result<Stage, Failure> {
         let is_effect = info.kind == StageKind::Effect;
         let starts_at_end = is_effect || self.config.new_stages.iter().any(|name| name == info.name);
@@ -121,7 +126,9 @@ impl Draft<'_> {
         })
     }
 
-    /// Notes if calls reach other workers than before, and if the snapshot's states must move to them.
+    /// Records a reshard in `stage` if this build sends calls to other workers than the stored stage did.
+    /// Without a snapshot, the states are then rebuilt from the whole log. If the chosen snapshot's states
+    /// must move to other workers, this adds the stage to `resharded`, or fails if the build can't move them.
     fn change_workers(&mut self, stage: &mut Stage, info: &StageInfo) -> Result<(), Failure> {
         let is_rerouted = self.survey.rerouted.contains(&info.name);
         let change = if self.is_empty { None } else { layout_change(stage, info, self.config, is_rerouted) };
@@ -141,7 +148,9 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Notes if the earlier snapshots, or only their hashes, don't apply to these stages.
+    /// Records in the manifest what no longer holds for the earlier snapshots. A rebuild outdates the
+    /// snapshots themselves. If stateful stages were only removed or reordered, the snapshots stay usable,
+    /// but their hashes can no longer be compared.
     fn outdate_snapshots(&mut self) {
         let old = &self.survey.manifest;
         // A stage that starts at the end of the log adds nothing to the earlier hashes.
@@ -159,7 +168,8 @@ impl Draft<'_> {
 
     /// Increases the manifest's generation if this plan changes anything.
     fn count_generation(&mut self) {
-        // A rebuild at the sequence of the last one changes no other field, but outdates that one's snapshot.
+        // A second rebuild at the same sequence changes no other field, but must still outdate the snapshot
+        // of the first rebuild.
         if self.manifest != self.survey.manifest || self.rebuilds {
             self.manifest.generation += 1;
         }
@@ -180,7 +190,8 @@ impl Draft<'_> {
     }
 }
 
-/// Fails if the recovery would replay a call without a removed stage that may have sent messages for it.
+/// Fails if the recovery would replay entries for which a stage that is now removed may have sent messages to
+/// other services. The replay wouldn't produce those messages again, so they would be lost.
 fn check_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(), Failure> {
     // The first replayed entry that can change a state. Without a snapshot, the whole log is replayed.
     let first_replayed = chosen.map_or(Some(0), |it| it.next_change);
@@ -212,7 +223,8 @@ fn judge_types(
     admitted.map_err(|reason| Failure::new(FailureKind::Settings, reason))
 }
 
-/// Returns the index of the newest snapshot from which the log and the outputs can continue.
+/// Returns the index of the newest snapshot from which the log and the outputs can continue, or `None` if the
+/// run must replay the whole log instead. Fails if neither is possible.
 fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Failure> {
     let Survey { log, manifest, written, .. } = survey;
     let rebuilt = Age { next: manifest.rebuilt_at, generation: manifest.rebuilt_in };
@@ -226,7 +238,8 @@ fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Fa
     let found = usable.iter().find(|(_, it)| written.is_none_or(|written| written.includes(it.produced)));
     match (found, usable.last()) {
         (Some((index, _)), _) => Ok(Some(*index)),
-        // A complete log needs no snapshot. But after a reshard, it is replayed only if none is usable.
+        // A complete log needs no snapshot. But once `reshard` has moved a state, only a later snapshot leads
+        // to the current states, so the whole log is replayed only if no snapshot is usable.
         _ if log.start == 0 && (manifest.moved_at() == 0 || usable.is_empty()) => Ok(None),
         (_, Some((_, oldest))) => {
             let reason = "the output stream ends before the oldest snapshot";
@@ -247,7 +260,8 @@ struct Matches<'a> {
     vanished: Vec<&'a Stage>,
 }
 
-/// Returns the renames that the stored data doesn't have yet.
+/// Returns the program's renames of stages that the stored manifest doesn't have yet. Fails if the old and
+/// the new name of a rename both belong to stored stages, unless the log `is_empty`.
 fn open_renames<'a>(
     old: &Manifest,
     config: &'a Config,
@@ -267,8 +281,9 @@ fn open_renames<'a>(
     Ok(renames)
 }
 
-/// Finds the stored stage of each declared stage. It fails if a state would be lost without the program's
-/// consent.
+/// Pairs each declared stage with the stored stage that it continues, by these rules in order: a
+/// `renamed_stage` setting, the same name, or a former name of the stored stage. Fails if a stateful stored
+/// stage is left over, unless the program has agreed to lose its state or the log `is_empty`.
 fn match_stages<'a>(
     declared: &[&StageInfo],
     old: &'a Manifest,
@@ -302,7 +317,8 @@ fn match_stages<'a>(
     let is_added =
         |index: &usize| matched[*index].is_none() && is_unannounced(unmatched[first], declared[*index]);
     let added: Vec<_> = (0..declared.len()).filter(is_added).collect();
-    // `ignore_snapshots` gives up all saved states, so only the seed of a renamed stage is at stake.
+    // `ignore_snapshots` gives up all saved states, so only the random seed of a renamed stage is at stake.
+    // One lost stage and one added stage are then taken for a rename, which keeps that seed.
     match (config.ignores_snapshots, &lost[..], &added[..]) {
         (true, _, []) => {}
         (true, [_], [index]) => matched[*index] = Some(unmatched.remove(first)),

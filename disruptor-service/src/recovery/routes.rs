@@ -20,8 +20,9 @@ const SAMPLED_ENTRIES: Sequence = 4_096;
 const MAX_SAMPLES: usize = 64;
 const MAX_SAMPLE_BYTES: usize = 16 << 10;
 
-/// Returns the indices of the stages that must run to route a call: each shard that follows only plain
-/// stages, and those stages. It is empty if no shard can be checked.
+/// Returns the indices of the stages that must run to find out which workers get a call: each shard with a
+/// key and several workers that has only plain stages upstream, and those upstream stages. The result is
+/// empty if there is no such shard.
 fn routing_stages<D: Declaration>() -> Vec<usize> {
     let rows = D::TOPOLOGY.stages;
     let mut needed = Vec::new();
@@ -86,7 +87,8 @@ pub(crate) fn recent_inputs<D: Declaration>(
     Ok(inputs)
 }
 
-/// Returns where this build routes these inputs.
+/// Pairs each input with the worker to which this build sends it, in each shard that can be checked. A
+/// snapshot stores these samples, so that a later build can notice that it computes other shard keys.
 pub(crate) fn sample<D: Declaration>(
     recipe: &Recipe<D>,
     manifest: &Manifest,
@@ -101,7 +103,8 @@ pub(crate) fn sample<D: Declaration>(
     inputs.into_iter().map(route).collect()
 }
 
-/// Returns the shards for which this build sends a sample to another worker.
+/// Returns the names of the shards in which this build sends one of the snapshot's sample inputs to another
+/// worker than the snapshot has recorded. A name may occur several times.
 pub(super) fn rerouted<D: Declaration>(
     recipe: &Recipe<D>,
     snapshot: &Snapshot,

@@ -96,7 +96,8 @@ pub(crate) fn survey<D: Declaration>(
     }
     snapshots.sort_by_key(|it| std::cmp::Reverse(it.snapshot.age()));
     let newest = snapshots.first().map(|it| &*it.snapshot);
-    // A snapshot's copy is the newer one if a shorter history has taken the note with it.
+    // Each snapshot has a copy of the manifest. A copy can be newer than the manifest's own note, if that
+    // note's last change was lost together with the end of the log.
     let copies = snapshots.iter().filter_map(|it| it.snapshot.manifest.clone());
     let note = match log.note(manifest::NOTE) {
         Err(error @ Error::Damaged { .. }) if copies.clone().next().is_some() => {
@@ -124,7 +125,8 @@ pub(crate) fn survey<D: Declaration>(
     })
 }
 
-/// Returns what data without a manifest shows about its stages.
+/// Reconstructs a manifest for data that was stored without one. The stateful stages follow from the snapshot
+/// and from the recorded `new_stages`, and `effects` has the names of the effects.
 fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
     let mut stages = Vec::new();
     let mut retired = Vec::new();

@@ -55,9 +55,9 @@ impl Watch {
         Ok(())
     }
 
-    /// Returns true if the run can't go live with a log that ends at `end`, and needs a new plan. That is so
-    /// if its stages depend on a change at the end of the log, and the plan had no sequence or another one
-    /// for that end.
+    /// Returns true if the run needs a new plan before it can go live with a log that ends at `end`. A change
+    /// such as a new stateful stage or a reshard applies from the end of the log on. A standby plans such a
+    /// change without a sequence, and a leader's plan has the wrong sequence if the end has moved since.
     pub(crate) fn is_premature(&self, end: Sequence) -> bool {
         let mut stateful = self.planned.stages.iter().filter(|stage| !stage.is_effect);
         let is_placed = stateful.all(|stage| stage.first.max(stage.resharded_at) <= end);
@@ -68,18 +68,23 @@ impl Watch {
             || self.planned.rebuilt_at == UNRECORDED
     }
 
+    /// Returns the sequence after which this run's snapshots must have the same hashes as the leader's, or
+    /// `UNRECORDED` if the hashes are never compared.
     pub(crate) fn compares_snapshots_from(&self) -> Sequence {
         self.planned.compares_snapshots_from(self.first)
     }
 
-    /// Returns the sequence after which the leader's next snapshot must replace this standby's states, if it
-    /// must.
+    /// Returns a sequence if this standby must replace its states with a snapshot that the leader takes after
+    /// that sequence. That is so if the leader runs the same `build`, but this run may have other states: a
+    /// new build may keep more in its states, and each replica began to do that at its own upgrade.
     pub(crate) fn adopts_snapshot_after(&self, build: u32) -> Option<Sequence> {
         let must_adopt = self.stored.build == build && !self.stored.shares_states(self.first);
         if must_adopt { Some(self.stored.build_from) } else { None }
     }
 
-    /// Stores the manifest, with its changes at the end of the log.
+    /// Stores the planned manifest, whose changes then apply from the current end of the log on. If the last
+    /// leader had another `build`, or may have had other states than this run, the manifest also records that
+    /// standbys must adopt a later snapshot.
     pub(crate) fn record(&mut self, log: &Stream, ports: &Ports, build: u32) -> Result<(), Failure> {
         let mut recorded = self.planned.clone().recorded_at(log.next_sequence());
         // Earlier releases don't record the build, but it had at least the log's version.

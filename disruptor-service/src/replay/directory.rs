@@ -61,7 +61,8 @@ impl Source for LogDirectory {
     }
 }
 
-/// Returns the stored outputs of these entries, unless the stream starts too late or can't be read.
+/// Returns the payloads that the output stream has for these entries of the log, by the entry's sequence.
+/// Returns `None` if the stream can't be read, or if retention may have removed some of those outputs.
 pub(super) fn recorded_outputs(
     stream: &Path,
     entries: Range<Sequence>,

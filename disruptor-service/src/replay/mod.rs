@@ -100,6 +100,8 @@ impl<D: Declaration> Replay<D> {
         let mut stored = self.open()?;
         let manifest = self.plan(stored.survey.clone())?.manifest;
         let start = self.recover(&mut stored, &manifest)?;
+        // Replay once more from the oldest start whose results this build can reproduce, if that lies before
+        // the start of the recovery above.
         let mut earlier = self.earlier_starts(&stored, &manifest);
         earlier.retain(|(first, _)| (manifest.replays_from..start.first).contains(first));
         let Some((_, oldest)) = earlier.pop() else { return Ok(start) };
@@ -107,7 +109,9 @@ impl<D: Declaration> Replay<D> {
         Ok(Verification { difference: whole.difference.or(start.difference), starts: start.starts, ..whole })
     }
 
-    /// Replays from the newest snapshot, and takes the decisions that a start would take.
+    /// Replays from the snapshot that a real start would choose. Like that start, it skips a call that the
+    /// service refuses, and applies the skips and accepted divergences of the builder's settings. Each such
+    /// decision is added to `stored`, in memory only, and the replay then begins again.
     fn recover(&self, stored: &mut Stored, manifest: &Manifest) -> Result<Verification, Failure> {
         let end = stored.survey.log.end;
         let mut skips = self.shared.config.skips.clone();
@@ -197,15 +201,16 @@ impl<D: Declaration> Replay<D> {
         Ok(Stored { survey: survey.map_err(as_unreadable)?, log, decisions })
     }
 
-    /// Returns true if an earlier run may have handled this entry. Outputs that can't be read count as a sign
-    /// of that, unlike in [`may_skip`](Self::may_skip).
+    /// Returns true if an earlier run may have handled this entry. It also returns true if the outputs can't
+    /// be read, whereas [`may_skip`](Self::may_skip) then assumes that there are none.
     fn is_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
         let outputs = recorded_outputs(&self.outputs, sequence..Sequence::MAX);
         Ok(outputs.is_none_or(|it| !it.is_empty()) || self.is_handled_without_outputs(stored, sequence)?)
     }
 
-    /// Returns true unless the stored data shows that the operator's skip of this failure would undo
-    /// something.
+    /// Returns true if the operator may skip the failure at this sequence. An input may be skipped unless the
+    /// stored data shows that an earlier run has handled it. A timer or an effect may be skipped unless an
+    /// effect has acted on that sequence.
     fn may_skip(&self, stored: &Stored, failure: &Failure, sequence: Sequence) -> Result<bool, Failure> {
         if failure.kind != FailureKind::Input {
             return Ok(effect_beyond(&stored.log, sequence)?.is_none());
@@ -221,13 +226,15 @@ impl<D: Declaration> Replay<D> {
         Ok(is_saved || is_handled_in_log(&stored.log, sequence)?)
     }
 
+    /// Judges the surveyed data as a leader would, and returns how this build starts on that data.
     fn plan(&self, survey: Survey) -> Result<Plan, Failure> {
         let leads = true;
         judge(D::STAGES, &self.shared.config, survey, leads)
     }
 
-    /// Returns each sequence from which this build can replay under its own manifest, the latest first, and
-    /// the data from which it then starts.
+    /// Returns the places from which this build can replay under `manifest`, the latest first: each usable
+    /// snapshot, and sequence 0 if the whole log can be replayed. Each place has its first sequence, and a
+    /// survey that makes `plan` start there.
     fn earlier_starts(&self, stored: &Stored, manifest: &Manifest) -> Vec<(Sequence, Survey)> {
         let snapshots = stored.survey.snapshots.iter().map(|it| (it.snapshot.cursor.next, Some(it)));
         let starts =

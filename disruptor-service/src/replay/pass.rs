@@ -100,7 +100,8 @@ impl<D: Declaration> Pass<D> {
                     }
                 },
                 Entry::SnapshotHash(hash) if hash.next > compared.hashes_from => {
-                    // The leader could save its states here, so it counts that this build can't.
+                    // The leader's hash proves that the states could be saved here. So it is a failure if
+                    // this build couldn't save them.
                     if let Some((_, failure)) = unsaved.take_if(|(next, _)| *next == hash.next) {
                         return Err(failure);
                     }
@@ -150,8 +151,9 @@ impl<D: Declaration> Pass<D> {
     }
 }
 
-/// Compares the entries that have no hash with the output stream, as a recovery does. A crash may have cut
-/// that stream short, even within an entry.
+/// Compares the outputs of the entries that have no hash in the log with the output stream, as a recovery
+/// does. Returns the first divergence, or `None` if there is none or nothing can be compared. A crash may
+/// have cut the stream short, so the last recorded entry may lack some of its outputs.
 fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) -> Option<Failure> {
     if !entries.values().any(|entry| entry.is_call || entry.results.outputs().next().is_some()) {
         return None;

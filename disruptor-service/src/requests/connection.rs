@@ -96,9 +96,10 @@ impl<D: Declaration> Drop for Registration<D> {
 }
 
 impl<D: Declaration> Registration<D> {
-    /// Waits until the service has processed the client's earlier calls, and the entry `opening` after them.
-    /// Returns the receipt of the last entry for which it has waited, and what the service knows of the
-    /// client.
+    /// Registers this connection with the gate, and waits until the service has processed every entry that is
+    /// in the log, and so all earlier calls of the client. `opening` is an entry that opens a session, which
+    /// is logged and awaited too. Returns the receipt of the last awaited entry, and what the service knows
+    /// of the client's calls.
     async fn catch_up(
         &self,
         since: Option<Sequence>,
@@ -119,7 +120,9 @@ impl<D: Declaration> Registration<D> {
         Ok((previous, resumed.await?))
     }
 
-    /// Looks for the client's session, after [`catch_up`](Self::catch_up).
+    /// Looks for the client's session, after [`catch_up`](Self::catch_up), and attaches to the session if it
+    /// is open. `Missing` means that the client has none, and may open one. Fails with `Recovering` while the
+    /// session is closing, so that the client asks again.
     fn attach(&self, resume: Resume, caller: Option<&Caller>) -> Result<Attached, CallError> {
         let run = self.shared.run().ok_or(CallError::Recovering)?;
         // The end of a run closes the mailbox before the next run begins.
@@ -216,19 +219,22 @@ impl<D: Declaration> Connection<D> {
         self.attachment.as_ref().map(|attachment| (attachment.session, grace))
     }
 
-    /// Returns how the client's session has ended. The connection then answers only retries.
+    /// Returns how the client's session has ended, if it had ended before the client connected. The
+    /// connection then answers only retries.
     #[must_use]
     pub fn ending(&self) -> Option<Ending> {
         self.ending
     }
 
-    /// Returns what has become of the session that this connection had.
+    /// Returns whether this connection's session is still open, is closing or has closed. Returns `None` if
+    /// the connection never had an open session.
     #[must_use]
     pub fn fate(&self) -> Option<Fate> {
         self.attachment.as_ref().map(Attachment::fate)
     }
 
-    /// Notes that the client needs no more replies below this number, so that no message waits for them.
+    /// Notes that the client needs no more replies to its calls below this number. A session's messages wait
+    /// for the replies before them, and no longer wait for these.
     pub fn acknowledge(&mut self, below: u64) {
         self.acknowledged = below;
     }
@@ -248,8 +254,11 @@ impl<D: Declaration> Connection<D> {
         self.registration.shared.signals.supervisor.wake();
     }
 
-    /// Returns true if a message is due before the reply with this sequence. `None` stands for the end of the
-    /// replies that were [polled](Self::poll_replies).
+    /// Returns true if the session has a message that must be passed on before the reply with the sequence
+    /// `before`.
+    ///
+    /// With `None`, it asks for the messages that may follow the replies which were
+    /// [polled](Self::poll_replies) so far.
     #[inline]
     #[must_use]
     pub fn has_messages(&self, before: Option<Sequence>) -> bool {
@@ -257,8 +266,8 @@ impl<D: Declaration> Connection<D> {
         self.attachment.as_ref().is_some_and(|attachment| attachment.next_sequence < end)
     }
 
-    /// Passes some of [those messages](Self::has_messages) to `each` with their numbers, until it returns
-    /// false.
+    /// Passes the [messages that are due](Self::has_messages) to `each` with their numbers, until `each`
+    /// returns false. One call passes only a limited number, so more may remain.
     pub fn read_messages(&mut self, before: Option<Sequence>, each: impl FnMut(u64, &Message) -> bool) {
         if let Some(attachment) = &mut self.attachment {
             attachment.read(before.unwrap_or(self.messages_end), each);
@@ -277,7 +286,8 @@ impl<D: Declaration> Connection<D> {
         self.registration.shared.gate.processed() - 1
     }
 
-    /// Returns the credit: each call's number must be below the acknowledged number plus this.
+    /// Returns how many calls the client may have unacknowledged. Each call's number must be below the
+    /// acknowledged number plus this limit.
     #[must_use]
     pub fn max_calls(&self) -> usize {
         self.max_calls

@@ -109,6 +109,7 @@ impl<D: Declaration> Inner<D> {
             self.connection = None;
         }
         sent?;
+        // `since` is a sequence from before the oldest unanswered call, which a new connection must name.
         if waiting == 0 || self.hello.since.is_none() {
             self.hello.since = Some(since);
         }
@@ -142,7 +143,8 @@ impl<D: Declaration> Inner<D> {
         if let Some(message) = message {
             return Poll::Ready(Ok(Delivery::Message(message)));
         } else if let Some(outcome) = self.replies.pop_front() {
-            // The later calls may have been sent before this reply was seen, but the log has them after it.
+            // The remaining calls may have been sent before this reply was seen, but they follow its call in
+            // the log. So the reply's sequence can serve as their `since`.
             if let Ok(answer) = &outcome {
                 self.hello.since = Some(answer.sequence);
             }
@@ -227,8 +229,10 @@ impl<D: Declaration> LocalSession<D> {
         lock(&self.inner).connection.as_ref()?.ending()
     }
 
-    /// Closes the session after the calls that were sent. If the service is recovering, the next `receive`
-    /// does that, or else the session expires. Messages that haven't been received are dropped.
+    /// Closes the session after the calls that were sent. Messages that haven't been received are dropped.
+    ///
+    /// If the service is recovering, the next `receive` closes the session. Without such a call, the session
+    /// expires.
     pub fn close(&self) {
         let mut inner = lock(&self.inner);
         inner.is_closing = true;

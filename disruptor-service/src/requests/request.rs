@@ -69,8 +69,10 @@ impl<'a, D: Declaration> Request<'a, D> {
     }
 
     /// Says who makes the call, which your program must have verified. Stages get it from
-    /// [`Context::caller`](crate::Context::caller). Each user has ids of its own. Tokens share theirs, and a
-    /// token that repeats another one's id gets [`CallError::IdReused`].
+    /// [`Context::caller`](crate::Context::caller).
+    ///
+    /// The caller also affects the ids that make calls safe to retry. Each user has its own set of ids. All
+    /// tokens share one set, and a token that repeats another token's id gets [`CallError::IdReused`].
     pub fn caller(self, caller: &'a Caller) -> Self {
         Self { caller: Some(caller), ..self }
     }
@@ -80,9 +82,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         self.caller.map(Caller::as_str)
     }
 
-    /// Returns the id as the log stores it. A user's id is prefixed with that user, and with the length of
-    /// the name so that no two users' ids collide. An `Idempotency-Key` has no space, so it can't name a
-    /// user's id.
+    /// Returns the call's id as the log stores it, or `None` if the call has no id. For a user, that is
+    /// `LENGTH user:NAME ID`, where the length of the name keeps the ids of two users from colliding. An
+    /// `Idempotency-Key` has no space, so that header can't name a user's id.
     fn logged_id(&self) -> Option<Cow<'a, str>> {
         let id = self.id?;
         Some(match self.caller {
@@ -265,8 +267,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         })
     }
 
-    /// Tries once to send a call, without blocking. `input` is the encoded input, or the reason why there is
-    /// none. Even a call without an input may be the retry of one that an earlier build has accepted.
+    /// Tries once to send a call, without blocking. `input` is the encoded input, or the reason why this
+    /// build can't make an input of the request. Even then the call may be the retry of one that an earlier
+    /// build has accepted, so the missing input is an error here only if the log doesn't know the call's id.
     fn try_send(
         &self,
         input: Result<&[u8], &str>,
@@ -294,8 +297,9 @@ impl<'a, D: Declaration> Request<'a, D> {
                         }
                         return Ok(Sent { pending, doubt: None });
                     }
-                    // Other bytes may still be the same input, which `try_send_again` finds out. If the log
-                    // forgets the id before then, `Busy` leads to another attempt, which is a new call.
+                    // The log has this id with other bytes. Those may still encode the same input, so
+                    // `try_send_again` admits the call as a possible retry. `Busy` is returned only if the
+                    // log has forgotten the id by then, and the next attempt is then a new call.
                     Err(CallError::IdReused { .. }) => CallError::Busy,
                     Err(error) => return Err(self.shared.explain(error)),
                 }
@@ -306,7 +310,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         retry.ok_or(refusal)
     }
 
-    /// Admits a call as a possible retry. Returns `None` unless the log knows its id.
+    /// Registers the caller for the reply to the logged call with the same id, and logs nothing. The result
+    /// has a `doubt`, because the two calls have yet to be compared. Returns `None` if the call has no id, or
+    /// the log doesn't know the id.
     #[cold]
     fn try_send_again(
         &self,
@@ -349,13 +355,15 @@ impl<'a, D: Declaration> Request<'a, D> {
             .map_err(|error| self.shared.explain(error))
     }
 
-    /// Returns when the request was first tried. Unless the caller has said so, it follows from the deadline.
+    /// Returns when the request was first tried: the time that was passed to `arrived`, or else the deadline
+    /// minus the timeout. Returns `None` if neither is known, which the gate takes for now.
     fn arrival(&self, deadline: Option<Instant>) -> Option<Instant> {
         self.arrived.or_else(|| deadline?.checked_sub(self.timeout))
     }
 
-    /// Fails if this thread runs an effect of the service, and the ring may be too full for the service to
-    /// reach a new call before that effect returns.
+    /// Prevents a deadlock when an effect calls its own service. The effect holds its slot while it waits for
+    /// the reply, so the new call may never get into the ring. Fails if this thread runs such an effect, and
+    /// the entries from that slot on already fill half of the ring.
     fn check_own_effect(&self) -> Result<(), CallError> {
         let Some(held_from) = acting_effect(&self.shared.signals) else { return Ok(()) };
         let current = lock(&self.shared.current);
@@ -372,7 +380,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         ))
     }
 
-    /// Returns the ports of states that are recent enough for this request.
+    /// Returns the ports of the current run, through which a query reaches the states. Fails with
+    /// `Recovering` until this replica has processed the entry that `after` names.
     pub(crate) fn queried_ports(&self) -> Result<Arc<Ports>, CallError> {
         self.shared.queried_ports(self.after)
     }

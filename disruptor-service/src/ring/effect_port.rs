@@ -61,9 +61,9 @@ impl EffectPort {
         self.position.as_ref().map_or_else(|| self.unstored.load(Ordering::Relaxed), Position::get)
     }
 
-    /// Changes the outbox, and notes that the effect has run for every call below `finished`. The position
-    /// then moves there, but stops at the cause of the first follow-up that isn't committed, so that a crash
-    /// repeats the effect instead of losing the follow-up.
+    /// Changes the outbox of follow-up calls, and notes that the effect has run for every call below
+    /// `finished`. The effect's position then moves there, but not past the call that has caused the first
+    /// uncommitted follow-up. So a crash repeats the effect instead of losing that follow-up.
     pub(crate) fn update_outbox<T>(&self, finished: Sequence, change: impl FnOnce(&mut Outbox) -> T) -> T {
         let mut outbox = lock(&self.outbox);
         let result = change(&mut outbox);

@@ -236,7 +236,8 @@ impl Ports {
         }
     }
 
-    /// Returns the index by which slots refer to the identity, in all processes.
+    /// Stores an identity, and sends it to any stage processes. Returns the index by which slots refer to
+    /// that identity in all processes.
     pub(crate) fn add_identity(&self, identity: Identity) -> u64 {
         if let Some(peers) = self.peers.get() {
             peers.share(&identity);
@@ -271,8 +272,9 @@ impl Ports {
         lock(&self.error).clone()
     }
 
-    /// Returns the failure that has stopped the run. Unlike [`error`](Self::error), it ignores a request for
-    /// a new plan, so it is for callers without a feeder or a supervisor.
+    /// Returns the failure that has stopped the run, if there is one. Unlike [`error`](Self::error), it
+    /// returns `None` for a request for a new plan. It is for code that runs without a feeder or a
+    /// supervisor, and so gets no such request.
     pub(crate) fn failure(&self) -> Option<Failure> {
         lock(&self.error).as_ref()?.failure().cloned()
     }
@@ -336,14 +338,16 @@ impl Ports {
         self.sleeps_until.store(time, Ordering::SeqCst);
     }
 
-    /// Returns when the first timers of all workers are due.
+    /// Returns the earliest due times among all workers: one for plain timers, and one for scheduled calls.
     pub(crate) fn due(&self) -> Due {
         self.workers.iter().map(|port| port.due()).fold(Due::NEVER, Due::earliest)
     }
 
-    /// Takes the workers' offers, and returns the entries for the scheduled calls that are due by `until`.
-    /// Returns `None` if there are no such calls, or while a worker that has some hasn't offered them. An
-    /// offer counts only if its worker had handled the entries below `next`.
+    /// Returns the log entries for at most `max_calls` of the scheduled calls that are due by `until`.
+    ///
+    /// The calls come from the workers' offers, which this function takes. An offer is a worker's list of its
+    /// due calls, and counts only if that worker had handled the entries below `next`. Returns `None` if no
+    /// call can be logged yet, or while a worker that has due calls hasn't made its offer.
     pub(crate) fn take_due_calls(
         &self,
         until: u64,
@@ -373,9 +377,11 @@ impl Ports {
         if entries.is_empty() { None } else { Some(entries) }
     }
 
-    /// Returns the entry as the stages must see it. A tentative scheduled call becomes a tick, unless its
-    /// timer is still the first of all workers' timers. The stages must have handled every earlier entry, so
-    /// that every replica decides the same.
+    /// Returns the entry as the stages must see it, which differs only for a tentative scheduled call. Such a
+    /// call was logged together with earlier ones, which may have cancelled it or set an earlier timer. It
+    /// becomes a tick, unless its timer is still the first of all workers' timers.
+    ///
+    /// The stages must have handled every earlier entry, so that every replica decides the same.
     #[inline]
     pub(crate) fn confirm<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
         let Some(timer) = entry.tentative_timer() else { return entry };

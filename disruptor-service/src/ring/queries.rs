@@ -27,22 +27,24 @@ impl Desk {
         lock(&self.queries).push(query);
     }
 
-    /// Runs the queued queries, unless the worker has its state. The worker then runs them itself.
+    /// Runs the queued queries if the state is parked. During a batch it isn't, and the worker runs the
+    /// queries when it parks the state again.
     pub(crate) fn serve(&self) {
         if !lock(&self.queries).is_empty() {
             self.run(&lock(&self.parked));
         }
     }
 
-    /// Takes a worker's state, which includes the entry with this sequence, and runs the queued queries on
-    /// it.
+    /// Holds a worker's state between two batches, and runs the queued queries on it. `sequence` is the last
+    /// entry that the state includes.
     pub(crate) fn park(&self, state: Box<dyn Any + Send>, sequence: Sequence) {
         let mut parked = lock(&self.parked);
         *parked = Some((state, sequence));
         self.run(&parked);
     }
 
-    /// Takes the state back. It waits for the queries that are running.
+    /// Gives the state back to its worker, once the running queries have finished. Returns `None` if no state
+    /// is parked, as after `close`.
     pub(crate) fn unpark(&self) -> Option<Box<dyn Any + Send>> {
         lock(&self.parked).take().map(|(state, _)| state)
     }

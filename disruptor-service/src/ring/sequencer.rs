@@ -51,7 +51,8 @@ pub(crate) struct Sequencer<D: Declaration> {
 }
 
 impl<D: Declaration> Sequencer<D> {
-    /// `continued` is what [`continued`](Self::continued) has returned at this cursor.
+    /// Creates a sequencer that goes on at `cursor`. `continued` is what [`continued`](Self::continued)
+    /// returned at that cursor, and `skipped` has the sequences of the skipped inputs, in ascending order.
     pub(crate) fn new(
         cursor: Cursor,
         continued: Identity,
@@ -80,7 +81,9 @@ impl<D: Declaration> Sequencer<D> {
         sequencer
     }
 
-    /// Returns the identity of the next entry, if that continues the calls of a client.
+    /// Returns the caller and the session that the next entry has if it continues a client's calls. Of the
+    /// calls that a client sends together, only the first names the client, so a snapshot between them must
+    /// store this identity.
     pub(crate) fn continued(&self) -> Identity {
         if self.continued_flag == 0 {
             Identity::default()
@@ -111,8 +114,8 @@ impl<D: Declaration> Sequencer<D> {
         Header::IDENTIFIED
     }
 
-    /// Opens or closes a session, and returns the flags of the entry's slot. An entry that would open or
-    /// close a session again is only a tick.
+    /// Opens or closes a session, and returns the flags of the entry's slot. If the session is already open
+    /// or already closed, the entry changes no session, and counts as a tick, which only fires timers.
     #[cold]
     fn change_session(&mut self, sequence: Sequence, entry: SessionEntry, caller: Option<&str>) -> u32 {
         let (session, event) = match entry {
@@ -139,8 +142,9 @@ impl<D: Declaration> Sequencer<D> {
         identity_flag | event_flag | Header::CHANGES_SESSIONS | Header::TICK
     }
 
-    /// Queues a delivery for the collector, or moves the inbox of a channel that is resumed. Returns the
-    /// flags of the entry's slot.
+    /// Applies an entry of a channel, and returns the flags of its slot. On the sender, `Delivered` is queued
+    /// for the collector, which removes those messages from the outbox. On the receiver, `Resume` moves the
+    /// position of a halted channel, unless that position has changed meanwhile.
     #[inline(never)]
     fn change_channel(&self, entry: ChannelEntry<'_>) -> u32 {
         let channels = &self.ports.channels;
@@ -156,7 +160,8 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// Returns the header of a slot that isn't in the log.
+    /// Returns the header of a marker, which is a slot without an entry in the log. It repeats the sequence,
+    /// the time and the version of the last entry.
     pub(crate) fn marker(&self) -> Header {
         let Cursor { next, time, version } = self.cursor;
         Header { sequence: next - 1, time, timer: 0, version, flags: 0 }
@@ -184,8 +189,9 @@ impl<D: Declaration> Sequencer<D> {
         Ok(())
     }
 
-    /// Moves an inbox past a message, or returns a tick instead of a message that isn't the next one. A
-    /// message is logged again if a disk failure has hidden its first copy from the courier.
+    /// If the entry is the next message from another service, advances the position in that sender's channel.
+    /// Any other message is replaced by a tick, and all other entries are returned unchanged. A message can
+    /// be in the log twice, if a disk failure has hidden its first copy from the courier.
     #[inline(always)]
     fn accept_message<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
         if let Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. } = entry
@@ -245,7 +251,9 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// Returns the flags that say which checks apply to an entry.
+    /// Returns the flags that say which rules apply to an entry. `STRICT` is set from `strict_from` on, and
+    /// `ALL_STRICT` if that is the whole log. `CHECKED` is set if a leader has already found that the entry's
+    /// outputs read back, so that the stages needn't check that again.
     #[inline(always)]
     fn rule_flags(&self, sequence: Sequence) -> u32 {
         let strict = match self.strict_from {
@@ -263,6 +271,8 @@ impl<D: Declaration> Sequencer<D> {
         match entry {
             Entry::Call { origin: Origin::Timer { .. }, .. } => Header::SCHEDULED,
             Entry::Call { origin: Origin::Connection(call), caller, .. } => {
+                // Of the calls that a client sends together, only the first names the client. The others keep
+                // the identity of that first call.
                 if let Some(call) = call {
                     let session = self.sessions.get(&call.client).copied();
                     self.continued_flag = self.identify(caller, session, None);

@@ -13,8 +13,9 @@ use crate::stored::manifest::Manifest;
 use crate::stored::outputs::Written;
 use crate::stored::source::Source;
 
-/// Returns the name of an effect that has acted on the call with this sequence. Before the strict rules, an
-/// effect could get ahead of a failing stage, and such a call must remain skippable.
+/// Returns the name of an effect that has acted on the call with this sequence, if there is one. Returns
+/// `None` for any call before the manifest's `strict_from`: there, an effect could get ahead of a failing
+/// stage, and such a call must remain skippable.
 pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Option<String>, Failure> {
     let Some(manifest) = Manifest::load(log)?.filter(|it| sequence >= it.strict_from) else {
         return Ok(None);
@@ -49,7 +50,8 @@ pub(super) fn is_handled(Streams { log, outputs }: &Streams, sequence: Sequence)
     Ok(has_output || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)
 }
 
-/// Returns why a skip of the input with this sequence would change the past, if it would.
+/// Returns the reason why the input with this sequence must not be skipped: an effect has acted on it, or an
+/// earlier run has answered it. Returns `None` if the stored data shows neither.
 pub(crate) fn skip_obstacle(streams: &Streams, sequence: Sequence) -> Result<Option<String>, Failure> {
     if let Some(effect) = effect_beyond(&streams.log, sequence)? {
         return Ok(Some(format!("the effect `{effect}` has acted on call {sequence}")));

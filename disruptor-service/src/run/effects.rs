@@ -49,8 +49,9 @@ impl<'a, R> EffectWatchdog<'a, R> {
     }
 }
 
-/// Records this build's effects, and removes the positions of others, which would block retention forever.
-/// Called when this replica is the leader. Returns true if the note has changed.
+/// On the leader, stores the ids of this build's effects in a note of the log, from which standbys learn
+/// them. Returns true if that note has changed. It also removes the positions of all other effects, which
+/// would block retention forever.
 pub(super) fn announce(log: &Stream, manifest: &Manifest) -> Result<bool, Failure> {
     for (name, _) in log.effect_positions()? {
         if !manifest.effects().any(|effect| position_name(&effect.id) == name) {
@@ -65,7 +66,8 @@ pub(super) fn announce(log: &Stream, manifest: &Manifest) -> Result<bool, Failur
     Ok(true)
 }
 
-/// Marks the effects that the leader doesn't have.
+/// Sets `is_unknown_to_leader` for each effect that the leader's note doesn't list, and clears it for the
+/// others. On a standby, such an effect skips its calls instead of waiting for the leader.
 pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
     if !ports.effects.is_empty()
         && let Ok(Some(ids)) = log.listed_effects()
@@ -76,9 +78,10 @@ pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
     }
 }
 
-/// Like [`compare`], before each batch of a standby, so that no effect skips a call of a leader that has it.
-/// The note reaches a standby before that leader's calls. It is read only while some effect skips calls, and
-/// only if its version isn't the `known_version`.
+/// Repeats [`compare`] before each batch of a standby, so that an effect stops skipping calls as soon as a
+/// leader has that effect too. That is early enough, because a leader's list of effects reaches a standby
+/// before that leader's calls. The list is read only while some effect skips calls, and only if its version
+/// differs from `known_version`.
 pub(super) fn follow(log: &Stream, ports: &Ports, manifest: &Manifest, known_version: &mut Option<u64>) {
     if !ports.effects.iter().any(|port| port.is_unknown_to_leader.get()) {
         return;

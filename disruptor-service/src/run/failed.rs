@@ -105,9 +105,12 @@ pub(super) fn wait<D: Declaration>(
     }
 }
 
-/// Returns the sequence of the failed call if the service may skip it by itself, because nobody has answered
-/// it. A call that another leader may have logged never qualifies, and the failure's reason then says why:
-/// that leader's last answers leave no trace in the log, and its build or its limits may differ.
+/// Returns the sequence of the failed call if the service may skip that call without an operator. That
+/// requires a client's call whose output can't be stored, and no sign that an earlier run has answered it.
+///
+/// A call that another leader may have logged never qualifies: that leader's last answers leave no trace in
+/// the log, and its build or its limits may differ. This function then adds an explanation to
+/// `failure.reason`.
 fn refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &mut Failure) -> Option<Sequence> {
     if !failure.is_refusal {
         return None;
@@ -147,7 +150,7 @@ fn decide<D: Declaration>(
         commands if failure.kind == FailureKind::Diverged => {
             commands.accepted_divergences.contains(&sequence)
         }
-        // An answered call gets its own refusal below.
+        // An answered call can't be skipped. It passes here only so that the error below can say why.
         commands => (failure.can_be_skipped() || failure.is_answered) && commands.skips.contains(&sequence),
     };
     if !is_allowed && !is_refused {

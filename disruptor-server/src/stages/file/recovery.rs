@@ -56,7 +56,7 @@ impl Search {
         Ok(self.line == line)
     }
 
-    /// Whether all lines were read.
+    /// After a call of `has`, returns true if the search has read all lines of all files.
     pub(super) fn has_ended(&self) -> bool {
         self.reader.is_none()
     }

@@ -164,8 +164,9 @@ impl Connector for AllowedOnly {
             ..*details
         };
         let mut transport = self.inner.connect(&resolved, None)?.ok_or(ureq::Error::ConnectionFailed)?;
-        // A TLS connection needs no such check, because its handshake has already proved that the target is
-        // up.
+        // After a broken connection, check that the new one stays open, because a proxy without a backend
+        // accepts connections and closes them at once. A TLS connection needs no such check, because its
+        // handshake has already proved that the target is up.
         if lock(&self.state).verifies && !transport.is_tls() {
             thread::sleep(self.verify_time);
             if !transport.is_open() {

@@ -135,7 +135,8 @@ impl Concurrent {
     }
 }
 
-/// Returns the memory to reserve for events that use this many bytes.
+/// Returns the memory to reserve for events that use this many bytes: nothing up to one step, and otherwise
+/// the size rounded up to whole steps.
 fn reservation_for(bytes: usize) -> usize {
     if bytes <= STEP_BYTES { 0 } else { bytes.next_multiple_of(STEP_BYTES) }
 }
@@ -195,8 +196,10 @@ impl Handler for Concurrent {
         self.schedule.next_due(now).map(|due| due - now)
     }
 
-    /// Waits for the requests in flight, and sends the events that are older than a finished event. Otherwise
-    /// the position would stay behind finished events, and the stage would send them again.
+    /// Winds the stage down before it stops, for at most `DRAIN_TIMEOUT`, and then forgets the unfinished
+    /// events. It waits for the requests in flight, and also sends the unfinished events that precede a
+    /// finished one. Otherwise the position would stay behind finished events, and the stage would send those
+    /// again.
     fn drain(&mut self) -> Vec<Report> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         let mut reports = Vec::new();

@@ -85,8 +85,8 @@ impl Endpoint {
         client.post(&self.url, headers, body)
     }
 
-    /// Delivers a body, and succeeds if the target accepts it. If an unverified connection breaks, the
-    /// request is sent once more.
+    /// Delivers a body, and succeeds if the target accepts it. If the connection breaks, the request is sent
+    /// once more, unless the client had just checked that this new connection stays open.
     pub(super) fn send(
         &self,
         client: &mut Client,

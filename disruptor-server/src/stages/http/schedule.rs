@@ -80,6 +80,8 @@ impl Schedule {
         self.in_flight
     }
 
+    /// Whether another request may be in flight. After a pause, the stage probes the target with one request
+    /// at a time.
     fn has_free_slot(&self) -> bool {
         let slots = if self.is_probing { 1 } else { self.concurrency };
         self.in_flight < slots
@@ -96,7 +98,8 @@ impl Schedule {
         while self.paused_until.is_none() && self.has_free_slot() {
             let retry = self.retries.first().filter(|(due, _)| *due <= now).map(|(_, sequence)| *sequence);
             let new = self.next_new();
-            // A new event is the better probe, because a failed event may fail for its own reasons.
+            // A retry goes first, except while the stage probes whether the target is back. A new event is
+            // the better probe, because a failed event may fail for its own reasons.
             let retry = if self.is_probing && new.is_some() { None } else { retry };
             let Some(sequence) = retry.or(new) else { return };
             if !start(sequence) {
@@ -111,7 +114,8 @@ impl Schedule {
         }
     }
 
-    /// Returns when [`dispatch`](Self::dispatch) has an event to offer, unless a response arrives first.
+    /// Returns when [`dispatch`](Self::dispatch) will next have an event to offer, unless a response arrives
+    /// first. Returns `None` if only a response or a new event can change that.
     pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
         if !self.has_free_slot() {
             return None;
@@ -133,8 +137,9 @@ impl Schedule {
         if failure.blames_event() {
             self.is_probing = false;
         } else {
-            // If only the same event fails again, or other events have succeeded since, other keys may still
-            // work.
+            // Pause the stage when an event fails for the first time, or when a probe fails while several
+            // events are failing. If only the same event fails again, or other events have succeeded since,
+            // other keys may still work.
             let is_first_failure = !self.failing.contains_key(&sequence);
             let is_outage = is_first_failure || self.is_probing && self.failing.len() > 1;
             if is_outage && self.paused_until.is_none() {
@@ -147,6 +152,7 @@ impl Schedule {
         }
         let retry = self.failing.entry(sequence).or_insert_with(|| self.policy.clone());
         let mut gives_up = retry.gives_up(&failure, sequence);
+        // Each call of `gives_up` counts one attempt, and this request was sent twice.
         if counts_twice && !gives_up {
             gives_up = retry.gives_up(&failure, sequence);
         }
@@ -158,7 +164,8 @@ impl Schedule {
         Report::Failed(failure.reason().to_owned())
     }
 
-    /// Makes the next event of the same key ready.
+    /// Forgets an event that was delivered or has become a dead letter, and makes the next event of the same
+    /// key ready.
     fn finish(&mut self, sequence: Sequence) {
         self.failing.remove(&sequence);
         let Some(key) = self.keys.remove(&sequence) else { return };

@@ -89,7 +89,7 @@ impl Handler for Serial {
             Content::Lines(headers) => (headers.events, headers.finish()),
         };
         // The supervisor counts one attempt for each failure. If these events were sent twice last time,
-        // report that failure again instead of sending them.
+        // report that failure again instead of sending them, so that the second request is counted too.
         if let Some(uncounted) = self.uncounted.take()
             && uncounted.events == events
         {

@@ -24,10 +24,10 @@ impl<R> Mailbox<R> {
         Self(Mutex::new(Inner { replies: Vec::new(), is_closed: false, waker: None }))
     }
 
-    /// Adds the replies to calls that begin with this number and this sequence.
+    /// Adds the replies to consecutive calls, of which the first has this number and this sequence.
     pub(crate) fn add(&self, number: u64, sequence: Sequence, replies: impl Iterator<Item = R>) {
         let answers = (sequence..).zip(replies).map(|(sequence, reply)| Answer::new(sequence, reply));
-        // The answers come first, so that no number after the last one is computed.
+        // `zip` asks `answers` first, so it computes no number after the last reply, which could overflow.
         let numbered = answers.zip(number..).map(|(answer, number)| (number, answer));
         self.change(|inner| inner.replies.extend(numbered));
     }
@@ -52,8 +52,8 @@ impl<R> Mailbox<R> {
         }
     }
 
-    /// Exchanges the replies with an empty list, and wakes the task at the next change. Returns true if the
-    /// connection is over.
+    /// Moves the replies into `empty` by swapping the two lists, and registers the task to be woken at the
+    /// next change. Returns true if the connection is over.
     pub(crate) fn take(&self, empty: &mut Vec<(u64, Answer<R>)>, context: &Context<'_>) -> bool {
         let mut inner = lock(&self.0);
         std::mem::swap(&mut inner.replies, empty);

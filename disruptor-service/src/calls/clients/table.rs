@@ -123,7 +123,7 @@ pub struct LastReply {
 }
 
 impl LastReply {
-    /// Names a call.
+    /// Describes a call by the client's number for it, and by the sequence in its reply.
     #[must_use]
     pub fn new(number: u64, sequence: Sequence) -> Self {
         Self { number, sequence }
@@ -144,8 +144,9 @@ pub(crate) struct Resumed<R> {
 }
 
 impl<R: Clone> Resumed<R> {
-    /// Returns true if the log certainly lacks a call to which the client has a reply: the log ends before
-    /// it, or the client's calls do, although the table can't have forgotten that call.
+    /// Returns true if the log has certainly lost a call for which the client already has a reply. That is so
+    /// if the log ends before the call's sequence. It is also so if the table's calls of this client end
+    /// before the call's number, and the call is too recent to have been forgotten.
     pub(crate) fn lacks(&self, call: LastReply) -> bool {
         let would_remember = call.sequence > self.forgotten;
         call.sequence >= self.end || (call.number >= self.next && would_remember)
@@ -183,7 +184,7 @@ impl<R: Clone> Resumed<R> {
         self.calls.get(self.calls.partition_point(|call| call.number < number)).map(|call| call.sequence)
     }
 
-    /// Frees the replies once all of them are below this number.
+    /// Frees the stored replies if all their calls are below this number, and otherwise keeps them all.
     pub(crate) fn acknowledge(&mut self, number: u64) {
         if self.calls.back().is_some_and(|last| last.number < number) {
             self.calls = VecDeque::new();
@@ -198,13 +199,15 @@ fn forgotten() -> CallError {
 }
 
 impl<R> Clients<R> {
-    /// Creates an empty table for a log that may have calls of clients up to this sequence.
+    /// Creates an empty table. The log may have calls of clients up to the sequence `forgotten`, and those
+    /// clients count as forgotten.
     pub(crate) fn new(forgotten: Sequence) -> Self {
         Self { current: None, others: HashMap::new(), forgotten, stored_bytes: 0, next_expiry: 0 }
     }
 
-    /// Stores the reply to a client's call, or `None` if the call was skipped. `reply_bytes` is its encoded
-    /// size. Without `call`, it continues the calls of the previous entry's client.
+    /// Stores the reply to a client's call. `reply` is `None` if the call was skipped, and `reply_bytes` is
+    /// the reply's encoded size. `call` names the client and the call's number. Without `call`, this is
+    /// the next call of the previous entry's client.
     #[inline(always)]
     pub(crate) fn push(
         &mut self,
@@ -219,7 +222,8 @@ impl<R> Clients<R> {
         let sequence = stamp.sequence;
         let client = match &mut self.current {
             Some((_, client)) if client.last.sequence == sequence - 1 => client,
-            // The snapshot in the middle of these calls lacked their client.
+            // The run began at a snapshot in the middle of a client's calls, and that snapshot lacked the
+            // client. So the client counts as forgotten.
             _ => {
                 self.forgotten = sequence;
                 return;
@@ -261,8 +265,8 @@ impl<R> Clients<R> {
         }
     }
 
-    /// Forgets the clients that have expired, and the oldest of the others if the table is nearly full. This
-    /// visits every client, so it makes room for many.
+    /// Forgets the clients that have expired and, while the table is over 90% full, those that have been
+    /// silent for the longest. This visits every client, so it frees enough room for many new ones at once.
     #[cold]
     pub(crate) fn forget(&mut self, now: u64) {
         if self.stored_bytes > MAX_STORED_BYTES {
@@ -285,8 +289,11 @@ impl<R> Clients<R> {
         self.next_expiry = now.saturating_add(CLIENT_TIMEOUT_NANOS / 10);
     }
 
-    /// Returns what a client needs to resume. All its unanswered calls were sent after it saw the sequence
-    /// `since`, and the table includes the entries below `next`.
+    /// Returns what a new connection needs to answer the calls that the client `id` sends again. Fails if the
+    /// table doesn't know the client, but may have forgotten some of its unanswered calls.
+    ///
+    /// The client sent all its unanswered calls after it saw the sequence `since`, which is `None` if it has
+    /// no such calls. The table includes the entries below `next`.
     pub(crate) fn resume(
         &self,
         id: u128,
@@ -296,7 +303,8 @@ impl<R> Clients<R> {
     where
         R: Clone,
     {
-        // The client is in doubt if a forgotten client, which it may be, has a call after `since`.
+        // The table doesn't know whom it has forgotten. If any forgotten client has a call after `since`,
+        // that call may be one of this client's unanswered calls.
         let is_in_doubt = match since {
             None => false,
             Some(since) if since < next => self.forgotten > since,

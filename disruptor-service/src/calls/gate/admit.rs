@@ -69,8 +69,9 @@ impl<R> Inner<R> {
         Ok(())
     }
 
-    /// Publishes calls without ids, unless the `previous` entry was lost. Returns the sequence of the first,
-    /// and leaves the receipt of the last in `self.last`.
+    /// Publishes calls without ids. Returns the sequence of the first call, and leaves the receipt of the
+    /// last one in `self.last`. A connection passes the receipt of its `previous` call: if a disk failure has
+    /// lost that call, this fails and publishes nothing, so that the client's calls have no gap.
     #[inline]
     fn publish<'a>(
         &mut self,
@@ -100,7 +101,9 @@ impl<R> Gate<R> {
         Ok(inner.callers.push_single(inner.last.as_ref().expect("it was published"), deadline))
     }
 
-    /// Like [`admit`](Self::admit), for a call with an id, and perhaps the hash of its body.
+    /// Like [`admit`](Self::admit), for a call with an id, and perhaps the hash of its body. If the log
+    /// already has this call, nothing is published: the result is `Admission::Retry`, and the caller gets the
+    /// first call's reply. Fails with `IdReused` if the log has the id with other bytes.
     pub(crate) fn admit_once(
         &self,
         id: &str,
@@ -114,7 +117,8 @@ impl<R> Gate<R> {
         let call = std::iter::once(message(input, caller));
         let checked = inner.check(1, arrived, self.processed());
         let log = inner.log.as_mut().ok_or(CallError::Closed)?;
-        // `ChannelFull` promises that the call wasn't applied, so a retry must not get that error.
+        // `ChannelFull` promises that the call wasn't applied. So a retry, whose first call is in the log,
+        // must not get that error.
         let is_channel_full = matches!(checked, Err(CallError::ChannelFull { .. }));
         let is_exempt_retry = is_channel_full && sequence_of(log, id).is_some();
         if !is_exempt_retry {
@@ -147,6 +151,7 @@ impl<R> Gate<R> {
         // then so is the last call.
         let receipt = match last {
             Some(last) if last.sequence() >= sequence && !last.is_lost() => last.clone(),
+            // An empty batch publishes nothing, and only yields a receipt.
             _ => log.try_publish_batch([])?,
         };
         callers.retries.push(Waiting { end: sequence + 1, receipt, request: promise });
@@ -194,8 +199,11 @@ impl<R> Gate<R> {
         Ok(())
     }
 
-    /// Replaces a client's connection. The collector answers the request once it has seen every entry that is
-    /// in the log now, and `opening` after them. Returns the receipt of the last of these entries.
+    /// Makes `mailbox` the client's only connection, and closes any earlier one. With `opening`, it instead
+    /// logs the entry that opens the session of a connection that was added before.
+    ///
+    /// The collector answers `request` once it has seen every entry that is then in the log. Returns the
+    /// receipt of the last of these entries.
     pub(crate) fn add_connection(
         &self,
         mailbox: &Arc<Mailbox<R>>,
@@ -241,18 +249,20 @@ impl<R> Gate<R> {
 
 /// Returns the sequence of the call with this id, if the log knows the id.
 fn sequence_of(log: &mut Publisher, id: &str) -> Option<Sequence> {
-    // No call consists of zero events, so the log reports every id that it knows as reused.
+    // Check the id with an empty list of events. No logged call equals that, so the log reports every id that
+    // it knows as reused, together with the sequence.
     match log.check_key(IdempotencyKey::new(id), []) {
         Err(PublishError::KeyReused { sequence }) => Some(sequence),
         _ => None,
     }
 }
 
-/// Like `try_publish_once` for one call, and stores the hash as the envelope's `version`.
+/// Like `try_publish_once` for one call, but also stores the hash of the call's body in the event's
+/// `version`. `hashed_at` is the time of the last call that was published this way.
 ///
-/// The log compares every other field when it sees an id again. So with the hash anywhere else, a leader of
-/// an earlier release would refuse an exact retry. An idempotency key occupies `version`, but a plain id
-/// doesn't.
+/// When the log sees an id again, it compares the payload and the text fields, but not `version`. So with the
+/// hash in one of those, a leader of an earlier release would refuse an exact retry. An idempotency key would
+/// use `version` itself, so the call is published with a plain id.
 fn publish_with_hash<'a>(
     log: &mut Publisher,
     id: &str,

@@ -12,8 +12,9 @@ use crate::base::sync::{self, lock};
 use crate::stored::entry::{Entry, OwnCall, Record, SessionEntry};
 
 impl<R> Inner<R> {
-    /// Returns the sequence after the last entry that can change a state. A lost receipt counts up to its
-    /// loss, because it has replaced the receipts of earlier entries, which may still wait for the stages.
+    /// Returns the sequence after the last entry that can change a state. If the log has lost that entry,
+    /// returns the end of the entries that it has kept: the gate has no receipts for those, and the stages
+    /// may not have handled them yet.
     fn changes_end(&self) -> Sequence {
         let receipts = [&self.last, &self.last_change].into_iter().flatten();
         receipts.map(kept_end).fold(self.end_before_loss, Sequence::max)
@@ -55,8 +56,9 @@ impl<R> Gate<R> {
         lock(&self.inner).changes_end()
     }
 
-    /// Writes scheduled calls, of which the first was due at `due`. Fails with [`CallError::Busy`] if an
-    /// entry at or after `next` may have cancelled them.
+    /// Writes scheduled calls, of which the first was due at `due`. The calls were chosen from the states
+    /// after the entries below `next`. Fails with [`CallError::Busy`] if a later entry can change a state,
+    /// because that entry may cancel the calls.
     pub(crate) fn append_scheduled(
         &self,
         calls: &[OwnCall],

@@ -95,7 +95,7 @@ struct Scheduled {
     receipt: Receipt,
 }
 
-/// Returns the event of an entry.
+/// Builds the event that stores an entry in the log. The caller, if there is one, becomes the event's key.
 #[inline]
 fn message<'a>(payload: &'a [u8], caller: Option<&'a str>) -> Message<'a> {
     match caller {
@@ -104,8 +104,8 @@ fn message<'a>(payload: &'a [u8], caller: Option<&'a str>) -> Message<'a> {
     }
 }
 
-/// Returns the sequence after the receipt's entry or, if that is lost, after the entries that the log has
-/// kept.
+/// Returns the sequence after the receipt's entry. If a disk failure has lost that entry, returns the
+/// sequence after the entries that the log has kept.
 fn kept_end(receipt: &Receipt) -> Sequence {
     let end = receipt.sequence() + 1;
     receipt.lost_from().map_or(end, |lost| lost.min(end))
@@ -173,6 +173,7 @@ impl<R> Gate<R> {
         }
     }
 
+    /// Returns the sequence below which every entry has passed the collector.
     #[inline]
     pub(crate) fn processed(&self) -> Sequence {
         // Acquire: pairs with the Release in `set_processed`, so that a later query sees those entries.
@@ -190,7 +191,8 @@ impl<R> Gate<R> {
         self.changed.notify(usize::MAX);
     }
 
-    /// Lets the service write its own entries.
+    /// Connects the gate to the log, so that the service can write its own entries. Clients' calls also need
+    /// `accept_calls`. `call_due` is when the first scheduled call is due.
     pub(crate) fn connect(&self, log: &Stream, call_due: u64) {
         let mut inner = lock(&self.inner);
         inner.call_due = call_due;
@@ -261,8 +263,9 @@ impl<R> Gate<R> {
         Changed { gate: Arc::clone(self), listener: self.changed.listen(), delay: None }
     }
 
-    /// Starts the timeouts of the latest calls, in case the collector is stuck. Returns true if some caller
-    /// may wait for a call that was lost in a disk failure.
+    /// Starts the timeouts of the latest calls, in case the collector is stuck and doesn't start them.
+    /// Returns true, once for each loss, if a disk failure has lost an entry for which a caller or a new
+    /// connection may be waiting. The collector must then run, so that it fails those callers.
     pub(crate) fn tend_callers(&self) -> bool {
         let mut inner = lock(&self.inner);
         inner.callers.seal();
@@ -274,8 +277,9 @@ impl<R> Gate<R> {
         inner.fence.take_if(|fence| fence.is_lost()).is_some()
     }
 
-    /// Moves all registered callers to the collector's list, and notes when the first scheduled call is due.
-    /// So the gate knows of a scheduled call before the call that has scheduled it is answered.
+    /// Moves all registered callers to the collector's list, and stores `call_due`, the due time of the first
+    /// scheduled call. The collector does both at once, so the gate knows of a scheduled call before the call
+    /// that has scheduled it is answered.
     pub(crate) fn take_callers(&self, into: &mut Callers<R>, call_due: u64) {
         let mut inner = lock(&self.inner);
         inner.call_due = call_due;

@@ -32,8 +32,9 @@ impl<'a> Body<'a> {
         self.bytes
     }
 
-    /// Returns 31 bits, which avoids the envelope's reserved versions. That is enough, because the hash is
-    /// only compared between two calls with the same id.
+    /// Returns the hash that is stored in the `version` of the call's event. It has only 31 bits, because
+    /// some higher versions are reserved. That is enough, because the hash is only compared between two calls
+    /// with the same id.
     pub(crate) fn hash(self) -> u32 {
         let json_hash = if self.is_json { hash_json(self.bytes) } else { None };
         let hash = json_hash.unwrap_or_else(|| XxHash64::oneshot(BYTES_SEED, self.bytes));
@@ -41,8 +42,8 @@ impl<'a> Body<'a> {
     }
 }
 
-/// Returns true if a call with this body would have stored this hash. The first call's build decided whether
-/// the body counts as JSON.
+/// Returns true if a call with this body would have stored this hash. It tries the body both as JSON and as
+/// plain bytes, because the entry doesn't say which of the two the first call's build used.
 pub(super) fn has_hash(body: &[u8], hash: u32) -> bool {
     [true, false].into_iter().any(|is_json| Body::new(body, is_json).hash() == hash)
 }
@@ -85,7 +86,8 @@ impl<'a> Scanner<'a> {
                 scanner.members.push([key, value]);
                 Some(())
             })?;
-            // The sort is stable, because the last of two equal keys wins.
+            // Sort the members, so that their order doesn't matter. The sort is stable, because the order of
+            // two equal keys does matter: the last one wins.
             self.members[first..].sort_by_key(|[key, _]| *key);
             Some(self.members.drain(first..).flatten().fold(XxHash64::oneshot(TOKEN_SEED, b"{"), add))
         } else {

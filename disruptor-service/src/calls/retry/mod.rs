@@ -47,10 +47,12 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Compares the call with the payload and the body's hash in the first call's entry.
+    /// Returns true if this call repeats the first call, whose entry has this `payload` and this `hash` of
+    /// its body. Either the two bodies must have the same hash, or the two inputs must decode to the same
+    /// value.
     fn matches(&self, payload: &[u8], hash: Option<u32>) -> bool {
-        // An earlier release stored no hash. If this build has no input to compare, the payload stands in for
-        // the body: a JSON payload is often the same JSON.
+        // An earlier release stored no hash. If this build has no input to compare either, the hash of the
+        // stored payload stands in, because a JSON payload is often the same JSON as its body.
         let hash = match hash {
             None if self.input.is_err() => Some(Body::json(payload).hash()),
             hash => hash,
@@ -60,8 +62,9 @@ impl Claim {
         is_same_body || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, payload))
     }
 
-    /// Returns true if the first call's entry names another caller. A missing identity fits any other: only
-    /// the program itself has none, and an entry without one may be older than identities.
+    /// Returns true if the first call and this one both name a caller, and the callers differ. A call without
+    /// a caller matches any other: only the program itself calls without one, and a logged call may be from
+    /// before callers were recorded.
     fn has_other_caller(&self, first_caller: Option<&str>) -> bool {
         first_caller.zip(self.caller.as_ref()).is_some_and(|(first, own)| first != own.as_str())
     }
@@ -114,7 +117,9 @@ impl<R> Sent<R> {
         Ok(self.pending)
     }
 
-    /// Waits for the reply, and verifies the claim without blocking the task's thread.
+    /// Waits for the reply. If the call claims to be a retry, this then compares it with the first call's
+    /// entry, and fails if they differ. Another thread reads the log for that, so the task's thread doesn't
+    /// block.
     pub(crate) async fn answer(self) -> Result<Answer<R>, CallError> {
         let outcome = self.pending.await;
         let Some(doubt) = self.doubt else { return outcome };

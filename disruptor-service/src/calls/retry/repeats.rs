@@ -35,8 +35,8 @@ pub enum RepeatedInput {
 }
 
 impl RepeatedInput {
-    /// Returns true if this is the input of the logged call. A body that this build can't parse is compared
-    /// as JSON, because a JSON payload is often the same JSON.
+    /// Returns true if this is the input of the logged call. If this build can't parse the body, the body is
+    /// compared with the logged bytes as JSON, because an input that is stored as JSON often equals its body.
     fn matches<D: Declaration>(&self, logged: &[u8]) -> bool {
         match self {
             Self::Encoded(input) => is_same_input::<D>(input, logged),
@@ -73,6 +73,7 @@ impl<F: Fn()> Completion<F> {
 impl<F: Fn()> Drop for Completion<F> {
     fn drop(&mut self) {
         if let Some(result) = self.result.upgrade() {
+            // There is no result yet only if the job has panicked or has never run.
             result.get_or_init(|| Err(CallError::Recovering));
             (self.on_done)();
         }

@@ -33,7 +33,8 @@ pub(crate) struct Hello {
     pub(crate) stages: Vec<usize>,
 }
 
-/// Describes what all processes must agree on. `disruptor-ipc` compares the graph and the event's layout.
+/// Returns a text that describes this build. All processes of a service must have the same text. It omits the
+/// graph and the event's layout, because `disruptor-ipc` compares those.
 pub(crate) fn build<D: Declaration>(version: u32) -> String {
     let key = |stage: &StageInfo| stage.shard_key.map_or(String::new(), |key| format!(", by {key}"));
     let stages: Vec<_> =

@@ -17,9 +17,9 @@ fn address(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}/{FILE_NAME}", directory.as_raw_fd()).into()
 }
 
-/// Returns the name of the service's ring in shared memory. Every run replaces the previous ring of its name,
-/// so repeated crashes leave no more stale files. A [side run](crate::ring::side_run) keeps its ring, so the
-/// run beside it has a second name.
+/// Returns the name of the service's ring in shared memory. The name depends on the directory, so each run
+/// replaces the ring of the previous run, and stale files don't pile up after crashes. A [side
+/// run](crate::ring::side_run) still uses its ring, so the run beside it gets a second name.
 pub(crate) fn ring_name(directory: &Path, has_side_run: bool) -> io::Result<String> {
     let metadata = fs::metadata(directory)?;
     let suffix = if has_side_run { "-2" } else { "" };

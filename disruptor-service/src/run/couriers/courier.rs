@@ -82,8 +82,8 @@ impl<D: Declaration> Courier<'_, D> {
             && self.outbox(|outbox| is_in_use(self.target, outbox, D::TARGETS))
         {
             let answer = self.deliver(receiver.take()).and_then(|position| {
-                // A leader that was replaced has an old position or an old outbox, so ask both ends for
-                // proof.
+                // A position that doesn't fit the outbox may only mean that one end is a leader that was
+                // replaced. So before the channel halts, both ends must prove that they still lead.
                 let is_doubtful = self.find(position).is_err() && halted_at != Some(position);
                 if is_doubtful { self.confirm() } else { Ok(position) }
             });
@@ -144,6 +144,8 @@ impl<D: Declaration> Courier<'_, D> {
         Ok(position)
     }
 
+    /// Sends a request to the receiving service, and returns the receiver's position in this channel
+    /// afterwards.
     fn ask(&self, action: Action<'_>) -> Answer {
         let route = lock(&self.shared.route).clone();
         let route = route.ok_or("the service isn't connected: add it and its targets to `Channels`")?;
@@ -158,6 +160,8 @@ impl<D: Declaration> Courier<'_, D> {
         read(&lock(&self.ports.channels.outboxes)[self.target])
     }
 
+    /// Fails unless the receiver's position is a place in this channel's outbox, from which delivery can go
+    /// on.
     fn find(&self, receiver: Position) -> Result<(), Mismatch> {
         self.outbox(|outbox| outbox.find(receiver)).map(drop)
     }
@@ -166,11 +170,15 @@ impl<D: Declaration> Courier<'_, D> {
         change(lock(&self.ports.channels.progress).entry(self.target.to_owned()).or_default())
     }
 
+    /// Records that the receiver has confirmed the messages before its position, and clears the channel's
+    /// problem.
     fn note_delivery(&self, receiver: Position) {
         self.progress(|progress| *progress = Progress { confirmed: receiver.next, problem: None });
         self.wake_if_full();
     }
 
+    /// Records why the channel makes no progress. If it already had a problem, the start time of that problem
+    /// is kept.
     fn note_problem(&self, state: ChannelState, reason: String) {
         self.progress(|progress| {
             let since = progress.problem.as_ref().map_or_else(Instant::now, |known| known.since);
@@ -179,8 +187,8 @@ impl<D: Declaration> Courier<'_, D> {
         self.wake_if_full();
     }
 
-    /// Wakes the supervisor if the channel is full, because that logs the deliveries which make room, and
-    /// decides whether clients wait or fail.
+    /// Wakes the supervisor if the channel is full. The supervisor logs the confirmed deliveries, which makes
+    /// room in the outbox, and decides whether clients' calls wait or fail.
     fn wake_if_full(&self) {
         if self.outbox(|outbox| is_full(outbox, self.shared.config.max_backlog)) {
             self.ports.signals.supervisor.wake();

@@ -36,7 +36,8 @@ pub(crate) fn receive<D: Declaration>(shared: &Shared<D>, request: &[u8]) -> Vec
     encode(&answer)
 }
 
-/// Logs the entries for a request, waits until the stages have handled them, and returns the sender's inbox.
+/// Logs the entries for a request, and waits until the stages have handled them. Returns this receiver's
+/// position in the sender's channel, which tells the sender how many messages have arrived.
 fn answer<D: Declaration>(shared: &Shared<D>, Request { sender, action }: &Request<'_>) -> Answer {
     let unavailable = |error: CallError| format!("the receiver takes no messages: {error}");
     let writer = Writer::new(shared).map_err(unavailable)?;
@@ -91,7 +92,8 @@ impl<'a, D: Declaration> Writer<'a, D> {
         })
     }
 
-    /// Fails unless this replica still leads, and so has all of its service's history.
+    /// Fails unless this replica still leads, and so has all of its service's history. The proof is the
+    /// commit of an entry that changes nothing.
     pub(super) fn confirm_lead(&self) -> Result<(), CallError> {
         self.wait_for(&self.append(&[Entry::Channel(ChannelEntry::NOTHING)])?)
     }
@@ -106,7 +108,8 @@ impl<'a, D: Declaration> Writer<'a, D> {
     /// Waits until the receipt's entry has passed the collector.
     fn wait_for(&self, receipt: &Receipt) -> Result<(), CallError> {
         self.poll(|| {
-            // Read this first. After a loss or in a later run, another entry may have the sequence.
+            // Read the progress before the checks below. After a disk failure or in a later run, the
+            // processed entry with this sequence may be another one.
             let is_processed = self.shared.gate.processed() > receipt.sequence();
             if receipt.is_lost() {
                 return Some(Err(CallError::lost()));
@@ -130,11 +133,12 @@ impl<'a, D: Declaration> Writer<'a, D> {
     }
 }
 
-/// Makes the service log nothing for its channels for a moment, and waits for its earlier entries.
+/// Keeps the messages and the other entries of channels out of the service's log for up to `MAX_HOLD`. Waits
+/// for at most half of that time until the entries that are already in the log are processed.
 ///
-/// A backup holds all services, and then reads where each log ends. If no log has such an entry in between,
-/// the copies fit together: each message or delivery in one copy was committed before the end of any other
-/// was read, and so was its cause.
+/// A backup holds all services, and then reads where each log ends. If no log gets an entry of a channel in
+/// between, the copies fit together: each message or delivery in one copy was committed before the end of any
+/// other log was read, and so was its cause.
 pub(crate) fn hold<D: Declaration>(shared: &Shared<D>, log: &Stream) {
     shared.gate.hold_channels(Some(Instant::now() + MAX_HOLD));
     let end = log.next_sequence();
