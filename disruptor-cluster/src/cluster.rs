@@ -106,8 +106,8 @@ impl Cluster {
         }
     }
 
-    /// Assigns a name to this pipeline. Returns false, and does nothing, if the slot has changed since it was
-    /// read.
+    /// Stores `listing` under `name`, whose entry in the list was read as `slot`. Returns false, and does
+    /// nothing, if that entry has changed since.
     ///
     /// # Errors
     /// As [`list`](Self::list). After an error, the listing may still have been stored.
@@ -154,8 +154,9 @@ impl Cluster {
         self.nats().map_or(Ok(()), |nats| nats.remove_log(pipeline, id))
     }
 
-    /// Returns warnings about the peers, or about the streams in NATS. There, it first corrects the replica
-    /// count and size limit of the list and of these pipelines' logs.
+    /// On Raft, returns warnings about the peers. On NATS, adds missing replicas to the list and to these
+    /// pipelines' logs, raises a log's size limit if it is too low, and returns warnings about the problems
+    /// that remain.
     pub fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         match &self.0 {
             Backend::Raft(raft) => raft.warnings(),
@@ -224,9 +225,11 @@ impl Cluster {
         async move { reading?.await }
     }
 
-    /// Checks that this node leads a stream, before it causes an effect outside the stream, such as a write
-    /// to a file. Returns until when it needn't ask again. While events are being committed, this returns at
-    /// once.
+    /// Checks that this node leads a stream. Call this before causing an effect outside the stream, such as a
+    /// write to a file.
+    ///
+    /// Returns the time until which the caller may act without asking again. While events are being
+    /// committed, this returns at once.
     ///
     /// # Errors
     /// Returns [`Error::Unavailable`] if no majority confirms that within 2 s, and [`Error::Refused`] on
@@ -235,8 +238,10 @@ impl Cluster {
         self.raft("confirm the leader")?.confirm_lead(&Key::new(name, id))
     }
 
-    /// Like [`recover_without`](Self::recover_without), for the nodes that have been silent for 10 s. It
-    /// waits for the rest of that time.
+    /// Like [`recover_without`](Self::recover_without), but finds the lost nodes itself.
+    ///
+    /// A node counts as lost if it is still absent 10 s after this node last lost a connection, or else after
+    /// this node started. The call waits until then, or until no node is absent.
     ///
     /// # Errors
     /// As [`recover_without`](Self::recover_without).
@@ -264,8 +269,10 @@ impl Cluster {
         self.raft("recover the cluster")?.plan_recovery(lost)
     }
 
-    /// Takes the votes of a node that is lost for good, which makes the cluster smaller. Returns false if no
-    /// voter has this name. The streams follow the list of pipelines within seconds.
+    /// Removes a node that is lost for good from the voters, which makes the cluster smaller. Returns false
+    /// if no voter has this name.
+    ///
+    /// This changes the voters of the list of pipelines. The streams drop that voter too, within seconds.
     ///
     /// # Errors
     /// Returns [`Error::Unavailable`] if the node is running or the list has no leader, and
@@ -282,6 +289,9 @@ impl Cluster {
 
     /// On Raft, begins a check of this node's replica of the list of pipelines, which repairs itself if the
     /// check finds damage.
+    ///
+    /// The files beside the list's stream are checked in the background. To check the stream itself, the
+    /// caller must run the returned `Scrub`. Returns `None` on NATS, or while the replica is closed.
     #[must_use]
     pub fn scrub_list(&self) -> Option<disruptor_engine::Scrub> {
         if let Backend::Raft(raft) = &self.0 { raft.scrub_list() } else { None }

@@ -16,7 +16,8 @@ pub struct Declaration {
 }
 
 impl Cluster {
-    /// Declares a pipeline for all nodes. Returns the declaration in effect, which may be an earlier one.
+    /// Declares a pipeline for all nodes, and returns its declaration. If the name is already declared, this
+    /// changes nothing, and returns the existing declaration.
     ///
     /// # Errors
     /// Fails like [`list`](Self::list).

@@ -79,7 +79,8 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Returns the pipeline that has the name.
+    /// Returns the pipeline that is declared under this slot's name, or `None` if the name is unused or its
+    /// pipeline was deleted.
     #[must_use]
     pub fn listing(&self) -> Option<&Listing> {
         match &self.content {

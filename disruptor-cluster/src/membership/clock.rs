@@ -17,6 +17,8 @@ impl Clock {
         Self { read: at, now: Duration::ZERO }
     }
 
+    /// Moves the clock to `at`, and returns its time. A step counts as at most `MAX_STEP`, because a longer
+    /// one means that the process was suspended.
     pub(super) fn advance(&mut self, at: Instant) -> Duration {
         self.now += at.saturating_duration_since(self.read).min(MAX_STEP);
         self.read = at;

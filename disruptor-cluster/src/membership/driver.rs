@@ -51,7 +51,8 @@ pub(super) struct Inner {
 }
 
 impl Inner {
-    /// Records changes since the last call. Returns whether there were any.
+    /// Compares the members and their pipelines with what the last call saw. If anything has changed, this
+    /// raises `revision` and returns true.
     fn observe(&mut self) -> bool {
         let own_revision = self.node.services().last();
         let copies_revision = self.node.copies().revision();

@@ -28,8 +28,8 @@ impl Identity {
         Self { session, generation, left, key: hasher.finish(), address, name: name.into() }
     }
 
-    /// Returns the next identity of the same process. Its generation is above both its present one and
-    /// `generation`, so it replaces these identities on all nodes.
+    /// Returns the next identity of the same process. The new generation exceeds both the current one and
+    /// `generation`, so all nodes prefer the new identity to those with either generation.
     pub(super) fn after(&self, generation: u64) -> Self {
         Self { generation: self.generation.max(generation) + 1, left: false, ..self.clone() }
     }
@@ -54,6 +54,8 @@ impl foca::Identity for Identity {
         self.key
     }
 
+    /// Whether this identity replaces `other`, which has the same name. What the library calls an address is
+    /// the key of a node's name.
     fn win_addr_conflict(&self, other: &Self) -> bool {
         (self.generation, self.session) > (other.generation, other.session)
     }

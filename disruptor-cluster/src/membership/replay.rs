@@ -36,7 +36,8 @@ impl Windows {
         new
     }
 
-    /// Returns true if there are too many senders to track. The node must then start a new session.
+    /// Whether there are too many senders to track. The node must then start a new session, because it can
+    /// forget the counters safely only once it rejects all packets for its old session.
     pub(super) fn is_full(&self) -> bool {
         self.0.len() >= MAX_SENDERS
     }

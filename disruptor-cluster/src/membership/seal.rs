@@ -76,8 +76,9 @@ impl Seal {
         !self.0.is_empty()
     }
 
-    /// Returns the datagram for a packet. Its first byte, the format, stays unencrypted. Returns `None` if
-    /// the OS can't provide random numbers.
+    /// Encrypts a packet with the first secret, if there is one, and returns the datagram to send. The
+    /// packet's first byte, the format, stays unencrypted. Returns `None` if the OS can't provide random
+    /// numbers.
     pub(super) fn close(&self, packet: &[u8]) -> Option<Vec<u8>> {
         let (format, content) = packet.split_first()?;
         let Some(cipher) = self.0.first() else {
@@ -91,7 +92,8 @@ impl Seal {
         Some([&head, &nonce[..], &sealed].concat())
     }
 
-    /// Returns the packet in a datagram.
+    /// Decrypts a datagram, and returns the packet in it. Fails if none of the secrets fits. An unencrypted
+    /// datagram is accepted only if this node has no secret.
     pub(super) fn open(&self, datagram: &[u8]) -> Result<Vec<u8>, Refused> {
         let (&head, rest) = datagram.split_first_chunk::<3>().ok_or(Refused::Unreadable)?;
         let [MAGIC, mode, format] = head else { return Err(Refused::Unreadable) };

@@ -125,7 +125,10 @@ impl Services {
         true
     }
 
-    /// Returns the next part of the changes, with as many as fit into `room` bytes.
+    /// Encodes the changes that the asking node's copy lacks, as many as fit into `room` bytes.
+    ///
+    /// The part begins with four change numbers: the change that the part follows (0 if it begins the whole
+    /// list), the list's last removal, the last change that the part covers, and the list's last change.
     pub(super) fn part(&self, ask: Ask, room: usize) -> Vec<u8> {
         // A copy that has missed a removal must begin again, with the whole list.
         let since = if ask.removed == self.removed { ask.have.min(self.last) } else { 0 };
@@ -200,6 +203,8 @@ impl Copied {
         let removed = part.try_get_u64()?;
         let until = part.try_get_u64()?;
         let last = part.try_get_u64()?;
+        // A part from change 0 starts the whole list again, which an empty copy needs, and so does a copy
+        // that has missed a removal. Any other part must continue where the copy ends.
         let begins_new_list = since == 0 && (self.have == 0 || removed != self.removed);
         if begins_new_list {
             self.coming = Some(BTreeMap::new());

@@ -23,8 +23,8 @@ impl NatsCheckpoint {
         self.term.as_ref().map_or(0, |term| term.id)
     }
 
-    /// Records that the last term is established, and that this replica has caught up with it. Elections then
-    /// rank the replica by that term.
+    /// Records that a majority has accepted the last term, and that this replica has every event that the
+    /// term's leader had when elected. Elections then rank the replica by that term.
     pub(super) fn set_ranked(&mut self) {
         self.rank = self.ballot();
     }
@@ -35,12 +35,13 @@ impl NatsCheckpoint {
         self.ranked_log = 0;
     }
 
-    /// Whether the voters were enough for a quorum once, and no longer are.
+    /// Whether the stream once had at least three voters, as a quorum requires, and now has fewer.
     pub(super) fn has_shrunk(&self) -> bool {
         self.had_quorum && self.term.as_ref().is_some_and(|term| term.voters.len() < MIN_QUORUM_VOTERS)
     }
 
-    /// Keeps a divergence, unless it is resolved or one is known already. Returns whether it was kept.
+    /// Records that two replicas have acknowledged different events, unless an operator has resolved that, or
+    /// a divergence is recorded already. Returns whether the checkpoint has changed, and so must be stored.
     pub(super) fn remember(&mut self, divergence: Option<&Divergence>) -> bool {
         let Some(divergence) = divergence else { return false };
         if self.divergence.is_some() || divergence.is_resolved_by(self.ballot()) {
@@ -50,8 +51,8 @@ impl NatsCheckpoint {
         true
     }
 
-    /// Returns the voters of the last term. For a leader of an earlier version, that is only the leader
-    /// itself.
+    /// Returns the voters of the last term. A leader that runs an earlier release sends no term, and then
+    /// counts as the only voter.
     pub(super) fn voters(&self) -> Roster {
         let leader = || Roster::named(self.leader.iter().map(|leader| leader.node.clone()).collect());
         self.term.as_ref().map_or_else(leader, |term| term.voters.clone())
@@ -65,13 +66,14 @@ impl NatsCheckpoint {
             || stamp.epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
     }
 
-    /// Whether a valid record directly follows the records that this replica has read.
+    /// Whether the valid record with this stamp directly follows the records that this replica has read,
+    /// judging by their checksums. Returns true if a checksum is missing, as with earlier releases.
     pub(super) fn is_continued_by(&self, stamp: &Stamp) -> bool {
         stamp.link.zip(self.checksum).is_none_or(|(link, checksum)| link.previous == checksum)
     }
 
-    /// Accepts a new leader and its term. The replica keeps its earlier rank until it has caught up with that
-    /// term.
+    /// Accepts a new leader and its term, and forgets a divergence that this term resolves. Until the replica
+    /// has caught up with the new term, elections still rank it by the last term that it did catch up with.
     pub(super) fn accept(&mut self, leader: Option<Leader>, term: Option<Term>) {
         // `record` and `rank` depend on the term, so their results are kept before the term changes.
         self.ranked_log = self.record();
@@ -125,7 +127,8 @@ impl NatsCheckpoint {
         }
     }
 
-    /// Advances past the next record, which is invalid.
+    /// Advances past the next record, which is invalid. All later records are then invalid too, until a new
+    /// epoch begins.
     pub(super) fn skip(&mut self) {
         self.log += 1;
         self.is_interrupted = true;

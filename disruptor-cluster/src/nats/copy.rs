@@ -72,19 +72,21 @@ impl<'a> StreamCopy<'a> {
         })
     }
 
-    /// Whether this replica may accept a term before a majority has. With three or more voters, the term's
-    /// leader must have had everything that this replica has.
+    /// Whether this replica may accept a term that no majority has accepted yet. With three or more voters,
+    /// it may only if the term's leader, when elected, had everything that this replica has.
     pub(super) fn is_admitted_by(&self, term: &Term) -> bool {
         let history = History { ballot: self.checkpoint.rank(), end: self.replica.next_sequence() };
         term.admits(history, self.checkpoint.record())
     }
 
-    /// Returns the sequence below which all events are known to be acknowledged. These events must be kept.
+    /// Returns the sequence below which all events are known to be acknowledged, and so must be kept. Without
+    /// `quorum` consistency this is 0, because a failover may then lose acknowledged events.
     pub(super) fn promised(&self) -> Sequence {
         if self.is_quorum { self.stream.committed() } else { 0 }
     }
 
-    /// Applies the next record, which must [count](NatsCheckpoint::counts).
+    /// Applies the log's next record, which must be [valid](NatsCheckpoint::counts). The checkpoint advances
+    /// only if the result is `Taken::Yes`.
     pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
         // An empty record of events stands for the large record whose chunks came just before it.
         let ends_large = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
@@ -93,6 +95,7 @@ impl<'a> StreamCopy<'a> {
             Some(large) if ends_large => large,
             _ => record,
         };
+        // A former leader rereads the records that it wrote itself.
         let is_own = match record {
             Record::Leader(leader) => leader.instance == self.checkpoint.instance,
             _ => self.checkpoint.is_leader(),
@@ -121,8 +124,9 @@ impl<'a> StreamCopy<'a> {
         Ok(taken)
     }
 
-    /// Decides whether this replica can follow the leader of a new epoch, and whether it must first truncate
-    /// events that this leader lacks. `is_own` says that this replica wrote the record.
+    /// Decides whether this replica can follow the leader of a new epoch. Returns `Foreign` if it can't do so
+    /// through the log, and `After` if it must first truncate events that this leader lacks. `is_own` says
+    /// that this replica wrote the record.
     fn check_leader(&self, leader: &Leader, stamp: &Stamp, is_own: bool) -> Taken {
         let is_same_leader = self.checkpoint.leader.as_ref().is_some_and(|it| it.instance == leader.instance);
         let end = match stamp.term() {
@@ -141,7 +145,9 @@ impl<'a> StreamCopy<'a> {
         if self.replica.next_sequence() > end { Taken::After(Next::Cut(end)) } else { Taken::Yes }
     }
 
-    /// Verifies the events that this replica already has, and appends the new events.
+    /// Compares the events that this replica already has with the given ones, and appends the rest. If an
+    /// event differs, nothing is appended: the result is `Foreign` if that event is acknowledged, and
+    /// otherwise asks for a truncation at that event.
     pub(super) fn take_events(
         &mut self,
         first: Sequence,
@@ -180,16 +186,22 @@ impl<'a> StreamCopy<'a> {
         })
     }
 
-    /// Whether the consumers on this disk take precedence over the log. They do for a former leader that
-    /// rereads its own records, because it may be the only replica with later acknowledged changes. With a
-    /// quorum, others have those changes too, and this disk may have been rolled back, so the log decides.
+    /// Whether the consumers on this disk take precedence over those in the log. They do on a former leader
+    /// that rereads its own records, because it may be the only replica with later acknowledged changes.
+    ///
+    /// The exception is `quorum` consistency with three or more voters. Other replicas then have those
+    /// changes too, and this disk may have been rolled back, so the log decides.
     fn trusts_own_disk(&self) -> bool {
         self.checkpoint.is_leader()
             && !(self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS)
     }
 
-    /// Whether a former leader's saved state is newer than one in the log. Retention may have removed the
-    /// events in between. An ack adds no event, so equal sequences don't show which state is newer.
+    /// Whether a former leader keeps its own saved state of this consumer, instead of applying the log's
+    /// state, which was saved at `next`.
+    ///
+    /// It keeps a state with a later sequence, because retention may have removed the events in between.
+    /// Equal sequences don't show which state is newer, since a group's ack adds no event. `trusts_own_disk`
+    /// then decides.
     fn keeps_own(&self, consumer: &str, next: Sequence) -> bool {
         self.checkpoint.is_leader()
             && self

@@ -33,7 +33,8 @@ pub(super) fn damage_of(error: &Error) -> Option<Damage> {
 }
 
 impl Healing {
-    /// Notes what has kept the stream from being truncated or opened.
+    /// Records that the stream couldn't be truncated or opened, and the damage that the error names, if any.
+    /// Errors that don't come from the stream are ignored.
     pub(super) fn fail(&mut self, error: &Error) {
         if let Error::Stream(error) | Error::Read(ConsumeError::Stream(error)) = error {
             self.damage = error.damage();
@@ -41,8 +42,9 @@ impl Healing {
         }
     }
 
-    /// Starts to watch a stream that has just opened for damage. The stream is told of unrepaired damage from
-    /// its previous opening, because opening alone doesn't find that again.
+    /// Starts to watch a stream that has just opened, for damage. If unrepaired damage was found while the
+    /// stream was last open, this reports it to the stream again, because opening alone doesn't find it.
+    /// Damage that kept the stream from opening is forgotten.
     pub(super) fn watch(&mut self, stream: &Stream) {
         if let Some(damage) = self.damage.take()
             && self.opens
@@ -74,10 +76,11 @@ impl Healing {
         self.stream = None;
     }
 
-    /// Returns the damage that needs a repair.
+    /// Returns the damage that needs a repair: what the open stream reports, or else what was last recorded.
     pub(super) fn damage(&self) -> Option<Damage> {
         let damage = self.stream.as_ref().map_or_else(|| self.damage.clone(), Stream::damage);
-        // A state that may only be torn needs no repair, because a new leader sends all states again.
+        // A saved state that a crash may have left half written needs no repair, because a new leader sends
+        // all states again.
         damage.filter(|damage| !damage.may_be_torn)
     }
 }

@@ -9,6 +9,8 @@ use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::{REPLICATE, is_blank, move_aside};
 
 impl Node {
+    /// Opens the stream as a standby. Under `quorum`, its events are committed only once replication confirms
+    /// them.
     pub(super) fn open(&mut self) -> Result<Stream, Error> {
         let mut options = self.room.apply(self.options.clone().standby().share_retention(), &self.directory);
         if self.is_quorum() {
@@ -42,7 +44,7 @@ impl Node {
         Error::Place { path: self.directory.clone(), reason: error.to_string() }
     }
 
-    /// Removes what would keep a blank replica from beginning at another sequence.
+    /// Removes the journal and the timers of a blank replica, so that it can begin again at another sequence.
     fn clear(&self) -> std::io::Result<()> {
         // An earlier attempt to join may have brought timers that have fired since.
         let timers = self.directory.join("timers");
@@ -55,7 +57,8 @@ impl Node {
     }
 
     /// Creates an empty replica that starts at `first`, because the leader can't bring the existing replica
-    /// up to date.
+    /// up to date. The existing replica is moved aside, unless it is blank and has no `.cut` files with
+    /// truncated events.
     pub(super) fn reset(&mut self, first: Sequence) -> Result<(), Error> {
         let old = NatsCheckpoint::read(&self.directory, self.id)?;
         let journal = self.directory.join("journal");

@@ -81,7 +81,8 @@ pub(super) enum Verdict {
 }
 
 impl Candidate {
-    /// Whether every acknowledged event is on the disks of a majority.
+    /// Whether the stream has `quorum` consistency and at least three voters. Only then is every acknowledged
+    /// event on the disks of a majority.
     pub(super) fn has_quorum(&self) -> bool {
         self.is_quorum && self.voters.len() >= MIN_QUORUM_VOTERS
     }
@@ -130,6 +131,7 @@ impl Candidate {
         if is_overruled || has_better && self.is_patient || would_begin_second_history {
             return Verdict::Defer;
         }
+        // How many voters must confirm that the candidate has everything that they have acknowledged.
         let needed = match (self.has_quorum(), own.is_attached) {
             (true, _) => majority(self.voters.len()),
             // A candidate that becomes the third voter needs one of the others to establish its term.
@@ -140,7 +142,7 @@ impl Candidate {
         };
         let missing = self.missing(responses);
         // A replica with a new name may be a stale clone of a voter that is down. Its vote therefore counts
-        // only if the log vouches for the candidate, or no voter is missing.
+        // only if the log continues the candidate's history, or no voter is missing.
         let is_doubtful = |voter: &&String| {
             !own.is_attached
                 && !missing.is_empty()
@@ -156,21 +158,26 @@ impl Candidate {
         }
     }
 
-    /// Compares what another replica has with what the candidate has.
+    /// Returns `Greater` if the other replica is ahead of the candidate. Their histories decide, and then
+    /// their last records, if both report one.
     fn compare(&self, other: &Standing) -> Ordering {
         let records =
             other.record.zip(self.own.record).map_or(Ordering::Equal, |(theirs, own)| theirs.cmp(&own));
         other.history.cmp(&self.own.history).then(records)
     }
 
-    /// Returns the response of the replica that has this voter's vote.
+    /// Returns the standing of the replica that holds this voter's vote, which may be the candidate's own. A
+    /// vote belongs to a disk, so the replica may be on a node with another name now. Returns `None` if that
+    /// replica hasn't responded.
     fn holder<'a>(&'a self, voter: &str, responses: &'a [Standing]) -> Option<&'a Standing> {
         let all = || responses.iter().chain([&self.own]);
         let named = all().find(|it| it.node == voter && self.voters.has(voter, it.instance));
         named.or_else(|| all().find(|it| self.voters.former_name(&it.node, it.instance) == Some(voter)))
     }
 
-    /// Returns the voters that don't confirm that the candidate has all that they have acknowledged.
+    /// Returns the voters that don't confirm that the candidate has everything that they have acknowledged.
+    /// Such a voter hasn't responded, is ahead of the candidate, has lost its events, or has notes that the
+    /// candidate lacks.
     fn missing(&self, responses: &[Standing]) -> Vec<String> {
         let agrees = |it: &Standing| {
             // Every voter has caught up once, so a replica without a rank has lost its events since.
@@ -184,7 +191,8 @@ impl Candidate {
         self.voters.names.iter().filter(is_missing).cloned().collect()
     }
 
-    /// Whether the log's last record shows that the stream has continued without the replicas in this poll.
+    /// Whether the log's last record, whose headers are `last`, shows that the stream may have moved on
+    /// without the replicas in this poll. The candidate must then not rebuild the log from its replica.
     /// `is_unread` says that the record comes after the candidate's last record.
     pub(super) fn is_outrun(&self, responses: &[Standing], last: &Stamp, is_unread: bool) -> bool {
         match last.generation.cmp(&self.own.ballot.generation) {
@@ -195,8 +203,8 @@ impl Candidate {
             Ordering::Equal if last.commit.is_some_and(|commit| commit.next > self.own.end()) => true,
             // With fewer than three voters, the others may have continued without a majority.
             Ordering::Equal if self.voters.len() < MIN_QUORUM_VOTERS => is_unread,
-            // A voter whose disk was restored denies records that it has confirmed. Only the word of all
-            // voters proves that the unread records were never acknowledged.
+            // A voter whose disk was restored from a backup no longer has records that it has confirmed. So
+            // the unread records are known to be unacknowledged only if no voter is missing.
             Ordering::Equal => {
                 is_unread
                     && last.commit.is_some_and(|it| it.has_majority)
@@ -221,7 +229,8 @@ impl Candidate {
     }
 }
 
-/// Responds to polls, even while the node's own thread is waiting for a poll or for its disk.
+/// Responds to polls, even while the node's own thread is waiting for a poll or for its disk. Returns `None`
+/// once the node has stopped or the NATS client is closed.
 pub(super) async fn respond(rpc: Rpc, mut standing: watch::Receiver<Standing>) -> Option<()> {
     // A replica subscribes to polls only once it has a history. A poll for a new pipeline therefore has no
     // subscribers, and the leader is elected without waiting for a timeout.

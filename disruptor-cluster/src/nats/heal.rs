@@ -33,8 +33,9 @@ enum Cure {
 }
 
 impl Node {
-    /// Repairs the closed stream, if it is damaged. Returns true if the stream is to be fetched again, so
-    /// that a pending truncation or reset is obsolete.
+    /// Repairs the closed stream, if it is damaged. Returns true if the whole replica was given up and is to
+    /// be fetched again, so that a pending truncation or reset is obsolete. A repair that isn't possible yet
+    /// is logged, and returns false.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let damaged_checkpoint = NatsCheckpoint::find_damaged(self.directory());
         let damage = if damaged_checkpoint.is_none() { self.healing.damage() } else { None };
@@ -49,7 +50,7 @@ impl Node {
                 return Ok(false);
             }
         };
-        // If one of these fails, the next attempt checks again that a leader serves.
+        // If moving files aside fails here, the next attempt checks again that a leader serves.
         let done = match &cure {
             Cure::Patched => "has got the lost events again",
             Cure::Replace(part) => {
@@ -72,8 +73,9 @@ impl Node {
         Ok(matches!(cure, Cure::Refetch))
     }
 
-    /// Fills a gap if it can, and otherwise returns what the replica may give up. Without `damage`, the
-    /// checkpoint is damaged.
+    /// Fills a gap in the journal if it can. Otherwise returns what to move aside and fetch again: one
+    /// directory, or the whole replica. That needs a leader that serves, so it fails without one. `damage` is
+    /// `None` if the damaged file is the checkpoint.
     async fn find_cure(&self, damage: Option<&Damage>) -> io::Result<Cure> {
         let part = damage.map(|damage| Part::of(self.directory(), damage));
         let leader = self.rpc.serving_term(2 * self.lease()).await.ok().flatten();
@@ -85,7 +87,8 @@ impl Node {
         }
         let leader = leader.ok_or_else(|| io::Error::other("no leader serves"))?;
         match part {
-            // The position of the replication says which events are acknowledged.
+            // The position of the consumer `REPLICATE` says which events are acknowledged, so that consumer
+            // can't be replaced on its own.
             Some(Part::Consumer(name)) if name != REPLICATE => {
                 Ok(Cure::Replace(self.directory().join("consumers").join(name)))
             }
@@ -94,8 +97,9 @@ impl Node {
         }
     }
 
-    /// Fails unless the leader can send all its events. It may have damage that it hasn't found yet, and this
-    /// replica may have the only other copy.
+    /// Fetches and discards all of the leader's committed events, and fails if it can't send one. The leader
+    /// may have damage that it hasn't found yet, and this replica, which is about to be given up, may have
+    /// the only other copy.
     async fn read_all(&self, leader: TermBeat) -> io::Result<()> {
         let mut next = 0;
         while next < leader.committed {
@@ -111,9 +115,10 @@ impl Node {
         Ok(())
     }
 
-    /// Moves a directory of the stream aside. The next join brings it back.
+    /// Moves a damaged directory of the stream aside. The next catch-up from the leader fetches it again.
     fn give_up_part(&mut self, part: &Path) -> Result<(), Error> {
-        // The vote goes first, because nothing else shows afterwards that the part is missing.
+        // First store that this replica has no say in elections and needs a snapshot. Once the directory is
+        // moved, nothing else shows that it is missing.
         let Some(mut checkpoint) = NatsCheckpoint::stored(self.directory())? else { return Ok(()) };
         checkpoint.forget_rank();
         checkpoint.needs_snapshot = true;
@@ -133,13 +138,14 @@ impl Node {
         }
     }
 
-    /// Fills the gap in the journal with events from other replicas. Returns whether the journal is whole
-    /// again. If not, their events can't repair it. An error means that a later attempt may succeed.
+    /// Fills the gap in the journal with events from other replicas. Returns true if the journal is whole
+    /// again, and false if the other replicas' events can't repair it. An error means that a later attempt
+    /// may succeed.
     async fn patch(&self, damage: &Damage, leader: Option<TermBeat>) -> io::Result<bool> {
         let journal = self.directory().join("journal");
         let gap = match repair::find_gap(&journal, damage) {
             Ok(Some(gap)) => gap,
-            // The disk has failed only for a while.
+            // There is no gap, so the disk's failure was temporary. The journal is whole if it opens.
             Ok(None) => return Ok(self.healing.opens),
             Err(_) => return Ok(false),
         };
@@ -167,7 +173,8 @@ impl Node {
         while patch.next_sequence() < lost.end {
             let next = patch.next_sequence();
             let Some(batch) = fetch_from_any(&donors, term, next..lost.end).await else {
-                // Only the leader's word shows that the events won't come. Silence doesn't.
+                // Give up only if the leader responds that retention has removed these events, or it has
+                // another history. A replica that is silent may still send them later.
                 let has_expired =
                     fetch_events(&self.rpc, term, next..next).await.is_some_and(|it| it.first() > next);
                 return if has_expired || leader_fits == Some(false) { Ok(false) } else { Err(unsent(next)) };

@@ -87,8 +87,9 @@ impl StreamCopy<'_> {
         Ok(Step::More)
     }
 
-    /// Fetches a snapshot, and finds out which of this replica's events the leader has too. If it has all of
-    /// them, the replica accepts the leader's term. Otherwise, the result says what happens to the others.
+    /// Fetches a snapshot, and finds out which of this replica's events the leader has too. If the leader has
+    /// them all, the replica accepts the leader's term, and the result is `More`. Otherwise the result asks
+    /// for a truncation or a reset, or reports that acknowledged events differ.
     async fn begin_join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let snapshot =
             Snapshot::fetch(rpc).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
@@ -126,9 +127,11 @@ impl StreamCopy<'_> {
         Ok(Step::More)
     }
 
-    /// Whether the snapshot comes from a leader that this replica may follow. A former leader may still
-    /// respond.
+    /// Whether the snapshot comes from a leader that this replica may follow, which must be checked because a
+    /// former leader may still respond. The leader's term must be the one that this replica has accepted, or
+    /// a later one that a majority has accepted or that `is_admitted_by` allows.
     fn may_follow(&self, snapshot: &Snapshot) -> bool {
+        // A leader of an earlier release sends no term.
         let Some(theirs) = &snapshot.term else {
             let epoch = snapshot.leader.as_ref().map_or(0, |leader| leader.epoch);
             return epoch >= self.checkpoint.epoch() && snapshot.next >= self.checkpoint.next;
@@ -167,7 +170,8 @@ impl StreamCopy<'_> {
         Ok(high)
     }
 
-    /// Fetches the leader's first events in this range.
+    /// Fetches one page of the leader's events in this range. The page may end before the range does, and
+    /// begins later if the leader's retention has removed the first events.
     async fn fetch(
         &self,
         rpc: &Rpc,

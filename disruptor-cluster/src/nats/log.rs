@@ -148,8 +148,9 @@ impl Log {
         self.get_surely(number).await
     }
 
-    /// Returns the record with this number from the log's leader, which never lags. The previous record must
-    /// be known to exist. [`Error::Log`] means that the log has lost that record.
+    /// Returns the record with this number from the NATS server that leads the log, which never lags. The
+    /// caller must know that the record `number - 1` was written. [`Error::Log`] means that the log ends
+    /// before that earlier record, and so has lost it.
     pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
         let state = self.state().await?.ok_or_else(leaderless)?;
         if state.last_sequence + 1 < number {
@@ -169,8 +170,8 @@ impl Log {
         }
     }
 
-    /// Compares the log with a replica's checkpoint. Returns `None` if the log's [state](Self::state) is
-    /// unknown.
+    /// Returns the number of the log's last record, and whether the log still has the records that this
+    /// checkpoint covers. Returns `None` if the log's [state](Self::state) is unknown.
     pub(crate) async fn check(&self, checkpoint: &NatsCheckpoint) -> Result<Option<LogEnd>, Error> {
         let Some(state) = self.state().await? else { return Ok(None) };
         let last = state.last_sequence;
@@ -184,8 +185,9 @@ impl Log {
         Ok(Some(LogEnd { last, is_intact: last >= checkpoint.log }))
     }
 
-    /// Moves the log's leadership off this NATS server. Losing the log's leader stops all writes for 4 to 9
-    /// seconds, and no setting of nats-server shortens that.
+    /// If this NATS server leads the log, moves that leadership to another server that is up to date, if
+    /// there is one. Losing the log's leader stops all writes for 4 to 9 seconds, and no setting of
+    /// nats-server shortens that. The caller needs a timeout, because this waits until the move is done.
     pub(crate) async fn keep_away_from(&self, server: &str) -> Result<(), Error> {
         let Some(cluster) = self.info().await?.cluster else { return Ok(()) };
         let is_up_to_date =

@@ -196,7 +196,8 @@ impl Node {
         }
     }
 
-    /// Stops using the reserve if the disk has room again. Returns whether it did so now.
+    /// Stops using the disk space that the stream normally leaves free, if the disk has room again. Returns
+    /// true only if this call has stopped it.
     pub(super) fn check_room(&mut self) -> bool {
         self.room.check(&self.directory)
     }
@@ -237,13 +238,15 @@ impl Node {
             Some(Command::Promote(limit)) => self.asks_until = until(limit),
             Some(Command::Leave(limit)) => self.leaves_until = Some(until(limit)),
             Some(Command::Resolve(asked_at)) => self.resolves_until = Some(asked_at + RESOLVE_TIMEOUT),
-            // The checkpoint is the only such file, and a change of the log rewrites it.
+            // A scrub checks the files beside the stream. On NATS, that is only the checkpoint, which is
+            // rewritten anyway whenever the log changes.
             Some(Command::Scrub) => {}
             Some(Command::Stop(_) | Command::Restart(_)) | None => return true,
         }
         false
     }
 
+    /// Whether a request to promote this node is still pending, and the node could serve immediately.
     pub(super) fn wants_to_lead(&self) -> bool {
         Instant::now() < self.asks_until && self.is_ready()
     }
@@ -261,13 +264,15 @@ impl Node {
         }
     }
 
+    /// Ends an operator's request to make this replica authoritative, if there is one, and publishes that.
     pub(super) fn end_resolving(&mut self) {
         if self.resolves_until.take().is_some() {
             self.status_publisher.details.send_modify(|details| details.is_resolving = false);
         }
     }
 
-    /// Reports a problem, and waits before the retry. Returns whether the node should stop.
+    /// Reports a problem, and waits before the retry, unless a command arrives first. Returns whether the
+    /// node should stop, because it was told to, or because its deadline for leaving has passed.
     pub(super) async fn pause(&mut self, problem: &Error) -> bool {
         self.publish_status(false, |status| status.problem = Some(problem.to_string()));
         self.expire_resolving();

@@ -59,9 +59,12 @@ impl Recent {
         Ok(Self { cache, _listener: Task(listener) })
     }
 
-    /// Takes the records after the one with the checksum `from`, up to the one with the checksum `to`.
-    /// Returns `None` unless all `count` of them are cached. The leader announces only checksums of records
-    /// that JetStream has accepted, and each checksum also covers all earlier records.
+    /// Returns the records after the one with the checksum `from`, up to and including the one with the
+    /// checksum `to`, or `None` unless all `count` of them are cached. The record `to` and all before it
+    /// leave the cache.
+    ///
+    /// The cache may also hold records that JetStream has rejected, but none of them is returned. The leader
+    /// announces only checksums of accepted records, and each checksum also covers all earlier records.
     pub(super) fn take(&self, from: u32, to: u32, count: u64) -> Option<Vec<Stored>> {
         let mut cache = lock(&self.cache);
         let last = cache.records.iter().rposition(|it| it.stamp.checksum() == Some(to))?;

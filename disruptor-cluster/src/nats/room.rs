@@ -36,6 +36,8 @@ struct Space {
     reserve_bytes: u64,
 }
 
+/// Returns the disk's free space, and the reserve: the space that a stream normally leaves free there.
+/// Returns `None` if the OS can't tell.
 fn space(directory: &Path) -> Option<Space> {
     let system = rustix::fs::statvfs(directory).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
@@ -46,7 +48,9 @@ fn space(directory: &Path) -> Option<Space> {
 }
 
 impl Room {
-    /// Returns the options with which to open the stream now.
+    /// Adjusts the options for opening the stream after its disk was full. Retention may remove the events
+    /// that the leader has removed. A replica that uses its reserve may fill most of the space that a stream
+    /// normally leaves free.
     pub(super) fn apply(&mut self, options: Options, directory: &Path) -> Options {
         let options = options.release_before(std::mem::take(&mut self.released));
         if self.uses_reserve
@@ -57,8 +61,9 @@ impl Room {
         options
     }
 
-    /// Decides how to open the stream after its journal has failed. The stream must still be open, so that
-    /// its retention runs meanwhile.
+    /// Decides how to get disk space after the journal has failed. If a leader serves, the next opening lets
+    /// retention remove the events that the leader has removed. If none serves, the replica uses its reserve.
+    /// The stream must still be open, so that its retention runs meanwhile.
     pub(super) async fn seek(&mut self, rpc: &Rpc, lease: Duration) {
         // The sleep sets a minimum duration, which gives retention time to run.
         let (serving, ()) = tokio::join!(rpc.serving_term(lease), tokio::time::sleep(RETRY_DELAY));
@@ -76,7 +81,8 @@ impl Room {
         }
     }
 
-    /// Stops using the reserve once the disk has clearly more room than that. Returns whether it did so now.
+    /// Stops using the reserve once the disk's free space is at least one and a half times the reserve, or is
+    /// unknown. Returns true only if this call has stopped it.
     pub(super) fn check(&mut self, directory: &Path) -> bool {
         let has_room = self.uses_reserve
             && space(directory).is_none_or(|it| it.free_bytes >= it.reserve_bytes + it.reserve_bytes / 2);

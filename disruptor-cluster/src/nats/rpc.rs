@@ -86,6 +86,8 @@ pub(super) struct Ack {
 }
 
 impl Ack {
+    /// Decodes an ack, and the fields that newer versions append. Those get their defaults if they are
+    /// missing.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (ack, rest) = decode_both(bytes)?;
         let (instance, is_incomplete, divergence, uses_reserve) = rest.unwrap_or_default();
@@ -131,8 +133,8 @@ impl Rpc {
         Self { client: cluster.client().clone(), prefix, id: id.to_string(), node: None }
     }
 
-    /// Returns the subjects on which requests go to this node, whatever its role. Earlier versions don't
-    /// listen there.
+    /// Returns an `Rpc` whose requests go to the named node, whatever its role, instead of the leader.
+    /// Earlier versions don't listen for such requests.
     pub(super) fn to_node(&self, node: &str) -> Self {
         Self { node: Some(node.to_owned()), ..self.clone() }
     }
@@ -145,12 +147,13 @@ impl Rpc {
         }
     }
 
-    /// Returns a subject that earlier versions use, too. It doesn't name the log.
+    /// Returns a subject without the log's id, as earlier versions use it. Pipelines with the same name share
+    /// such a subject, so the receiver must check each message with `is_own`.
     fn shared(&self, kind: &str) -> String {
         format!("{}.{kind}", self.prefix)
     }
 
-    /// Returns a subject that names the log, so that no other pipeline with the same name uses it.
+    /// Returns a subject that includes the log's id, so that no other pipeline with the same name uses it.
     fn own(&self, kind: &str) -> String {
         format!("{}.{kind}.{}", self.prefix, self.id)
     }
@@ -161,7 +164,8 @@ impl Rpc {
         headers
     }
 
-    /// Whether a message belongs to this pipeline, rather than to another with the same name.
+    /// Whether a message belongs to this pipeline, rather than to another with the same name. A message
+    /// without the header that names its log counts as this pipeline's.
     pub(super) fn is_own(&self, message: &Message) -> bool {
         let id = message.headers.as_ref().and_then(|headers| headers.get(LOG_ID));
         id.is_none_or(|id| id.as_str() == self.id)
@@ -215,8 +219,9 @@ impl Rpc {
         })
     }
 
-    /// Waits up to half of `lease` for the heartbeat of a leader that serves. Returns an error if none
-    /// arrives, and `None` if NATS fails.
+    /// Waits up to half of `lease` for the heartbeat of a leader that accepts events. `Err` means that no
+    /// such leader was heard in time. `Ok(None)` means that NATS has failed, so it is unknown whether there
+    /// is one.
     pub(super) async fn serving_term(&self, lease: Duration) -> Result<Option<TermBeat>, Elapsed> {
         let serving = async {
             let mut beats = self.subscribe_beats().await.ok()?;
@@ -230,6 +235,7 @@ impl Rpc {
         tokio::time::timeout(lease / 2, serving).await
     }
 
+    /// Sends an ack to the leader. The fields that earlier versions don't know follow as a second value.
     pub(super) async fn ack(&self, ack: &Ack) {
         self.send(
             self.own("ack"),
@@ -252,6 +258,8 @@ impl Rpc {
         self.subscribe(self.own("salvage")).await
     }
 
+    /// Sends an empty request to all nodes that listen on the subject `kind`. Returns the inbox for their
+    /// responses, or `None` if NATS fails.
     async fn ask_all(&self, kind: &str) -> Option<Subscriber> {
         let inbox = self.client.new_inbox();
         let responses = self.client.subscribe(inbox.clone()).await.ok()?;

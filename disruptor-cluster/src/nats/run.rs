@@ -37,7 +37,8 @@ impl Node {
         }
     }
 
-    /// Repairs the closed stream, and carries out a `pending` truncation or reset.
+    /// Repairs the closed stream, and carries out a `pending` truncation or reset. `pending` then becomes
+    /// `Next::Open`. A replica of another pipeline with the same name is moved aside.
     async fn prepare(&mut self, pending: &mut Next) -> Result<(), Error> {
         if self.heal().await? {
             *pending = Next::Open;
@@ -96,6 +97,7 @@ impl Node {
             status.role = Role::Standby;
             status.problem = problem;
         });
+        // If the journal has failed and the host isn't the cause, the disk may be full, so try to get room.
         let has_journal_failed =
             matches!(result, Err(Error::Write(_) | Error::Unfit { .. })) && self.host.problem().is_none();
         if has_journal_failed {

@@ -142,8 +142,8 @@ struct Download {
 }
 
 impl Downloads {
-    /// Caches a response, and returns its first chunk. The id is random so that it can't collide with a
-    /// download that a former leader is still serving.
+    /// Caches a response as a new download, and returns the message with its first `size` bytes. The id is
+    /// random so that it can't collide with a download that a former leader is still serving.
     pub(super) fn begin(&mut self, bytes: Vec<u8>, size: usize) -> Option<Vec<u8>> {
         let id = fastrand::u64(..);
         self.0.insert(id, Download { bytes, asked: Instant::now() });

@@ -77,6 +77,8 @@ impl Stamp {
         Self { commit, ..self }
     }
 
+    /// Returns the checksum of a record: the CRC-32C of the previous record's checksum, the epoch, the term
+    /// and the message.
     fn compute(&self, previous: u32, message: &[u8]) -> u32 {
         let previous = previous.to_le_bytes();
         let epoch = self.epoch.unwrap_or(0).to_le_bytes();

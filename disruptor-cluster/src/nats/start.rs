@@ -15,8 +15,8 @@ use crate::replication::{Host, Replication, StatusLease};
 /// its status five times in each lease.
 const MIN_STATUS_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Starts the thread that replicates a stream. That thread keeps `owner`, which owns the connection, alive
-/// until the replica's files are closed.
+/// Starts the thread that replicates a stream, and returns its handle. `owner` is the `Cluster` that owns the
+/// connection. The thread keeps it alive until the replica's files are closed.
 pub(crate) fn replicate(
     nats: &Arc<Nats>,
     owner: Arc<dyn Debug + Send + Sync>,

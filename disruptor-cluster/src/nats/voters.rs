@@ -49,7 +49,9 @@ impl Voters {
         Self { own, instance, term, peers: BTreeMap::new(), since: now }
     }
 
-    /// Handles an ack. The log has the events below `next`, and ends with the record `log`.
+    /// Records a standby's ack. The standby counts as keeping up if it is in this term, and has either made
+    /// progress or has all events in the log. Those are the events below `next`, and `log` is the number of
+    /// the log's last record.
     pub(super) fn handle_ack(&mut self, ack: Ack, next: Sequence, log: u64, now: Instant) {
         let before = self.peers.get(&ack.node).filter(|peer| peer.ack.instance == ack.instance);
         let furthest = before.and_then(|peer| peer.furthest);
@@ -69,13 +71,15 @@ impl Voters {
         self.since = now;
     }
 
-    /// Returns the other replica that has this voter's vote.
+    /// Returns the standby that holds the vote of the name `node`. Returns `None` for the leader's own name,
+    /// if that node has sent no ack, or if the replica there isn't the one that has the vote.
     fn holder(&self, voters: &Roster, node: &str) -> Option<&Peer> {
         self.peers.get(node).filter(|peer| node != self.own && voters.has(node, peer.ack.instance))
     }
 
-    /// Returns the greatest value that a majority of the voters has reached in this term. `own` is the
-    /// leader's value, and `of` returns a standby's value, if it has one yet.
+    /// Returns the greatest value that a majority of the voters has reached in this term, or `None` if fewer
+    /// than a majority have a value. `own` is the leader's value, and `of` reads a standby's value from its
+    /// ack, if it has one yet.
     fn reached<T: Ord>(&self, voters: &Roster, own: T, of: impl Fn(&Ack) -> Option<T>) -> Option<T> {
         let peers = voters.names.iter().filter_map(|node| self.holder(voters, node));
         let acks = peers.map(|peer| &peer.ack).filter(|ack| ack.term == self.term);
@@ -92,8 +96,8 @@ impl Voters {
         self.reached(voters, (), |_| Some(())).is_some()
     }
 
-    /// Returns the sequence below which a majority has all events on disk. `next` is the sequence after the
-    /// last event in the log.
+    /// Returns the sequence below which a majority has all events on disk, or `None` until a majority has
+    /// caught up with this term. `next` is the sequence after the last event in the log.
     pub(super) fn synced(&self, voters: &Roster, next: Sequence) -> Option<Sequence> {
         self.reached(voters, next, |ack| Some(ack.next?.min(next)))
     }
@@ -114,14 +118,15 @@ impl Voters {
         voters.names.iter().filter(|node| self.has_lapsed(voters, node, timeout, now)).cloned().collect()
     }
 
-    /// Returns the lagging voters, if the other voters don't form a majority.
+    /// If too few voters keep up to form a majority, returns those that have lagged for longer than
+    /// `timeout`. Otherwise returns `None`.
     pub(super) fn missing(&self, voters: &Roster, timeout: Duration, now: Instant) -> Option<Vec<String>> {
         let lapsed = self.lapsed(voters, timeout, now);
         (voters.len() - lapsed.len() < majority(voters.len())).then_some(lapsed)
     }
 
-    /// Returns the voters that use their disk's reserve, if the other voters that keep up don't form a
-    /// majority.
+    /// Returns the voters whose disks are full apart from their reserve, if a majority needs any of them. The
+    /// result is empty if the voters that have room and keep up form a majority.
     pub(super) fn needed_full(
         &self,
         voters: &Roster,
@@ -156,8 +161,10 @@ impl Voters {
         able.filter(|ack| ack.next.is_some()).max_by_key(|ack| ack.next).map(|ack| ack.node.clone())
     }
 
-    /// Returns the voters after one pending change. Changing one voter at a time ensures that the old and new
-    /// majorities overlap. A replica that has the events below `recent` counts as caught up.
+    /// Returns the voters after the next change, or `None` if no change is due. In this order, a change
+    /// removes a voter that leaves or lags, records the leader's own replica, or adds a replica that has
+    /// caught up, which means that it has the events below `recent`. Changing one voter at a time ensures
+    /// that the old and new majorities overlap.
     pub(super) fn change(
         &self,
         voters: &Roster,
@@ -190,12 +197,15 @@ impl Voters {
         self.present(lease, now).filter(is_new).find_map(|ack| self.admit(voters, ack, lease, now))
     }
 
-    /// Returns the voters with a replica that has caught up, or `None` if that replica must wait.
+    /// Returns the voters after adding the replica that sent `ack`, which has caught up, or `None` if that
+    /// replica must wait. It replaces a voter with the same name, or a voter with the same disk that no
+    /// longer runs.
     fn admit(&self, voters: &Roster, ack: &Ack, lease: Duration, now: Instant) -> Option<Roster> {
         let node = ack.node.as_str();
         let Appearance { at: appeared, log } = self.peers[node].appeared;
-        // A replica that takes over another's vote must have all that the other can have confirmed. The
-        // delay keeps two running nodes with one name from taking turns.
+        // A replica that takes over another's vote must have every record that the other may have confirmed,
+        // which is the whole log as it was when the new replica appeared. The delay keeps two running nodes
+        // with one name from taking turns.
         let may_inherit = ack.log >= log && now - appeared >= lease / 2;
         let is_running = |voter: &str| {
             voter == self.own || self.holder(voters, voter).is_some_and(|peer| peer.heard > appeared)
@@ -208,7 +218,7 @@ impl Voters {
         let others = match former_name {
             _ if voters.has(node, ack.instance) => voters.clone(),
             _ if ack.is_incomplete => return None,
-            // This is the voter itself, as it was last heard under its former name.
+            // The voter was renamed, and this is an old ack that it sent under its former name.
             Some(voter) if was_replaced_by(voter) => return None,
             // If the voter runs beside this replica, this is a clone, and gets a vote of its own.
             Some(voter) if !is_running(voter) => {

@@ -56,6 +56,7 @@ pub(super) struct Change {
 }
 
 impl Invalidates for Change {
+    /// Whether this broadcast makes `other` obsolete, so that the library stops spreading `other`.
     fn invalidates(&self, other: &Self) -> bool {
         self.session == other.session && self.last >= other.last
     }
@@ -65,6 +66,8 @@ impl BroadcastHandler<Identity> for News {
     type Key = Change;
     type Error = Refused;
 
+    /// Records the change number in a broadcast. Returns the change if the library should pass it on, and
+    /// `None` for a number that isn't new, an unknown node or an unknown type of broadcast.
     fn receive_item(&mut self, mut item: &[u8], _: Option<&Identity>) -> Result<Option<Change>, Refused> {
         if item.try_get_u8()? != CHANGED {
             return Ok(None);
@@ -132,15 +135,15 @@ impl Copies {
         self.news.with(|latest| latest.grow(session, last));
     }
 
-    /// Schedules a request if a node's copy lacks its change `last`. The number need not be news, because an
-    /// earlier request may have been given up.
+    /// Schedules a request if the copy of a node's pipeline list lacks the change `last`. It does so even if
+    /// that number was known before, because an earlier request may have been given up.
     pub(super) fn request_if_behind(&mut self, session: u64, last: u64, now: Duration) {
         if self.copies.get(&session).is_some_and(|copy| copy.ask().have < last) {
             self.open.entry(session).or_insert(Open { next: now, tries: 0 });
         }
     }
 
-    /// Switches to this node's new session.
+    /// Registers this node's new session, and makes the next round announce its latest change again.
     pub(super) fn change_own(&mut self, session: u64) {
         self.news.with(|latest| latest.changes.insert(session, 0));
         self.spread = 0;
@@ -172,6 +175,7 @@ impl Node {
             // This can't fail, because the broadcast fits into any packet.
             let _ = self.swim.add_broadcast(&item);
         }
+        // Schedule a request to each node that has announced a new change since the last round.
         for session in self.copies.news.with(|latest| std::mem::take(&mut latest.grown)) {
             if session != self.identity().session {
                 let request = self.copies.open.entry(session).or_insert(Open { next: self.now, tries: 0 });
@@ -211,6 +215,7 @@ impl Node {
         self.send(Kind::AskServices, session, address, &ask);
     }
 
+    /// Responds to a request for the changes of this node's pipeline list, with as many as fit into a packet.
     pub(super) fn take_ask_services(
         &mut self,
         head: &Head,

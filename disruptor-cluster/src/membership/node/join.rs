@@ -68,7 +68,8 @@ impl Node {
         }
     }
 
-    /// Sets the seeds' addresses, and the error if a seed didn't resolve.
+    /// Sets the seeds' addresses. `problem` is the error of a seed that didn't resolve. `None` clears an
+    /// earlier error of that kind, and keeps any other problem.
     pub(in crate::membership) fn set_seeds(&mut self, seeds: Vec<SocketAddr>, problem: Option<Error>) {
         if self.seeds != seeds {
             self.seeds = seeds;
@@ -79,8 +80,9 @@ impl Node {
         }
     }
 
-    /// Begins to join the cluster of the node at this address. Returns the attempt's token. Without the
-    /// deadline `until`, the caller must take the attempt's result or abandon it.
+    /// Begins to join the cluster of the node at this address, and returns a token that identifies the
+    /// attempt. The attempt times out at `until`. If that is `None`, it keeps retrying, and the caller must
+    /// call `take_result` until there is a result, or else `abandon`.
     pub(in crate::membership) fn begin(&mut self, address: SocketAddr, until: Option<Duration>) -> u64 {
         self.attempt(address, Step::Greet, until)
     }
@@ -92,7 +94,8 @@ impl Node {
         token
     }
 
-    /// Returns how an attempt ended.
+    /// Removes and returns the result of an attempt that has no deadline, or `None` while it is still
+    /// running.
     pub(in crate::membership) fn take_result(&mut self, token: u64) -> Option<Result<(), Error>> {
         self.results.remove(&token)
     }
@@ -200,6 +203,8 @@ impl Node {
                 self.send_hello(token, address);
             }
             Step::Check { seed, namesake, checks } => {
+                // The node with the same name hasn't responded, so its entry is taken to be this node's own,
+                // from before a restart.
                 if *checks == NAME_CHECKS {
                     let seed = seed.clone();
                     let generation = namesake.generation;
@@ -229,7 +234,8 @@ impl Node {
         self.send(Kind::Hello, 0, address, &greeting);
     }
 
-    /// Responds to a hello with a welcome, which names any known node that has the sender's name.
+    /// Responds to a hello with a welcome. If this node knows a member with the sender's name, the welcome
+    /// includes that member, so that the sender can check whether its name is taken.
     pub(super) fn take_hello(&mut self, head: &Head, content: &[u8]) -> Result<(), Refused> {
         let hello = Greeting::read(content)?;
         let own = self.identity();
@@ -288,6 +294,7 @@ impl Node {
             return Ok(());
         }
         match welcome.namesake {
+            // Another process with this name may be running at another address, so ask there first.
             Some(Namesake { node: namesake, is_active: true })
                 if namesake.session != own.session && namesake.address != own.address =>
             {
@@ -295,6 +302,8 @@ impl Node {
                 self.attempts.get_mut(&welcome.token).expect("it is there").step = step;
                 self.continue_attempt(welcome.token);
             }
+            // The cluster knows an earlier process with this name, or has declared this one down. This node's
+            // identity must be newer than that entry.
             Some(Namesake { node: namesake, is_active }) if namesake.session != own.session || !is_active => {
                 self.enter(welcome.token, welcome.node, Some(namesake.generation));
             }
@@ -303,8 +312,9 @@ impl Node {
         Ok(())
     }
 
-    /// Announces this node to a member. `known` is the generation that the cluster has recorded for this
-    /// node's name, if any. This node's identity must be newer than that.
+    /// Announces this node to the member `seed`, and begins to copy that member's list of nodes. `known` is
+    /// the generation that the cluster has recorded for this node's name, if any. This node takes a new
+    /// identity if its own isn't newer than that, or if it isn't a member now.
     fn enter(&mut self, token: u64, seed: Identity, known: Option<u64>) {
         let known = known.filter(|known| *known >= self.identity().generation);
         if known.is_some() || self.standing != Standing::Member {

@@ -205,6 +205,8 @@ impl Node {
         self.now = now;
         let mut content = packet;
         let head = Head::read(&mut content, &self.settings.formats.reads)?;
+        // The sender of a hello doesn't know this node's session yet, and a replayed hello is harmless. Any
+        // other packet must be addressed to this session, and must not have arrived before.
         if head.kind == Kind::Hello {
             return self.take_hello(&head, content);
         }
@@ -228,7 +230,8 @@ impl Node {
         std::mem::take(&mut self.outgoing)
     }
 
-    /// Handles a SWIM packet, which follows the latest change number of the sender's pipeline list.
+    /// Handles a gossip packet, which holds the latest change number of the sender's pipeline list, and then
+    /// a SWIM message. Schedules a request if this node's copy of that list is behind.
     fn take_gossip(&mut self, head: &Head, mut content: &[u8]) -> Result<(), Refused> {
         use bytes::Buf;
         let last = content.try_get_u64()?;

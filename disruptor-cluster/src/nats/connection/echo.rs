@@ -30,7 +30,8 @@ impl Echo {
         Self { sent_at }
     }
 
-    /// Returns an upper bound for the age of the messages that haven't arrived yet.
+    /// Returns how long ago this node sent the last message to itself that has come back. All messages from
+    /// NATS wait in the same queue, so that is an upper bound for the age of those that haven't arrived yet.
     pub(crate) fn delay(&self) -> Duration {
         lock(&self.sent_at).elapsed()
     }

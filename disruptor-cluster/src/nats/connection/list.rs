@@ -117,6 +117,7 @@ impl Nats {
             return Ok(false);
         }
         Ok(match self.slot(name).await?.content {
+            // An earlier release has deleted the pipeline, without recording its id.
             Content::Deleted(None) => true,
             Content::Declared(listing) if listing.id != id => true,
             _ => self.has_tombstone(name, id).await?,
@@ -180,6 +181,8 @@ impl Nats {
     }
 }
 
+/// Decodes the message under a key of the bucket: a listing, or a delete marker. A listing of an earlier
+/// release has no time of change, and gets the time at which NATS stored it.
 fn read_slot(message: &StreamMessage) -> Result<Slot, serde_json::Error> {
     let written_micros = (message.time.unix_timestamp_nanos() / 1000) as u64;
     let slot = Slot { written_micros, revision: message.sequence, ..Slot::default() };

@@ -271,8 +271,9 @@ impl Disconnects {
     }
 }
 
-/// Identifies the server at the first URL, and reconnects to it after an outage. That server is preferred
-/// because it shares this node's machine.
+/// Keeps `link` informed of the name of the server at `address`, the first URL in the settings. Whenever the
+/// client is connected to another server and that first one is ready, this makes the client reconnect. The
+/// first server is preferred because it shares this node's machine.
 async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, link: Arc<Mutex<Link>>) {
     let mut backoff = Backoff::new(2 * MIN_NEAREST_DELAY, MAX_NEAREST_DELAY);
     let mut pause = MIN_NEAREST_DELAY;

@@ -102,7 +102,8 @@ async fn respond(client: Client, subject: String) -> Option<()> {
     }
 }
 
-/// Pings a node, and tells `exited` whether that node has exited, until nobody watches any more.
+/// Pings a node, and tells `exited` whether that node has exited, until nobody watches any more. Returns
+/// `None` if the NATS client closes first.
 async fn ping(client: Client, subject: String, lease: Duration, exited: watch::Sender<bool>) -> Option<()> {
     let inbox = client.new_inbox();
     let statistics = client.statistics();

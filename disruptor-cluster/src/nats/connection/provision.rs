@@ -43,6 +43,7 @@ impl Nats {
         })
     }
 
+    /// Does the work of `provision_log`, and raises an existing log's size limit if that is below `keep`.
     async fn open_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
         const ACTION: &str = "open the log";
         let name = log_name(self.settings(), pipeline, id);
@@ -235,12 +236,12 @@ pub(crate) fn log_subject(settings: &Settings, pipeline: &str, id: u64) -> Strin
     format!("disruptor.{}.{pipeline}.log.{id}", settings.cluster)
 }
 
-/// Returns the name of the stream behind the bucket with the list.
+/// Returns the name of the JetStream stream that stores the list of pipelines, which is a key-value bucket.
 pub(crate) fn list_name(settings: &Settings) -> String {
     format!("KV_disruptor-{}", settings.cluster)
 }
 
-/// Returns the subject of a key in that bucket.
+/// Returns the subject of a key in the bucket that holds the list of pipelines.
 pub(crate) fn list_subject(settings: &Settings, key: &str) -> String {
     format!("$KV.disruptor-{}.{key}", settings.cluster)
 }

@@ -92,13 +92,14 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// Confirms the notes in the log to those who wait for them. Under `quorum`, a majority of the voters
-    /// must have stored the notes first, so that no later leader lacks them.
+    /// Confirms the notes that have reached the log, which wakes the callers that saved them. Under `quorum`,
+    /// a majority of the voters must have stored the notes first, so that no later leader lacks them.
     fn commit_notes(&mut self) {
         let Some(LoggedNotes { count, record: number }) = self.logged_notes else { return };
         let voters = &self.term.voters;
         let is_quorum = self.node.is_quorum();
-        // After a crash, an election sees only the stored checkpoint.
+        // With three or more voters, the leader counts towards that majority only once its checkpoint is
+        // stored. After a crash, an election sees only the stored checkpoint.
         let own = if is_quorum && voters.len() >= MIN_QUORUM_VOTERS { self.stored_log } else { number };
         if !is_quorum || self.voters.has_record(voters, own, number) {
             self.notes.confirm(count);
@@ -108,8 +109,9 @@ impl Leading<'_> {
         }
     }
 
-    /// Refuses events while they would have to be stored in the [reserve](crate::nats::room) of a
-    /// voter. Acks go on, so that retention can make room.
+    /// Makes the stream refuse events while no majority could store them without using a voter's
+    /// [reserve](crate::nats::room) of disk space. This applies only under `quorum`, with at least three
+    /// voters. The consumers' acks are still replicated, so that retention can make room.
     pub(super) fn refuse_events_without_room(&mut self) {
         let voters = &self.term.voters;
         let is_leader_full = self.node.room.uses_reserve;
@@ -139,7 +141,8 @@ impl Leading<'_> {
         self.contact.elapsed() > self.isolation_timeout()
     }
 
-    /// Returns why no events can be acknowledged now.
+    /// Returns why no events can be acknowledged now, or `None` if they can. The first of these reasons wins:
+    /// JetStream doesn't respond, replicas have diverged, or too few voters keep up.
     pub(super) fn obstacle(&self) -> Option<String> {
         let timeout = self.isolation_timeout();
         let now = Instant::now();
@@ -174,7 +177,9 @@ impl Leading<'_> {
         {
             self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));
             self.node.set_unfit();
-            // Otherwise, full replicas would keep handing over to each other.
+            // If the journal takes no events, as on a full disk, mark this node as using its reserve, so that
+            // it doesn't count as ready. Otherwise, replicas with full disks would keep handing over to each
+            // other.
             self.node.room.uses_reserve |= self.stream.unavailable().is_some();
             self.node.check_room();
             self.begin_end(Some(successor), self.node.lease() * 4, Next::Open);
@@ -209,7 +214,7 @@ impl Leading<'_> {
         self.beat_at(self.checkpoint.mark()).await;
     }
 
-    /// Sends a heartbeat that announces this record.
+    /// Sends a heartbeat that names `record` as the log's last record.
     pub(super) async fn beat_at(&mut self, record: Mark) {
         // Send no heartbeats while cut off from JetStream. They would keep the standbys from taking over,
         // although this leader can't write.

@@ -29,8 +29,9 @@ impl Leading<'_> {
         self.end.as_ref().map_or(Next::Open, |end| end.then)
     }
 
-    /// Writes the handover once everything is committed. Returns true if the leader should stop without a
-    /// handover.
+    /// During a step-down, writes the handover record once everything is in the log and committed. Returns
+    /// true if the leader must step down without that record, because the deadline has passed or nothing can
+    /// be committed now. Returns false in all other cases, even after it has sent the record.
     pub(super) async fn hand_over(&mut self) -> bool {
         let Some(End { to, until, .. }) = &self.end else { return false };
         let is_committed = self.stream.committed() >= self.checkpoint.next;

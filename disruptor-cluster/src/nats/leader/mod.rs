@@ -222,7 +222,8 @@ struct Leading<'a> {
 }
 
 impl Node {
-    /// Runs as the leader until another node takes over, or this node hands over.
+    /// Runs as the leader until another node takes over, or this node hands over or stops. Then stores the
+    /// checkpoint, and returns whether to reopen the stream or to stop.
     pub(super) async fn lead(
         &mut self,
         log: &Log,
@@ -247,7 +248,7 @@ impl Node {
 }
 
 impl<'a> Leading<'a> {
-    /// Makes the source continue where the log ends.
+    /// Creates the leader's state, and makes `source` continue with the first event that the log lacks.
     fn new(
         node: &'a mut Node,
         log: &'a Log,
@@ -320,6 +321,8 @@ impl<'a> Leading<'a> {
         }
     }
 
+    /// Sends records and commits events until the leadership ends. Returns whether the node then reopens the
+    /// stream or stops.
     async fn run(&mut self) -> Result<Next, Error> {
         let mut inboxes = Inboxes {
             asks: self.node.rpc.subscribe_asks().await?,
@@ -366,7 +369,8 @@ impl<'a> Leading<'a> {
         self.node.lease() / 5
     }
 
-    /// Waits for one thing to do, and does it. Returns what follows if that ends the leadership.
+    /// Waits for one thing to do, and does it. If that ends the leadership, returns what this node does next.
+    /// `may_send` says whether new events may be sent to the log now.
     async fn handle_next(&mut self, inboxes: &mut Inboxes, may_send: bool) -> Result<Option<Next>, Error> {
         let has_news =
             self.ticked.log != self.checkpoint.log || self.ticked.committed != self.stream.committed();
@@ -414,8 +418,8 @@ impl<'a> Leading<'a> {
         Ok(None)
     }
 
-    /// Handles a leader's heartbeat, and returns what follows if it comes from a later term. An idle leader
-    /// has no other way to notice that another node has taken over.
+    /// Handles a leader's heartbeat. If it comes from a later term, this node must step down, and the result
+    /// says what it does next. An idle leader has no other way to notice that another node has taken over.
     fn handle_beat(&mut self, message: &async_nats::Message) -> Option<Next> {
         let Heartbeat { beat, term, .. } = self.node.rpc.read_beat(message)?;
         match term {
@@ -427,7 +431,9 @@ impl<'a> Leading<'a> {
         None
     }
 
-    /// Returns what follows if the command ends the leadership at once.
+    /// Handles a command, or `None` if the channel is closed. A resolve and a closed channel end the
+    /// leadership at once, and the result then says what this node does next. Any other command returns
+    /// `None`, and at most begins a step-down.
     fn handle_command(&mut self, command: Option<Command>) -> Option<Next> {
         match command {
             Some(Command::Promote(_) | Command::Scrub) => {}
@@ -444,8 +450,9 @@ impl<'a> Leading<'a> {
         None
     }
 
-    /// Does the work that is only safe while no record is in flight. If it is time, this checks which NATS
-    /// server leads the log. Otherwise it begins the epoch that changes the voters.
+    /// Does one of the two jobs that are safe only while no record is in flight. If the periodic check is
+    /// due, this moves the log's leadership away from the local NATS server. Otherwise a change of the voters
+    /// is waiting, and this begins the epoch that makes the change.
     async fn use_quiet_moment(&mut self, timeout: Duration) {
         if Instant::now() < self.next_leader_check {
             return self.begin_epoch().await;
@@ -470,7 +477,8 @@ impl<'a> Leading<'a> {
             self.send(message, Content::Consumers(record), None).await;
         }
         let is_on_its_way = |flight: &Flight| matches!(flight.content, Content::Consumers(_));
-        // Replacing an unconfirmed count would postpone its confirmation for as long as new notes arrive.
+        // Wait until the earlier `logged_notes` are confirmed. Replacing them with a higher count would
+        // postpone their confirmation for as long as new notes arrive.
         if self.sent_notes < self.gathered_notes
             && self.logged_notes.is_none()
             && self.backlog.is_empty()
@@ -487,8 +495,8 @@ impl<'a> Leading<'a> {
         self.node.cluster.client().max_payload()
     }
 
-    /// Whether another record may be sent now. Nothing is sent before the epoch has begun, or after a
-    /// handover.
+    /// Whether another record may be sent now. Apart from the limits on what is in flight, nothing is sent
+    /// after a lost record, or while the first record of an epoch or a handover record is in flight.
     fn has_room(&self) -> bool {
         let last = self.flights.back().map(|flight| &flight.content);
         let max_records = if self.is_over_budget { 1 } else { MAX_IN_FLIGHT_RECORDS };
@@ -527,9 +535,11 @@ impl<'a> Leading<'a> {
         Ok(())
     }
 
+    /// Sends the next queued record of a batch of events that was too large for one record.
     async fn send_event_part(&mut self) {
         let Some(record) = self.event_parts.pop_front() else { return };
         let content = match record {
+            // The last record has no events of its own, and its `first` is the sequence after the batch.
             Record::Events { first, .. } => Content::Events(first),
             _ => Content::EventPart,
         };
@@ -574,13 +584,16 @@ impl<'a> Leading<'a> {
         }
     }
 
+    /// Records that a record may not have reached the log. The leader sends no more until it has read the log
+    /// back.
     fn mark_lost(&mut self, error: &Error) {
         self.is_lost = true;
         self.last_error = Some(error.to_string());
     }
 
-    /// Handles JetStream's response to the oldest record in flight. Returns whether this node has handed
-    /// over.
+    /// Handles JetStream's response to the oldest record in flight. The checkpoint advances if the record was
+    /// stored under the expected number, and otherwise the record counts as lost. Returns true if the stored
+    /// record is the handover, which ends this node's leadership.
     fn handle_publish_ack(&mut self, response: Result<PublishAck, PublishError>) -> bool {
         match response {
             Ok(accepted) => self.is_lost = accepted.sequence != self.checkpoint.log + 1,
@@ -612,7 +625,8 @@ impl<'a> Leading<'a> {
         false
     }
 
-    /// Moves past a record of this term that is in the log.
+    /// Advances the checkpoint past a record of this term that has reached the log. If the record names other
+    /// voters, they take effect now.
     fn advance_past(&mut self, record: &Record, stamp: &Stamp) {
         self.checkpoint.advance_past(record, stamp);
         if let Some(term) = stamp.term().filter(|term| term.voters != self.term.voters) {
@@ -694,7 +708,8 @@ impl<'a> Leading<'a> {
     }
 }
 
-/// Waits until the checkpoint is stored, and returns its last record.
+/// Waits for the task that stores the checkpoint, and returns the number of the last record that the stored
+/// checkpoint covers. Never returns if there is no such task.
 async fn finished(storing: &mut Option<Storing>) -> Result<u64, Error> {
     let Some(task) = storing else { return std::future::pending().await };
     let result = task.await;

@@ -10,7 +10,9 @@ use crate::nats::rpc::RETRY_DELAY;
 use crate::replication::checkpoint::term::{Leader, Term};
 
 impl Leading<'_> {
-    /// Reads the log after a record was lost, and begins a new epoch. Returns whether this node still leads.
+    /// Reads the log after a record was lost, and begins a new epoch. Returns false if this node no longer
+    /// leads. If NATS fails, this pauses and returns true with `is_lost` still set, so that the caller tries
+    /// again.
     pub(super) async fn recover(&mut self) -> Result<bool, Error> {
         self.publish_status();
         match self.read_back().await {
@@ -95,7 +97,9 @@ impl Leading<'_> {
         self.send(message, Content::Epoch(record), Some(&term)).await;
     }
 
-    /// Handles the response to a probe, which shows whether the log has lost records.
+    /// Handles the result of a probe, with which an idle leader checks the log. `Ok(false)` means that the
+    /// log has lost records, so the leader must read it back. `Ok(true)` counts as contact with JetStream,
+    /// unless a record is in flight or lost.
     pub(super) fn take_probe(&mut self, is_intact: Result<bool, Error>) {
         self.probe = None;
         match is_intact {
@@ -112,7 +116,8 @@ impl Leading<'_> {
     }
 }
 
-/// Waits for the response to a probe. Returns whether the log still has the expected record.
+/// Waits for the response to a probe, or forever if there is no probe. Returns whether the log still reaches
+/// the record that was its last when the probe began.
 pub(super) async fn probed(probe: &mut Option<Probe<'_>>) -> Result<bool, Error> {
     match probe {
         Some(Probe { last, known }) => Ok(last.await? >= *known),

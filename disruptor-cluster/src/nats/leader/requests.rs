@@ -13,9 +13,11 @@ use crate::nats::snapshot::Snapshot;
 use crate::replication::consumers::Letters;
 
 impl Leading<'_> {
-    /// Responds to a standby's request. If that meets damage, the leader goes on until it has handed over.
-    /// Without a successor, it returns the error now and then, which closes its stream for a repair. The
-    /// replica that asks may be able to fill the gap.
+    /// Responds to a standby's request. If reading for the response finds damage, this reports the damage to
+    /// the stream, and the leader goes on until it has handed over.
+    ///
+    /// If no replica could take over, the error is returned instead, but at most once a minute. That closes
+    /// the stream for a repair, in which the replica that asks may be able to fill the gap.
     pub(super) async fn respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
         let result = self.read_and_respond(request).await;
         let Some(damage) = result.as_ref().err().and_then(damage_of) else { return result };
@@ -24,6 +26,8 @@ impl Leading<'_> {
         if !has_successor && self.node.healing.is_due_on_leader() { result } else { Ok(()) }
     }
 
+    /// Reads what a standby has asked for and sends it, or begins a handover that it has asked for. Ignores
+    /// requests that can't be decoded, or that are meant for another pipeline or term.
     async fn read_and_respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
         if !self.node.rpc.is_own(&request) {
             return Ok(());

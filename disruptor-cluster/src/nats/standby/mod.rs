@@ -93,6 +93,7 @@ struct Promises {
     rank: Ballot,
 }
 
+/// Returns the fields of the checkpoint that must be on the disk before an ack reports them to the leader.
 fn promises(checkpoint: &NatsCheckpoint) -> Promises {
     Promises { epoch: checkpoint.epoch(), term: checkpoint.term_id(), rank: checkpoint.rank() }
 }
@@ -169,6 +170,8 @@ impl Node {
 }
 
 impl Standby<'_> {
+    /// Reads the log and acknowledges it, until this node must lead, stop or reopen its stream. The result
+    /// says which.
     async fn run(&mut self) -> Result<Next, Error> {
         let mut beats = self.node.rpc.subscribe_beats().await?;
         self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !self.is_detached);
@@ -196,7 +199,8 @@ impl Standby<'_> {
             if let Some(next) = self.is_done()? {
                 return Ok(next);
             }
-            // The stream must be reopened before it leaves the reserve free again, and for a repair.
+            // Reopen the stream if its disk has room again, so that it leaves the reserve free, or if a
+            // repair is due. Both wait until this replica has caught up with a leader that serves.
             let has_all = !self.is_behind() && self.term_beat().is_some_and(|beat| beat.is_serving);
             if has_all && (self.node.check_room() || self.node.healing.is_due_on_standby()) {
                 return Ok(Next::Open);
@@ -207,7 +211,8 @@ impl Standby<'_> {
         }
     }
 
-    /// Waits for a command, a heartbeat or the time to take over. Returns what follows if that ends the role.
+    /// Waits for a command, a heartbeat or the time to take over, and handles it. Returns `Next::Lead` if
+    /// this node has won an election, `Next::Stop` if it must stop, and `None` if it remains a standby.
     async fn handle_next(&mut self, beats: &mut Subscriber) -> Result<Option<Next>, Error> {
         let due = self.due();
         let check = Instant::now() + self.node.lease() / 5;
@@ -282,6 +287,8 @@ impl Standby<'_> {
         }
     }
 
+    /// Handles a heartbeat. If its leader is one that this replica may follow, this notes how far the log has
+    /// got, restarts the election timeout, and repeats a pending request for a handover.
     async fn handle_beat(&mut self, message: &async_nats::Message) {
         let Some(Heartbeat { beat, term, divergence }) = self.node.rpc.read_beat(message) else { return };
         self.must_store |= self.copy.checkpoint.remember(divergence.as_ref());
@@ -293,6 +300,7 @@ impl Standby<'_> {
         if !term.map_or(beat.epoch >= checkpoint.epoch(), is_current) {
             return;
         }
+        // Don't try again to catch up from a leader whose acknowledged events are known to differ.
         let has_diverged =
             self.diverged.is_some_and(|diverged| diverged.term == term.map_or(0, |it| it.term));
         if !has_diverged {
@@ -335,7 +343,8 @@ impl Standby<'_> {
         self.takeover.has_won = false;
     }
 
-    /// Returns the last heartbeat of the term that this replica has accepted.
+    /// Returns the term's fields from the last heartbeat, or `None` unless that heartbeat belongs to the term
+    /// that this replica has accepted.
     fn term_beat(&self) -> Option<TermBeat> {
         self.beat?.term.filter(|beat| beat.term == self.copy.checkpoint.term_id())
     }
@@ -395,7 +404,9 @@ impl Standby<'_> {
         }
     }
 
-    /// Releases to readers the events that no failover can lose.
+    /// Lets readers see more of this replica's events. Under `quorum`, those are the events that are known to
+    /// be committed, which no failover can lose. Otherwise they are all events that were read from the log.
+    /// Does nothing while the log doesn't continue this replica's history.
     fn confirm(&mut self) -> Result<(), Error> {
         let checkpoint = &self.copy.checkpoint;
         let committed = match &checkpoint.term {
@@ -427,7 +438,8 @@ impl Standby<'_> {
         }
     }
 
-    /// Waits before retrying after a problem. Returns whether the node should stop.
+    /// Waits before retrying after a problem. The retry checks the log first, and begins with one record at a
+    /// time, because the link may be slow. Returns whether the node should stop.
     async fn pause(&mut self, problem: &Error) -> bool {
         self.must_check_log = true;
         self.read_ahead = 1;
@@ -447,6 +459,11 @@ impl Standby<'_> {
         Ok(())
     }
 
+    /// Publishes this standby's leader, lag and problem. It counts as available only if it has no problem,
+    /// and has heard within a lease from a leader that serves.
+    ///
+    /// Of several problems, the first of these is shown: the host's, a divergence, the standby's own, a vote
+    /// that still belongs to this node's former replica, and late messages from NATS.
     fn publish_status(&mut self) {
         let checkpoint = &self.copy.checkpoint;
         let next =

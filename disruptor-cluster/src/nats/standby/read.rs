@@ -20,8 +20,9 @@ pub(super) const READ_AHEAD: usize = 8;
 const RECORDS_PER_ROUND: u64 = 64;
 
 impl Standby<'_> {
-    /// Applies the next records, or takes the next step of catching up with the leader. [`Error::Log`] means
-    /// that the log doesn't continue this replica's history.
+    /// Applies the next records, or takes the next step of catching up with the leader. Returns `Some` if the
+    /// stream must be truncated or reset first, or if the log shows that this node has won its election.
+    /// [`Error::Log`] means that the log doesn't continue this replica's history.
     pub(super) async fn read_next(&mut self) -> Result<Option<Next>, Error> {
         if self.must_check_log {
             self.check_log().await?;
@@ -49,14 +50,16 @@ impl Standby<'_> {
         Ok(self.takeover.has_won.then_some(Next::Lead))
     }
 
-    /// Finds the end of the log. [`Error::Log`] means that the replica must catch up from the leader.
+    /// Asks JetStream for the log's last record, so that `read_records` reads up to there. [`Error::Log`]
+    /// means that the replica must catch up from the leader.
     async fn check_log(&mut self) -> Result<(), Error> {
         let has_just_joined = std::mem::take(&mut self.has_just_joined);
         let hears_leader = self.beat.is_some_and(|heard| heard.at.elapsed() <= self.node.lease());
         let end = match self.log.check(self.copy.checkpoint).await? {
             Some(end) => end,
-            // A stalled NATS server can hide the log's end for good, while the others accept records. Joining
-            // the leader then takes the place of the check.
+            // A stalled NATS server can keep responding without knowing the log's end, while the other
+            // servers accept records. The log then counts as intact only if this replica has just caught up
+            // from the leader.
             None if hears_leader => LogEnd { last: self.copy.checkpoint.log, is_intact: has_just_joined },
             None => return Err(leaderless()),
         };
@@ -71,8 +74,9 @@ impl Standby<'_> {
         Ok(())
     }
 
-    /// Applies the next records that the leader has announced. Returns what must happen to the stream's files
-    /// first, if a record requires that.
+    /// Applies the next records that the leader has announced. They come from the cache of recent records if
+    /// it has them all, and otherwise from JetStream. Returns `Some` if a record requires the stream to be
+    /// truncated first.
     async fn read_records(&mut self) -> Result<Option<Next>, Error> {
         let log = self.log;
         let last = self.copy.checkpoint.log;
@@ -109,7 +113,8 @@ impl Standby<'_> {
         Ok(None)
     }
 
-    /// Applies the log's next record, or skips it if it doesn't count.
+    /// Applies the log's next record, or skips it if it is invalid, such as a late record of a former leader.
+    /// `Taken::Yes` means that the replica has moved past the record in either way.
     fn take(&mut self, stored: &Stored) -> Result<Taken, Error> {
         let record = stored.decode()?;
         self.is_unsaved = true;
@@ -130,8 +135,8 @@ impl Standby<'_> {
         Ok(taken)
     }
 
-    /// Takes one step of catching up with the leader. Returns what must happen to the stream's files first,
-    /// if the step requires that.
+    /// Takes one step of catching up with the leader. Returns `Some` if the stream must be truncated or reset
+    /// before the catch-up can go on.
     async fn join(&mut self) -> Result<Option<Next>, Error> {
         self.is_unsaved = true;
         match self.copy.join(&self.node.rpc, self.node.own_name()).await {

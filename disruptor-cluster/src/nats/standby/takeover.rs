@@ -62,6 +62,8 @@ impl Takeover {
         Self { is_due, ..Self::waiting(None) }
     }
 
+    /// Returns the state of a standby that has just heard from a leader. `bid` is the id of the term for
+    /// which it has last stood.
     fn waiting(bid: Option<u64>) -> Self {
         Self {
             bid,
@@ -75,17 +77,20 @@ impl Takeover {
         }
     }
 
-    /// Restarts the lease, because a leader is alive.
+    /// Restarts the election timeout, because a leader is alive, and forgets the delays and failures of
+    /// earlier attempts to take over.
     pub(super) fn wait_for_leader(&mut self) {
         *self = Self { is_due: self.is_due, has_won: self.has_won, ..Self::waiting(self.bid) };
     }
 
-    /// Forgets a handover from before the records that a snapshot has replaced.
+    /// Notes that the replica has caught up from a snapshot. An earlier handover to this node is then
+    /// outdated, so the node no longer counts as the designated leader.
     pub(super) fn note_snapshot(&mut self) {
         self.is_due = false;
     }
 
-    /// Updates the election state from a record that was applied.
+    /// Updates the election state from a record that was applied: whether this node's bid has won, and
+    /// whether this node is the designated leader, which stands for election at once.
     pub(super) fn note(&mut self, record: &Record, checkpoint: &mut NatsCheckpoint, own_name: &str) {
         match record {
             Record::Leader(leader) => {
@@ -166,7 +171,9 @@ impl Standby<'_> {
         self.bid(term, after).await
     }
 
-    /// Returns whether this node may stand at all. If not, it tries again later.
+    /// Returns whether this node may stand for election at all. If not, the next attempt is delayed.
+    /// `is_forced` says that an operator has chosen this replica, which may then stand despite a divergence,
+    /// or although it is empty.
     fn check_eligible(&mut self, is_forced: bool) -> bool {
         if !self.node.can_lead() || self.copy.checkpoint.divergence.is_some() && !is_forced {
             self.takeover.not_before = Instant::now() + RETRY_DELAY;
@@ -187,9 +194,9 @@ impl Standby<'_> {
         true
     }
 
-    /// Whether this node rereads the log instead of standing for election. A detached replica does so once
-    /// before it treats the log as lost, because the response may have come from a NATS server that was still
-    /// catching up.
+    /// Returns true, and schedules a check of the log, if this node should reread the log instead of standing
+    /// for election. A replica whose history the log doesn't seem to continue does so once before it treats
+    /// the log as lost. The earlier response may have come from a NATS server that was still catching up.
     fn rechecks(&mut self) -> bool {
         let rechecks =
             self.is_detached && !self.copy.checkpoint.needs_snapshot && !self.takeover.has_rechecked;
@@ -239,9 +246,11 @@ impl Standby<'_> {
         Ok((last, if let Entry::Record(stored) = entry { Some(stored.stamp) } else { None }))
     }
 
-    /// Decides from the poll whether to stand for election, and reports the reason if this node can't.
-    /// `after` is the number of the record that the bid must follow. If the log is to be rebuilt, that is its
-    /// last record, and `last` has that record's headers.
+    /// Returns whether the poll's responses let this node stand for election. If not, this sets the problem
+    /// that the status shows, if there is one.
+    ///
+    /// `after` is the number of the record that the bid must follow. `last` is set only if the log is to be
+    /// rebuilt. It then has the headers of the log's last record, and `after` is that record's number.
     fn may_stand(
         &mut self,
         candidate: &Candidate,
@@ -250,6 +259,7 @@ impl Standby<'_> {
         last: Option<&Stamp>,
     ) -> bool {
         let checkpoint = &self.copy.checkpoint;
+        // Before a rebuild, check whether the log's last record shows progress that this replica has missed.
         let is_outrun = last.is_some_and(|last| {
             let is_own_bid = last.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
             let is_further = after > checkpoint.log && !checkpoint.is_leader();
@@ -323,7 +333,9 @@ impl Standby<'_> {
     }
 }
 
-/// Returns a term whose epoch is later than any that the replicas or the log's `last` record know.
+/// Returns the term for which the candidate stands. Its epoch is later than any that the replicas or the
+/// log's `last` record know. If `is_forced`, an operator has chosen this replica, so the term begins a new
+/// generation, with the candidate as its only voter.
 fn next_term(candidate: &Candidate, responses: &[Standing], last: Option<&Stamp>, is_forced: bool) -> Term {
     let own = &candidate.own;
     let known = || responses.iter().chain([own]);

@@ -65,12 +65,14 @@ pub(crate) fn decide<'a>(
     // openraft counts a candidate's own vote, which a disk in doubt must not give.
     let may_vote = own.is_voter && !own.is_in_doubt;
     let can_win = may_vote && members.is_majority(|id| free().any(|it| it.replica == id));
-    // A second candidate would depose the first, for example the successor in a handover. A winner remains a
-    // candidate until it has synced its victory. A former leader's victory is known, so nobody waits for it.
+    // Don't stand against another candidate, such as the successor in a handover, because that would depose
+    // it. A replica that has won counts as a candidate until this replica knows of the victory, which the
+    // winner must sync first. So nobody waits for a former leader, whose victory is known.
     let is_candidate = |it: &Standing| {
         it.vote.leader == it.replica && (it.vote > own.vote || it.vote == own.vote && !it.vote.is_won)
     };
-    // A successor may not have noticed yet that it follows nobody.
+    // Look among the replicas that still follow, too: a successor that already stands may not have noticed
+    // yet that it follows nobody.
     let has_candidate = eligible().any(|it| it.replica != own.replica && is_candidate(it));
     if can_win && (is_best && !has_candidate || is_overdue) { Step::Stand } else { Step::Wait }
 }

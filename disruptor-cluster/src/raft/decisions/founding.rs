@@ -38,6 +38,7 @@ pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Cen
     let present = others.len() + 1;
     let all = || others.iter().chain([own]);
     let best = all().max_by_key(|it| (it.past, it.committed, key.rank(it.member.disk))).unwrap_or(own);
+    // How many nodes must respond depends on where the best replica's events come from.
     let needed = match best.past {
         Past::Local => 1,
         // Any node may have the only copy of an acknowledged event.

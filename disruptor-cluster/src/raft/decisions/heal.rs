@@ -46,7 +46,9 @@ pub(crate) fn decide(part: &Part, lost: Option<Lost>, checkpoint: &Checkpoint) -
     }
 }
 
-/// Whether the other replicas have everything, and can do without this one's vote.
+/// Whether a damaged replica with the history `own` may give up its data and its vote. It may if one of the
+/// `others` is a ready leader of the same history or of one that replaces it, and that leader has a majority
+/// among the `others`.
 pub(crate) fn is_dispensable(own: Option<History>, others: &[Standing]) -> bool {
     let continues_own_history = |leader: &Standing| {
         own.zip(leader.history).is_none_or(|(own, theirs)| theirs == own || theirs.supersedes(own))
@@ -58,7 +60,8 @@ pub(crate) fn is_dispensable(own: Option<History>, others: &[Standing]) -> bool 
     others.iter().any(|it| it.is_leader && it.is_ready && continues_own_history(it) && has_majority(it))
 }
 
-/// Whether two replicas have the same dead letter. Each has given it its own time.
+/// Whether both batches have the dead letter with this number, with the same payload. The times aren't
+/// compared, because each replica gives a dead letter its own time.
 pub(crate) fn is_same_letter(own: &Batch, theirs: &Batch, number: Sequence) -> bool {
     let payload = |batch: &Batch| Some(Event::decode(number, batch.get(number)?)?.payload().to_vec());
     payload(own).is_some_and(|own| Some(own) == payload(theirs))

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::raft::formats::message::{Past, Standing};
 
-/// Whether exactly one history has a leader.
+/// Whether at least one of these replicas leads, and all that lead belong to the same history.
 pub(crate) fn is_led(all: &[Standing]) -> bool {
     let led: BTreeSet<_> = all.iter().filter(|it| it.is_leader).map(|it| it.history).collect();
     led.len() == 1
@@ -12,15 +12,17 @@ pub(crate) fn is_led(all: &[Standing]) -> bool {
 
 /// Whether a replica's events belong to the latest generation that any of `all` knows.
 ///
-/// A replica that has lost its checkpoint has forgotten its generation. That can't be an earlier one as long
-/// as the latest is the first.
+/// A replica that has lost its checkpoint has forgotten its generation. It still counts if the latest
+/// generation is 0, because there is no earlier one to which it could belong.
 fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
     let latest = all.iter().filter_map(Standing::generation).max();
     replica.generation() == latest || latest == Some(0) && replica.past == Past::Nothing
 }
 
-/// Returns the replica that has lost the least. A later log beats a longer one, as in an election. But a
-/// replica without a log may have more committed events than any log.
+/// Returns the replica that has lost the least, among those of the latest generation.
+///
+/// A replica with every event that any of them has committed comes first, because a replica without a log may
+/// have more committed events than any log. After that, a later log beats a longer one, as in an election.
 pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
     let of_latest_generation = || all.iter().filter(|it| is_of_latest_generation(it, all));
     let committed = of_latest_generation().map(|it| it.committed).max()?;

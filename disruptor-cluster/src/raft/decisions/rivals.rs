@@ -14,12 +14,14 @@ pub(crate) struct Rival {
     pub(crate) prevails: bool,
 }
 
-/// Returns the rival with the most voters: a replica of another cluster, or the leader of another history of
-/// the same generation.
+/// Returns the rival with the most voters, if there is one: a replica of another cluster, or the leader of
+/// another history of the same generation. The rival prevails, so that this side must accept no events, if it
+/// has more voters, or if both sides have the same number and fewer than three.
 pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
     let history = own.history?;
     let rivals = others.iter().filter(|it| !it.is_in_doubt).filter_map(|it| Some((it, it.history?)));
-    // A cluster keeps its claim while it has no leader, because it has other pipelines or none.
+    // Another cluster is a rival even without a leader for this group, because it has other pipelines or
+    // none.
     let is_rival = |(it, theirs): &(&Standing, History)| match theirs.cluster == history.cluster {
         true => it.is_leader && theirs.generation == history.generation && *theirs != history,
         false => it.has_applied,

@@ -42,6 +42,7 @@ pub(crate) enum GroupRole<'a> {
 }
 
 impl Member {
+    /// Whether both members have the same name or the same disk. A server can be renamed, or get a new disk.
     pub(crate) fn is_same_server(&self, other: &Self) -> bool {
         self.name == other.name || self.disk == other.disk
     }
@@ -93,9 +94,11 @@ impl Facts<'_> {
         (!useless.is_empty()).then_some(ChangeMembers::RemoveNodes(useless))
     }
 
-    /// Adds at most one learner that has caught up.
+    /// Adds at most one learner that has caught up to `voters`. The learner replaces any absent voter of the
+    /// same server.
     fn add_voter(&self, voters: &mut BTreeSet<ReplicaId>) {
-        // If two new servers joined at once, neither would take the place of an absent one.
+        // While an absent voter is due to be removed, no further server is added. If two new servers joined
+        // at once, the number of voters would be odd again, and the absent one would keep its vote.
         let awaits_removal = self.has_spare(voters) && voters.iter().any(|id| !self.present.contains_key(id));
         for (id, learner) in self.staying().filter(|(_, it)| it.may_vote) {
             // A server that has lost its data returns as another replica.
@@ -112,7 +115,10 @@ impl Facts<'_> {
         }
     }
 
-    /// Removes the voters that are gone, as far as the module's rules allow.
+    /// Removes the voters that have long been absent, where that is allowed. Such a voter goes if its server
+    /// has another voter that is present. Otherwise, the list of pipelines drops it only if `has_spare`. A
+    /// pipeline drops it only after the list has, and keeps three voters, or as many as the list has if that
+    /// is fewer.
     fn remove_absent(&self, voters: &mut BTreeSet<ReplicaId>) {
         for id in &self.gone {
             let server = &self.members.all[id];
@@ -134,7 +140,8 @@ impl Facts<'_> {
         }
     }
 
-    /// Whether these are the list's voters, and would survive as many failures with one voter less.
+    /// Whether this group is the list of pipelines, and has an even number of voters above three. It then
+    /// survives as many failures with one voter less.
     fn has_spare(&self, voters: &BTreeSet<ReplicaId>) -> bool {
         matches!(self.role, GroupRole::List) && voters.len() > MIN_VOTERS && voters.len().is_multiple_of(2)
     }

@@ -174,7 +174,8 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
-    /// Returns the history of the replica's log, or else that of its events.
+    /// Returns the history of the replica's log. A replica that hasn't joined a history returns the one from
+    /// which its events come, if that is known.
     pub(crate) fn lineage(&self) -> Option<History> {
         self.history.or(self.past.history())
     }

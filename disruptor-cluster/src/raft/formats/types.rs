@@ -83,6 +83,8 @@ impl History {
         Self { cluster, generation, fork: fastrand::u64(..) }
     }
 
+    /// Whether this history replaces `other`, because it is a later generation of the same cluster. An
+    /// operator's resolve or recovery begins a new generation.
     pub(crate) fn supersedes(self, other: Self) -> bool {
         self.cluster == other.cluster && self.generation > other.generation
     }
@@ -103,7 +105,7 @@ impl Id {
     }
 }
 
-/// Returns the index after this entry.
+/// Returns the index after this entry, or 0 if there is no entry.
 pub(crate) fn next_index(last: Option<Id>) -> u64 {
     last.map_or(0, |id| id.index + 1)
 }

@@ -14,7 +14,8 @@ use crate::raft::storage::store::Repair;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Runs while an earlier catch-up is unfinished.
+    /// Finishes an interrupted catch-up by copying the leader's stream, unless the leader sends a snapshot
+    /// first. Returns once the replica is complete, or has been ordered to start again with an empty stream.
     pub(crate) async fn finish_catch_up(self: Arc<Self>) {
         while self.machine.state().is_partial {
             tokio::time::sleep(SNAPSHOT_TIMEOUT).await;

@@ -10,8 +10,11 @@ use crate::raft::formats::types::Key;
 use crate::raft::transport::endpoint::Endpoint;
 
 impl Node {
-    /// Decides whether a copied disk keeps its votes. It gives them up if the others can do without them. It
-    /// keeps them only if no voter knows of anything that it has lost, as after moving all disks at once.
+    /// Decides whether this node keeps its votes, after its data directory has turned out to be a copy.
+    ///
+    /// If the list of pipelines has a leader on another node, the others can do without these votes, so the
+    /// disk gives them up by taking a new id. It keeps them only if every voter has connected, and none has
+    /// seen a later state of this disk. That happens after all disks were moved at once.
     pub(crate) async fn settle_doubt(self: Arc<Self>) {
         let Endpoint { identity, settings, peers, .. } = &*self.endpoint;
         let disk = identity.id();

@@ -36,8 +36,8 @@ impl Replica {
     /// Looks for a leader and follows it, whenever this replica doesn't lead. Runs for as long as the replica
     /// does.
     pub(crate) async fn keep_following(self: Arc<Self>, node: Arc<Node>) {
-        // At its start, openraft renews the last leader's lease for the sake of lease reads, which we don't
-        // use.
+        // When openraft starts, it renews the last leader's lease, and grants no votes until that ends. This
+        // serves only lease reads, which we don't use.
         self.end_lease().await;
         loop {
             self.wait_until(|| self.leading().is_none()).await;
@@ -83,7 +83,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Returns once the replica leads, or has had a leader and lost it.
+    /// Surveys the other replicas again and again, and follows a leader, founds the group or stands for
+    /// election, as each survey suggests. Returns once the replica leads, or has had a leader and lost it.
     async fn run(&mut self) {
         let replica = self.replica;
         let mut is_first = true;
@@ -127,7 +128,8 @@ impl<'a> Search<'a> {
                 Step::Stand | Step::Wait => None,
             };
             replica.set_following(Following::Nobody(problem));
-            // A replica that reaches too few voters itself may still have the vote that another one needs.
+            // No leader is in sight, so let openraft grant votes again. A replica that reaches too few voters
+            // itself may still have the vote that another one needs.
             if matches!(step, Step::Stand | Step::Wait | Step::Stuck) && replica.vote() == vote {
                 replica.end_lease().await;
             }
@@ -150,7 +152,10 @@ impl<'a> Search<'a> {
         WRITES_PER_ELECTION * (slowest + self.round_trip)
     }
 
-    /// Decides what to do, and leaves time for a running election or a returning leader.
+    /// Returns the next step according to `decide`. Instead of standing, the replica waits while its own last
+    /// election may still be running, or while another replica's leadership is expected to resume after a
+    /// change of settings. If this replica is that returning leader, it stands even if it isn't the best
+    /// candidate.
     fn choose<'s>(
         &self,
         own: &Standing,
@@ -180,7 +185,8 @@ impl<'a> Search<'a> {
         let _ = timeout(self.elections.next_delay() + election_time, elected).await;
     }
 
-    /// Waits until another survey is worth its cost.
+    /// Waits until the next survey is due: a leader is elected, another replica begins to search, the
+    /// connected peers change, or the backoff has passed. `vote` is the replica's vote at the last survey.
     async fn await_news(&mut self, vote: Ballot) {
         let replica = self.replica;
         tokio::select! {
@@ -190,7 +196,8 @@ impl<'a> Search<'a> {
             _ = self.peers.changed() => self.surveys.reset(),
             () = sleep(self.surveys.next_delay()) => {}
         }
-        // A vote for a candidate that is about to win needs time, too.
+        // The replica has voted for a candidate that may be about to win, so restart the time after which an
+        // election is overdue.
         if replica.vote() != vote {
             self.since = Instant::now();
         }

@@ -141,6 +141,8 @@ impl Embedded {
         self.block_on(async { timeout(limit, self.node().wait_for_list()).await.is_ok() })
     }
 
+    /// Returns what an operator must fix: a rival history of the list of pipelines, a reason why other nodes
+    /// can't dial this one, and peers that can't be used.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let list = self.node().replica(&Key::REGISTRY).ok();
         let rival = list.and_then(|list| lock(&list.rival).clone()).map(|rival| rival.alert);
@@ -155,6 +157,8 @@ impl Embedded {
         lock(&self.list).as_ref().map(Replication::details)
     }
 
+    /// Begins a check of the files beside the list's stream, and returns the `Scrub` with which the caller
+    /// checks the stream itself. Returns `None` while the list's replica is closed.
     pub(crate) fn scrub_list(&self) -> Option<Scrub> {
         if let Some(list) = &*lock(&self.list) {
             list.scrub();
@@ -191,6 +195,8 @@ impl Embedded {
         self.node().endpoint.peers.all().iter().map(|peer| peer.member.name.clone()).collect()
     }
 
+    /// Sends a request to the named node, and waits up to `limit` for its response. Returns `None` if that
+    /// node isn't connected, or doesn't serve requests.
     pub(crate) fn request(
         &self,
         node: &str,
@@ -241,7 +247,8 @@ impl Drop for Embedded {
         let list = lock(&self.list).take();
         drop(list);
         self.node = None;
-        // The address and the directory are free afterwards. A job of the node can't wait for its own end.
+        // Wait for the node's thread to end, so that the address and the directory are free afterwards. One
+        // of the node's own jobs can't wait for that, because the thread waits for its jobs.
         if let Some(Thread { stop, has_ended }) = thread
             && std::thread::current().name() != Some(JOB_THREAD_NAME)
         {

@@ -15,15 +15,16 @@ use crate::raft::transport::peers::Peer;
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Replica {
-    /// Joins the leader's history if this replica has none, and watches the leader until it is gone. Returns
-    /// whether this replica was following it then.
+    /// Joins the leader's history if this replica has none, and watches the leader until it is gone or
+    /// replaced. Returns true if this replica had a current view from that leader at the end. False means
+    /// that it had none, for example because the leader never replied, or turned out to be a former one.
     pub(super) async fn follow(&self, leader: &Standing) -> io::Result<bool> {
         let Ok(peer) = self.endpoint.peers.get(leader.member.disk) else { return Ok(false) };
         if let Some(history) = leader.history
             && self.history().is_none()
         {
-            // Even a replica of the same history may have gone on alone, as a restored copy of its only
-            // voter.
+            // Compare the events, even if they come from the same history. This replica may be a restored
+            // copy of the group's only voter, and have accepted other events since.
             if self.machine.stream.committed() > 0
                 && !self.origin(peer.member.disk, leader.history).await?.continues(&self.machine).await?
             {
@@ -85,8 +86,9 @@ impl Replica {
         });
     }
 
-    /// Makes openraft grant votes again, by a transfer from the last leader to itself. That changes nothing
-    /// else, so after a false alarm the leader's next append renews the lease.
+    /// Ends the last leader's lease, during which openraft grants no votes. This is done by telling openraft
+    /// that the leader transfers the leadership to itself. Nothing else changes, so if the leader is alive
+    /// after all, its next append renews the lease.
     pub(super) async fn end_lease(&self) {
         let vote = self.vote();
         if vote.is_won && vote.leader != self.id {
@@ -98,8 +100,9 @@ impl Replica {
         }
     }
 
-    /// Returns once the log has had entries or has lacked events for a while, and has heard of no commit. A
-    /// leader announces each commit only once, so a broken connection or a restart can lose the last one.
+    /// Returns once this replica has waited `COMMIT_TIMEOUT` in vain for a commit, while it has uncommitted
+    /// entries or lacks some of the leader's events. A leader announces each commit only once, so a broken
+    /// connection or a restart can lose the last one.
     async fn wait_for_overdue_commit(&self) {
         let log = &self.machine.log;
         loop {
@@ -118,7 +121,8 @@ impl Replica {
         }
     }
 
-    /// Keeps the leader's end current while this replica is behind. An earlier release refuses the call.
+    /// Keeps `following` informed of where the leader's events end, while this replica is behind. Never
+    /// returns, even if the call fails, as it does with a leader of an earlier release.
     async fn track_end(&self, leader: &Peer) -> std::convert::Infallible {
         while let Ok(Reply::Sequence(latest)) = self.call(leader, Call::WatchLag(self.id)).await {
             self.following.send_modify(|following| {

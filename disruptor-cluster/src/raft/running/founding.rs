@@ -19,7 +19,9 @@ use crate::raft::transport::link::lost;
 const DIAL_TIME: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Founds the group, if that is up to this replica. The error says what it waits for.
+    /// Begins the group's log, if that is up to this replica. `waited` is how long the replica has searched
+    /// for a leader. `Ok` doesn't mean that the group exists, so the caller surveys again. An error says what
+    /// the founding still waits for.
     pub(crate) async fn found(
         &self,
         node: &Node,
@@ -73,7 +75,8 @@ impl Replica {
         self.begin(&founding, own, others).await
     }
 
-    /// Returns why the group can't begin, if `count` more nodes must respond.
+    /// Returns why the group can't begin, given that `count` more nodes must respond. A `count` of 0 means
+    /// that all have responded, and none has the events that the pipeline is known to have had.
     fn describe_lack(&self, count: usize, census: Census, own: &Standing, others: &[Standing]) -> String {
         let Census { needed, named, .. } = census;
         if count == 0 {
@@ -94,8 +97,9 @@ impl Replica {
         ))
     }
 
-    /// Begins the log, if this replica has the highest rank among the founders that respond. Fails if it
-    /// isn't a founder, and none responds.
+    /// Begins the log, if this replica has the highest rank among the founders that respond. If its stream
+    /// already has contents, it reopens as the only voter instead, and this call never returns. Fails if this
+    /// replica isn't a founder, and no founder responds.
     async fn begin(&self, founding: &Founding, own: &Standing, others: &[Standing]) -> io::Result<()> {
         if !founding.voters.contains_key(&self.id) {
             let has_founder = others.iter().any(|it| founding.voters.contains_key(&it.replica));

@@ -95,7 +95,8 @@ impl Healer {
         Ok(Some(format!("{} was damaged, so this replica {done}", case.damage.path.display())))
     }
 
-    /// Runs while a damaged replica is open, and has it closed once it can be repaired.
+    /// Waits, while a damaged replica is open, until a repair is possible. Then has the replica closed and
+    /// opened again, which carries out the repair.
     pub(crate) async fn await_cure(self, case: Case, replica: Arc<Replica>) {
         let mut backoff = SEARCH_BACKOFF;
         let mut diagnosis = None;
@@ -127,8 +128,10 @@ impl Healer {
         self.site.unblock(move |site| site.diagnose(&damage)).await
     }
 
-    /// Returns a repair that is possible now: a cure, or else the last resort if that is allowed. Changes
-    /// nothing.
+    /// Returns a repair that is possible now, and changes nothing. It prefers a repair that loses nothing.
+    /// The last resort, `Cure::GiveUp`, drops the damaged data. That is allowed only if the replica is new,
+    /// if the other replicas can do without it, or if an operator has permitted it. Fails if there is no
+    /// repair yet.
     async fn find_cure(&self, case: &Case, diagnosis: &Diagnosis) -> io::Result<Cure> {
         let Diagnosis { part, checkpoint, gap } = diagnosis;
         let lost = |gap: &Gap| Lost { events: gap.events(), is_at_end: gap.is_at_end() };
@@ -170,6 +173,8 @@ impl Healer {
         if gives_up { Ok(Cure::GiveUp { is_recovery: true }) } else { Err(no_cure()) }
     }
 
+    /// Asks a peer for data that this damaged replica needs. The request names this replica's history, so it
+    /// fails if the checkpoint has none.
     async fn ask(&self, peer: &Peer, checkpoint: &Checkpoint, wanted: Wanted) -> io::Result<Reply> {
         let history = checkpoint.lineage().ok_or_else(unexpected)?;
         let request = Request::Salvage(self.site.key.clone(), history, wanted);
@@ -178,8 +183,8 @@ impl Healer {
         self.endpoint.world.unblock(move || decode_reply(&reply)).await
     }
 
-    /// Fetches a page of the damaged journal's events or dead letters. Returns `None` unless the peer has the
-    /// one at `from`.
+    /// Asks a peer for a page of events, or of dead letters if those are what is damaged. Returns `None`
+    /// unless the page includes the sequence `from`.
     async fn fetch_events(&self, peer: &Peer, diagnosis: &Diagnosis, from: Sequence) -> Option<Arc<Batch>> {
         let wanted =
             if diagnosis.part == Part::Events { Wanted::Events(from) } else { Wanted::DeadLetters(from) };
@@ -189,6 +194,8 @@ impl Healer {
         }
     }
 
+    /// Fetches a consumer's files from the first peer whose copy covers every entry in this checkpoint.
+    /// Returns `None` if no peer sends them, or if the checkpoint covers no entry.
     async fn fetch_files(&self, checkpoint: &Checkpoint, consumer: &str) -> Option<ConsumerFiles> {
         let wanted = Wanted::Consumer(consumer.to_owned(), checkpoint.applied.last?);
         for peer in self.endpoint.peers.all() {
@@ -199,7 +206,8 @@ impl Healer {
         None
     }
 
-    /// Returns the peers that can fill a gap together, or none if they lack its first or its last event.
+    /// Returns the peers to ask for the events of a gap, up to `end`. The result is empty if nothing is
+    /// missing, or if no peer has the first missing event, or none has the last.
     async fn find_donors(&self, diagnosis: &Diagnosis, gap: &Gap, end: Sequence) -> Vec<Arc<Peer>> {
         let start = gap.events().start;
         let journal = self.journal(diagnosis);

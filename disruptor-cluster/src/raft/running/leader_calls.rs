@@ -14,7 +14,8 @@ use crate::raft::transport::link::unexpected;
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Node {
-    /// Repeats a call to a group's leader until one replies. The call must be harmless to repeat.
+    /// Repeats a call to a group's leader until it succeeds, and returns the sequence in the reply. Fails
+    /// after `LEADER_TIMEOUT`. The call must be harmless to repeat.
     pub(crate) async fn call_leader(&self, key: &Key, call: impl Fn() -> Call) -> io::Result<Sequence> {
         let mut last_error = io::Error::other("its leader doesn't reach a majority");
         let attempts = async {

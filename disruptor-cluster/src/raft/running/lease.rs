@@ -13,17 +13,20 @@ use tokio::time::{Instant, timeout};
 use super::replica::{LEADER_TIMEOUT, Replica};
 
 impl Replica {
-    /// Extends the time in which the stages may act, and returns its end. A majority must have accepted a
-    /// message that this leader `sent` at that time. Followers wait for a whole `lease` of silence, so half
-    /// of it leaves room for a stage's next step.
+    /// Extends the time in which this leader's stages may cause outside effects, and returns its end. A
+    /// majority must have accepted a message that this leader sent at the time `sent`.
+    ///
+    /// Followers wait for a whole `lease` of silence before they elect another leader. The extension is only
+    /// half of that, which leaves a stage time to finish its next step.
     pub(crate) fn renew_lease(&self, sent: Instant) -> Instant {
         let mut end = lock(&self.lease_end);
         *end = (*end).max(sent + self.endpoint.settings.lease / 2);
         *end
     }
 
-    /// Returns until when this replica may act as the leader. Each commit renews that, so only a quiet or a
-    /// former leader has to ask.
+    /// Returns the time until which this replica may act as the leader. If that time has passed, it first
+    /// asks a majority to confirm its leadership, and fails if none does. Each commit of events extends the
+    /// time, so only an idle or a former leader has to ask.
     pub(crate) async fn confirm_lead(&self) -> io::Result<Instant> {
         let mut end = *lock(&self.lease_end);
         // The process may have been paused after the majority had replied, so a late reply is checked once

@@ -55,8 +55,8 @@ impl Replica {
 }
 
 impl Node {
-    /// Like [`check_leave`](Self::check_leave). Unless it fails, no other node counts on this one from now
-    /// on.
+    /// Marks this node as leaving, so that other nodes that want to leave no longer count on its vote, and
+    /// then runs [`check_leave`](Self::check_leave). If the check fails, the mark is taken back.
     pub(crate) async fn begin_leave(&self) -> io::Result<()> {
         *lock(&self.leaves) += 1;
         let checked = self.check_leave().await;
@@ -74,8 +74,8 @@ impl Node {
         futures_util::stream::iter(replicas).map(Ok).try_for_each_concurrent(MAX_SURVEYS, check).await
     }
 
-    /// Returns the peers that are leaving, and those that don't respond. A node that stays refuses the
-    /// request, and so does an earlier release.
+    /// Returns the peers that are leaving, and those that don't respond. A peer says that it stays by
+    /// refusing the request `IsLeaving`. An earlier release refuses it too, and so counts as staying.
     async fn find_leaving(&self) -> BTreeSet<DiskId> {
         // An async closure here crashes rustc 1.95 in incremental builds.
         let ask = |peer: Arc<Peer>| async move {

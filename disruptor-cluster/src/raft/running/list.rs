@@ -19,8 +19,9 @@ use crate::raft::storage::wal::closed;
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Node {
-    /// Makes a call to the list's leader, folds this node's list up to the sequence in the reply, and reads
-    /// it. `read` runs under the lock, because the folded list is emptied whenever its replica closes.
+    /// Makes a call to the leader of the list of pipelines, which replies with a sequence. Waits until this
+    /// node's copy of the list includes all edits below that sequence, and returns what `read` finds in it.
+    /// `read` runs under the lock, because the copy is emptied whenever the list's replica closes.
     async fn call_and_read<T>(&self, call: impl Fn() -> Call, read: impl Fn(&Folded) -> T) -> io::Result<T> {
         let end = self.call_leader(&Key::REGISTRY, call).await?;
         let attempts = async {
@@ -71,8 +72,9 @@ impl Node {
         self.call_and_read(|| Call::ReadIndex, read).await
     }
 
-    /// Returns whether the name has this listing afterwards. A repeated call may publish the edit twice, so
-    /// only the folded list shows the result.
+    /// Stores a listing, unless the name's entry has changed since `slot` was read. Returns whether the name
+    /// has this listing afterwards. The call to the leader may be retried, and so publish the edit twice,
+    /// which is why the result is read from the list.
     pub(crate) async fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> io::Result<bool> {
         let edit = Edit::Put { name: name.to_owned(), listing: listing.clone(), revision: slot.revision };
         self.edit(&edit, |folded| folded.list.slots.get(name).and_then(Slot::listing) == Some(listing)).await
@@ -82,13 +84,15 @@ impl Node {
         self.edit(&Edit::Delete { name: name.to_owned(), id }, |_| ()).await
     }
 
-    /// Returns the founding that counts, which may be an earlier one.
+    /// Records in the list of pipelines how a group begins. Only the first founding of a group counts, so
+    /// this returns the first one, which may not be `founding`.
     pub(crate) async fn record_founding(&self, group: &Key, founding: Founding) -> io::Result<Founding> {
         let edit = Edit::Found { group: group.clone(), founding };
         self.edit(&edit, |folded| folded.foundings.get(group).cloned()).await?.ok_or_else(closed)
     }
 
-    /// Returns false if the cluster has no voter with this name.
+    /// Asks the list's leader to remove the voter with this name. Returns false if the cluster has no such
+    /// voter.
     pub(crate) async fn remove_voter(&self, name: &str) -> io::Result<bool> {
         self.refresh_list().await?;
         if !self.replica(&Key::REGISTRY)?.members().voting().any(|(_, voter)| voter.name == name) {

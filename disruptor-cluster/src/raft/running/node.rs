@@ -60,7 +60,8 @@ impl Replicas {
         }
     }
 
-    /// Whether a disk belongs to the cluster, or the list can't tell now.
+    /// Whether the node with this disk is a member of the list of pipelines. Also returns true while that is
+    /// unknown, because the list's replica is closed or has no members yet.
     fn may_be_member(&self, disk: DiskId) -> bool {
         let Some(list) = self.get(&Key::REGISTRY) else { return true };
         let members = list.members().all;
@@ -99,6 +100,7 @@ impl Node {
         self.replicas.get(key).ok_or_else(|| io::Error::other("the replica isn't open"))
     }
 
+    /// Returns where this node stores its replica of a group, whether or not the replica is open.
     pub(crate) fn site(&self, key: &Key) -> io::Result<Arc<Site>> {
         lock(&self.sites)
             .get(key)
@@ -111,8 +113,9 @@ impl Node {
         Some(self.replica(&Key::REGISTRY).ok()?.history()?.cluster)
     }
 
-    /// Returns the groups of this node, without those whose deletion it has committed. Without a leader of
-    /// the list, the node's program doesn't hear of such a deletion, so the replica stays open.
+    /// Returns the groups of this node, except those that its copy of the list of pipelines shows as deleted.
+    /// A deleted group can still be open: while the list has no leader, the application doesn't hear of the
+    /// deletion.
     pub(crate) async fn undeleted_groups(&self) -> Vec<Key> {
         let registry = Arc::clone(&self.registry);
         // A list that is closed or unreadable shows no further deletion.

@@ -88,14 +88,16 @@ fn change(update: Update) -> Change {
 }
 
 impl Replica {
+    /// Hands a change to openraft, and returns a future for its commit. openraft rejects the change if this
+    /// replica no longer leads under `vote`.
     async fn propose(&self, vote: Ballot, change: Change) -> io::Result<Flight> {
         let (responder, flight) = ProgressResponder::complete_only();
         let write = self.raft.write(change).with_leader(Vote::from(vote).leader_id).responder(responder);
         write.await.map(|()| flight).map_err(io::Error::other)
     }
 
-    /// Proposes until the stream is closed and all of it is committed. `consumers` are those that the stream
-    /// had when it began to lead.
+    /// Proposes the stream's events and its consumers' changes, until the stream is closed and everything is
+    /// committed. `consumers` names the consumers that the stream had when it began to lead.
     pub(crate) async fn propose_all(
         &self,
         vote: Ballot,
@@ -142,8 +144,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Proposes what the consumers do, and a last time after `is_drained`. Positions and states refer only to
-    /// committed events, so they needn't wait for any batch.
+    /// Keeps proposing the consumers' changes, and confirms the saved notes once they are committed.
+    /// `is_drained` signals that the last events are committed, and this then makes one last round and
+    /// returns. Positions and states refer only to committed events, so they needn't wait for any batch.
     async fn propose_consumers(&self, vote: Ballot, notes: NoteWatch, is_drained: &Notify) -> io::Result<()> {
         let mut backlog = Backlog::new(self.machine.state().applied.dead_letters);
         let mut known = None;
@@ -183,7 +186,8 @@ impl Replica {
         }
     }
 
-    /// Proposes everything that the consumers have done so far, and waits for its commit.
+    /// Proposes everything that the consumers have done so far, and waits for its commit. Returns the emptied
+    /// backlog, for the next call.
     async fn propose_backlog(&self, vote: Ballot, mut backlog: Backlog) -> io::Result<Backlog> {
         let mut flights = VecDeque::<ChangeFlight>::new();
         loop {

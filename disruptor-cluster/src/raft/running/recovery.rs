@@ -109,7 +109,8 @@ impl Node {
         is_led(all) && (is_ready || self.replica(key).is_ok_and(|it| it.knows_serving_leader()))
     }
 
-    /// Sends a request to each survivor, and returns the replies that aren't refusals.
+    /// Sends a request to each survivor, and returns the replies that aren't refusals, each with its sender's
+    /// name. Fails if any survivor doesn't respond.
     async fn ask_all(&self, survivors: &Survivors, request: &Request) -> io::Result<Vec<(String, Reply)>> {
         let ask = async |name: &String| {
             let silent = || {
@@ -161,12 +162,13 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the names of the other nodes that may have data.
+    /// Returns the names of the other nodes that may have data: the connected peers, and the absent voters of
+    /// any open replica. Until this node has joined a cluster, all peers in its settings count too.
     fn other_servers(&self) -> BTreeSet<String> {
         let replicas = self.replicas.all();
         let mut names = BTreeSet::new();
         for members in replicas.iter().map(|replica| replica.members()) {
-            // A voter that is here may have been renamed.
+            // A connected voter may have been renamed, so it is added below, under its current name.
             let is_away =
                 |disk| disk != self.endpoint.identity.id() && self.endpoint.peers.get(disk).is_err();
             names.extend(members.voting().filter(|(_, it)| is_away(it.disk)).map(|(_, it)| it.name.clone()));
@@ -193,7 +195,8 @@ impl Node {
         }
     }
 
-    /// Returns the lost nodes, and the others.
+    /// Divides the other nodes into the lost ones and the survivors. If the operator hasn't named the `lost`
+    /// nodes, this waits to see which stay absent.
     async fn divide(&self, lost: Option<&[String]>) -> (Vec<String>, Survivors) {
         let lost = match lost {
             Some(named) => named.to_vec(),
@@ -206,7 +209,9 @@ impl Node {
         (lost, survivors)
     }
 
-    /// Returns the groups that exist once the list is recovered.
+    /// Returns the groups that will exist once the list of pipelines is recovered. If that list has a leader,
+    /// they are this node's groups. Otherwise they are the groups of the survivors, and of this node, whose
+    /// copies of the list aren't behind.
     async fn surviving_groups(&self, survivors: &Survivors) -> io::Result<BTreeSet<Key>> {
         let lists = self.open_replicas(&Key::REGISTRY, survivors).await?;
         let mut groups = BTreeSet::from_iter(self.undeleted_groups().await);
@@ -230,9 +235,9 @@ impl Node {
         Ok(groups)
     }
 
-    /// Has the survivors open their replicas even if these are damaged, because they may still have the most.
-    /// Returns their standings once they have had time for an election. Fails if a replica stays closed, or
-    /// an elected one can't serve.
+    /// Tells the survivors to open their replicas even if they must drop damaged parts, because a damaged
+    /// replica may still have the most events. Returns their standings once they have had time for an
+    /// election. Fails if a replica stays closed, or an elected one can't serve.
     async fn open_all_replicas(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<Standing>> {
         site.let_give_up();
         let told = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
@@ -266,8 +271,8 @@ impl Node {
         }
     }
 
-    /// Has the best survivor begin a new history, and waits until it leads. Returns `None` if the group has a
-    /// leader without that.
+    /// Makes the best survivor begin a new history, waits until it leads, and returns which replica that is.
+    /// Returns `None`, and begins no history, if the group has a leader or the survivors elect one.
     async fn recover_group(
         &self,
         site: &Site,
@@ -315,6 +320,8 @@ impl Node {
         }
     }
 
+    /// Returns which replica `recover` would choose for each group that has no serving leader. Changes
+    /// nothing.
     pub(crate) async fn plan_recovery(&self, lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
         let (lost, survivors) = self.divide(lost).await;
         let mut plan = RecoveryPlan { lost, survivors: Vec::new() };
@@ -323,7 +330,8 @@ impl Node {
             if self.is_served(&key, &all) {
                 continue;
             }
-            // A leader that can't serve is replaced only once it has given up its log.
+            // A leader that can't serve would have to give up its log before it is replaced, so rank it as if
+            // it had no log.
             if is_led(&all) {
                 for leader in all.iter_mut().filter(|it| it.is_leader) {
                     leader.last = None;
@@ -342,6 +350,8 @@ impl Node {
         Ok(plan)
     }
 
+    /// Recovers each of this node's groups that survives, all at once, and returns those that needed a new
+    /// history. If a group fails, the others still finish, and the first error is returned.
     pub(crate) async fn recover(&self, lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
         let (lost, survivors) = self.divide(lost).await;
         let groups = self.surviving_groups(&survivors).await?;

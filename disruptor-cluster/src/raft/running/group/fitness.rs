@@ -39,8 +39,9 @@ struct HostState {
 }
 
 impl Group {
-    /// Asks the host and the disk how fit the replica is, and tells the leader. Fails once the host has had a
-    /// problem for [`HOST_RETRY_DELAY`], so that the next run offers it the stream again.
+    /// Returns how fit the replica is to lead, judging by its host, its disk and its files, and updates the
+    /// report that the leader gets. Fails once the host has had a problem for [`HOST_RETRY_DELAY`], so that
+    /// the next run offers it the stream again.
     pub(super) fn assess(&mut self, run: &mut Run<'_>) -> io::Result<Fitness> {
         let before = run.replica.report.borrow().clone();
         let host = self.ask_host(before.is_complete);
@@ -57,7 +58,7 @@ impl Group {
         let disk_problem = if run.replica.is_stalled() { Some(STALLED.to_owned()) } else { journal_problem };
         let leaves = self.wishes.leave.is_some();
         let files = self.assess_damage(run);
-        // Whatever bars the replica outranks whatever only delays it.
+        // A reason that bars the replica from leading takes precedence over one that only makes it not ready.
         let readiness = if let Some(problem) = &host.problem {
             Readiness::Barred(problem.clone())
         } else if let Readiness::Barred(_) = host.readiness {
@@ -86,8 +87,8 @@ impl Group {
         Ok(Fitness { readiness, problem: host.problem.or(disk_problem) })
     }
 
-    /// Returns the host's state without waiting for its lock. A host that is busy isn't ready, and is as
-    /// complete as it was before.
+    /// Returns the host's state without waiting for its lock. If the lock is held, the host counts as not
+    /// ready, and `is_complete` keeps its last value, `was_complete`.
     fn ask_host(&self, was_complete: bool) -> HostState {
         match self.try_host() {
             Some(host) => HostState {
@@ -103,7 +104,8 @@ impl Group {
         }
     }
 
-    /// Returns how fit the stream's files are for a leader, and looks for a way to repair them.
+    /// Returns whether damaged files keep the replica from leading. If there is damage, this also starts a
+    /// task that waits until it can be repaired.
     fn assess_damage(&mut self, run: &mut Run<'_>) -> Readiness {
         let damage = run.store.stream.damage();
         if damage.as_ref() != self.case.as_ref().map(|case| &case.damage) {
@@ -116,7 +118,8 @@ impl Group {
             let awaiting = self.healer().await_cure(case.clone(), Arc::clone(&run.replica));
             run.healing = Some(Task(tokio::spawn(awaiting)));
         }
-        // A leader would replace the other replicas' states with its own.
+        // A damaged consumer bars the replica, because as the leader it would replace the other replicas'
+        // intact states with its own. A file that a crash may have torn has a second copy, so it doesn't.
         let is_consumer = matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_));
         let reason = case.damage.message.clone();
         if is_consumer && !case.damage.may_be_torn {
@@ -126,8 +129,8 @@ impl Group {
         }
     }
 
-    /// Records the damage that the stream has now, and whether the stream `opens` in spite of it. Damage in
-    /// the same file as before keeps its age.
+    /// Records the damage that the stream has now, and whether the stream `opens` in spite of it. If the same
+    /// file was damaged before, the time at which that was first found is kept.
     pub(super) fn note_damage(&mut self, damage: Option<Damage>, opens: bool) {
         self.status_publisher.publish_damage(damage.as_ref());
         let known =

@@ -77,7 +77,8 @@ impl Group {
         }
     }
 
-    /// Returns a problem if the leader has been unable to call this replica for a while since `reached_at`.
+    /// Returns a problem to report if the leader has been unable to connect to this replica for
+    /// `MAX_UNREACHED_TIME`. `reached_at` is the last time at which no such failure was known.
     fn describe_unreached(&self, reached_at: Instant) -> Option<String> {
         if reached_at.elapsed() < MAX_UNREACHED_TIME {
             return None;

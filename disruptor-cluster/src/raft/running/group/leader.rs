@@ -109,8 +109,8 @@ impl Replica {
         fit.into_iter().rev().map(|(_, id)| id).collect()
     }
 
-    /// Returns why publishers must be refused, if the disks of a majority are full. Progress then still
-    /// commits, so that retention can make room.
+    /// Returns why publishers must be refused, if a follower's disk is full, and the replicas that have room
+    /// don't form a majority. The consumers' progress then still commits, so that retention can make room.
     fn lack_of_room(&self, members: &Members) -> Option<String> {
         let watchers = self.watchers.borrow();
         let full = || watchers.iter().filter(|(_, it)| it.is_present() && !it.report.has_room);
@@ -123,11 +123,14 @@ impl Replica {
         Some(format!("the disks of these servers are full: {}", names()))
     }
 
+    /// Returns the message for a leader that has no majority. It includes the known failures to connect, but
+    /// doesn't list the missing voters.
     fn describe_minority(&self) -> String {
         self.describe_absence(&Members::default(), &[])
     }
 
-    /// Has openraft transfer the leadership, and returns whether another replica has won by the deadline.
+    /// Asks openraft to transfer the leadership to `to`, and returns whether another replica has been elected
+    /// by the deadline. `own` is the vote under which this replica leads.
     async fn transfer(&self, own: Ballot, to: ReplicaId, deadline: Instant) -> bool {
         tracing::info!(node = self.endpoint.settings.node, group = self.key.name, to, "handing over");
         let is_decided = || {
@@ -163,23 +166,27 @@ impl Leadership {
         self.proposing.is_some()
     }
 
-    /// Whether a member follows this leader, or is connected and may still begin to.
+    /// Whether a member counts towards this leader's majority. It does if it is the leader or follows it, or
+    /// if it is connected and may still begin to follow. After `MAX_ABSENCE` without following, being
+    /// connected no longer counts.
     fn is_here(&self, members: &Members, id: ReplicaId) -> bool {
         let Some(absence) = self.replica.absence(id, self.elected_at) else { return true };
         let peers = &self.replica.endpoint.peers;
         absence < MAX_ABSENCE && members.all.get(&id).is_some_and(|it| peers.get(it.disk).is_ok())
     }
 
-    /// Whether a majority has lately followed this leader, or stored an entry for it. A connection isn't
-    /// enough for that: its other end may follow a successor, of which this leader hasn't heard.
+    /// Whether a majority has lately followed this leader, or an entry has lately been committed. Being
+    /// connected to a majority isn't enough, because those servers may follow a newer leader, of which this
+    /// one hasn't heard.
     fn is_followed(&self, turn: &Turn) -> bool {
         let limit = MAX_UNFOLLOWED_TIME.max(self.replica.endpoint.settings.lease);
         let follows = |id| self.replica.absence(id, self.elected_at).is_none_or(|absence| absence < limit);
         turn.now - self.applied_at < limit || turn.members.is_majority(follows)
     }
 
-    /// Records the turn's time for each sign of health that it shows: a majority, a commit, and readiness.
-    /// Fails if the leader has long had no majority, or no commit.
+    /// Updates the times at which the leader last had a majority, made progress and was ready. `applied` is
+    /// the last applied entry. Fails if the leader has long had no majority, or has long had entries of which
+    /// none commits.
     fn record_health(&mut self, turn: &Turn, applied: Option<Id>) -> io::Result<()> {
         let now = turn.now;
         if turn.has_majority {
@@ -218,8 +225,9 @@ impl Leadership {
         is_removed || is_unfit && (!successors.is_empty() || must_stop_serving)
     }
 
-    /// Whether the stream should begin to lead in this turn. A replica that isn't ready serves only after a
-    /// lease in which no other one could take over.
+    /// Whether the stream should begin to accept events in this turn. The leader must have applied an entry
+    /// of its own term. A replica that isn't ready first waits for one lease after its election, so that a
+    /// ready replica can take over instead.
     fn should_serve(&self, turn: &Turn) -> bool {
         let has_waited = turn.now - self.elected_at >= self.replica.endpoint.settings.lease;
         !self.has_served()
@@ -229,7 +237,8 @@ impl Leadership {
             && (turn.fitness.is_ready() || has_waited)
     }
 
-    /// Returns the handover, once waiting longer would commit no more events, or takes too long.
+    /// Returns the handover that has begun, once it is time to carry it out. That is when the accepted events
+    /// are committed, when they can't be for lack of a majority, or when the handover's deadline has passed.
     fn due_handover(&self, turn: &Turn) -> Option<Handover> {
         let is_finished = self.is_drained || !self.has_served() || !turn.has_majority;
         self.handover.filter(|handover| is_finished || turn.now >= handover.until)
@@ -243,13 +252,15 @@ impl Leadership {
 }
 
 impl Group {
-    /// Leads under this vote. Returns `None` if the replica can follow without being opened again.
+    /// Leads under this vote until the leadership ends. Returns `None` if the replica can then follow without
+    /// being opened again, which requires that it has never served. Otherwise the run ends, and the result
+    /// says whether the replica is opened again or stops.
     pub(super) async fn lead(&mut self, run: &mut Run<'_>, vote: Ballot) -> io::Result<Option<Next>> {
         let replica = Arc::clone(&run.replica);
         let node = &replica.endpoint.settings.node;
         tracing::info!(node, group = replica.key.name, term = vote.term, "elected");
         let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_voters(Arc::clone(&self.node))));
-        // The list's replica looks for rivals in any role.
+        // The replica of the list of pipelines already runs this task, whether or not it leads.
         let _rivals = if replica.key == Key::REGISTRY {
             None
         } else {
@@ -272,7 +283,8 @@ impl Group {
             let prevailing = rival.as_ref().filter(|it| it.prevails).map(|it| it.alert.clone());
             run.refuse_events(prevailing.or_else(|| replica.lack_of_room(&turn.members)));
             let is_serving = *serving.borrow_and_update() == Some(true);
-            // A replica can lose its term before it serves, and must then ask again.
+            // Keep a request to promote or resolve until the replica serves. It can lose its term before
+            // that, and must then try again.
             if is_serving {
                 self.fulfil_wishes(run);
             }
@@ -284,7 +296,8 @@ impl Group {
                 woken = self.wait(run) => match woken {
                     Woken::Turn => {}
                     Woken::HandOver(to) => leadership.asked = Some(to),
-                    // A new leader's entries stop openraft, because this stream can't take them.
+                    // If another leader has been elected, the error is expected. A stream that has led can't
+                    // take that leader's entries, which stops openraft.
                     Woken::End(Err(_)) if replica.vote() != vote => return Ok(Some(REOPEN)),
                     Woken::End(next) => return next.map(Some),
                 },
@@ -323,7 +336,9 @@ impl Group {
         Ok(turn)
     }
 
-    /// Begins a handover if there is a reason, and closes the stream to new events.
+    /// Begins a handover, and closes the stream to new events, if there is a reason. The reasons are that the
+    /// replica must stop, leave or give way, that a possible successor has asked to lead, or that the stream
+    /// has been closed. A replica that leaves first waits for a successor, until its deadline.
     fn begin_handover_if_due(&self, run: &Run<'_>, leadership: &mut Leadership, turn: &Turn) {
         let may_leave = |until: &Instant| !turn.successors.is_empty() || turn.now >= *until;
         let stop_deadline = self.wishes.stop.or(self.wishes.leave.filter(may_leave));
@@ -342,7 +357,8 @@ impl Group {
         }
     }
 
-    /// Lets the stream and the host lead, and proposes until the stream is closed.
+    /// Lets the stream accept events, and tells the host that it leads. Returns the task that does so, and
+    /// that then proposes the stream's changes until the stream is closed.
     fn serve(&self, run: &Run<'_>, vote: Ballot) -> Task<io::Result<()>> {
         let replica = Arc::clone(&run.replica);
         let stream = run.store.stream.clone();
@@ -372,14 +388,15 @@ impl Group {
                 let this = Arc::clone(&replica);
                 let lead = move || {
                     let mut host = lock(&host);
-                    // The job may begin after the run has ended, and the host has the next stream.
+                    // This job may begin only after the run has ended, when the host may already have the
+                    // next run's stream. The host must then not be told to lead.
                     let is_running = this.is_serving.borrow().is_some();
                     if is_running {
                         host.lead();
                     }
                 };
                 replica.endpoint.world.unblock(lead).await;
-                // `None` stays, because it means that the run is ending.
+                // Don't overwrite `None`, which means that the run is ending.
                 replica.is_serving.send_modify(|is_serving| *is_serving = is_serving.map(|_| true));
                 Ok(())
             };
@@ -389,8 +406,9 @@ impl Group {
         }))
     }
 
-    /// Hands over, or asks the others to wait for this replica's return. Returns `None` if the replica can
-    /// follow without being opened again.
+    /// Transfers the leadership to the requested or else the best successor, if there is one. A replica that
+    /// only restarts with other settings asks the others to wait for its return instead. Returns `None` if
+    /// the replica can follow without being opened again.
     async fn step_down(&mut self, leadership: &Leadership, turn: &Turn, handover: Handover) -> Option<Next> {
         let Leadership { replica, vote, .. } = leadership;
         self.publish_status(false, Status::forget_leader);
@@ -410,7 +428,8 @@ impl Group {
         if has_moved && !leadership.has_served() { None } else { Some(REOPEN) }
     }
 
-    /// Ends the wishes for which the replica had to serve.
+    /// Clears the operator's requests that are complete now that the replica serves: a promotion, and a
+    /// resolve if this run has begun a new history.
     fn fulfil_wishes(&mut self, run: &mut Run<'_>) {
         self.wishes.promote = None;
         if run.has_resolved {
@@ -420,6 +439,10 @@ impl Group {
     }
 
     /// Publishes the status. A leader that doesn't serve yet shows as a standby.
+    ///
+    /// Of several problems, the first of these is shown: no majority, a rival history that prevails, a
+    /// problem of the host or the disk, and what bars the replica from serving. While the leader is
+    /// unavailable, not ready or leaving, this also makes the next turns come sooner.
     fn show_leading(
         &mut self,
         run: &mut Run<'_>,

@@ -110,7 +110,8 @@ impl Group {
         }
     }
 
-    /// Repeats runs, with a backoff after a failure, until the replica is told to stop or has left.
+    /// Opens and runs the replica again and again, with a backoff after a failure, until the replica is told
+    /// to stop or has left the group.
     pub(super) async fn run(mut self) {
         let mut repair = Repair::Nothing;
         let mut backoff = RETRY_BACKOFF;
@@ -138,7 +139,7 @@ impl Group {
             }
         }
         let Self { node, site, host, .. } = self;
-        // A later group with the same key may have taken the entry over.
+        // Remove this group's site from the node, unless a later group with the same key has replaced it.
         lock(&node.sites).retain(|key, it| *key != site.key || it.as_ptr() != Arc::as_ptr(&site));
         node.endpoint.world.unblock(move || drop(host)).await;
     }
@@ -160,8 +161,8 @@ impl Group {
         self.node.endpoint.world.unblock(move || call(&mut **lock(&host))).await;
     }
 
-    /// Publishes the status, and passes the waiting lines to the host's log. They keep waiting while the host
-    /// is busy.
+    /// Publishes the status, and passes the queued log lines to the host. If the host is busy, the lines stay
+    /// queued for the next call.
     fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
         let lines = self.status_publisher.publish_status(is_available, change);
         self.lines.extend(lines);
@@ -189,12 +190,13 @@ impl Group {
         self.status_publisher.details.send_modify(|details| {
             details.voters = voters;
             details.warning = warning;
-            // A command that is still in flight keeps the flag.
+            // A queued command may be a request to resolve, so don't clear the flag while there is one.
             details.is_resolving &= is_resolving || !self.commands.is_empty();
         });
     }
 
-    /// Records a command as a wish. `None` means that the application has dropped its handle.
+    /// Records a command in `wishes`, where the following turns find it. `None` means that the application
+    /// has dropped its handle, which stops the replica at once.
     fn handle_command(&mut self, command: Option<Command>) {
         let until = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
         match command {

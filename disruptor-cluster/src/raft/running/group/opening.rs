@@ -26,7 +26,9 @@ use crate::replication::repair::Part;
 const PEER_CHECKPOINT_TIME: Duration = Duration::from_secs(2);
 
 impl Group {
-    /// Opens the files, and runs the replica until they must be closed. `repair` is reset once it is done.
+    /// Opens the files, and runs the replica until they must be closed. Returns whether to open them again or
+    /// to stop. Damage is repaired where possible. `repair` is applied to the files as they open, and becomes
+    /// `Repair::Nothing` once it is done.
     pub(super) async fn open(&mut self, repair: &mut Repair) -> io::Result<Next> {
         let site = Arc::clone(&self.site);
         let storage = Arc::clone(&self.node.storage);
@@ -46,7 +48,7 @@ impl Group {
             opened.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref::<Error>()?.damage());
         if damage.is_some() {
             self.note_damage(damage, opens);
-            // The next attempt shows whether that was all.
+            // This opening has failed in any case. The next one shows whether there is more damage.
             self.heal().await;
         }
         // A failed repair is tried again, apart from a restart, which would replace the stream a second time.
@@ -71,7 +73,9 @@ impl Group {
         result
     }
 
-    /// Runs the replica on its open files. `host_has_stream` is set before the host gets the stream.
+    /// Starts openraft and the replica's tasks on the open files, and follows or leads until the run ends.
+    /// `host_has_stream` is set before the host gets the stream, so that the caller knows whether the host
+    /// must release it, even after an error.
     async fn start(
         &mut self,
         store: &Store,
@@ -110,7 +114,9 @@ impl Group {
         result
     }
 
-    /// Makes the replica the only voter of a new history. Returns false if it is too late for that.
+    /// Makes the replica the only voter of a new history. Returns false, and only logs a line, if the seed's
+    /// deadline has passed. The other replicas may have acknowledged events since, which the new history
+    /// would replace.
     async fn begin_history(&mut self, store: &Store, seed: Seed) -> io::Result<bool> {
         if seed.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             let line = "this server doesn't continue alone, because its replica has opened too late";
@@ -178,7 +184,8 @@ impl Group {
     async fn heal(&mut self) {
         let Some(case) = self.case.clone() else { return };
         let mut healed = self.healer().heal(&case).await;
-        // Another replica's files must have caught up with the checkpoint that this one has just written.
+        // A copy of a consumer's files must cover the checkpoint that this replica wrote as it closed. The
+        // other replicas need a moment to write theirs, so retry for a while.
         let closed_at = Instant::now();
         let is_consumer = matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_));
         while healed.is_err() && case.opens && is_consumer && closed_at.elapsed() < PEER_CHECKPOINT_TIME {
@@ -198,6 +205,7 @@ impl Group {
         }
     }
 
+    /// Queues lines for the host's log, and records each repair among them in the replica's details.
     fn add_lines(&mut self, lines: Vec<Line>) {
         for line in lines {
             if let Line::Repair(repair) = &line {

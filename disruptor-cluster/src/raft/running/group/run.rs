@@ -89,7 +89,8 @@ impl<'a> Run<'a> {
         self.tasks.push(Task(tokio::spawn(task)));
     }
 
-    /// Whether the stream has what the applied entries amount to, and no other event.
+    /// Whether the stream matches the applied entries: at least one is applied, no catch-up is unfinished,
+    /// and the stream's committed events end exactly where the applied ones do.
     fn is_whole(&self) -> bool {
         let state = self.store.machine.state();
         state.applied.last.is_some()
@@ -98,8 +99,8 @@ impl<'a> Run<'a> {
             && state.applied.next == self.store.stream.committed()
     }
 
-    /// Makes the stream refuse events for this reason, or accept them again. While a job reads the stream,
-    /// the next turn has to repeat this.
+    /// Makes the stream refuse events for this reason, or accept them again if it is `None`. Does nothing
+    /// while a job holds the lock for reading the stream, so the caller must repeat the call in every turn.
     pub(super) fn refuse_events(&mut self, reason: Option<String>) {
         if reason != self.refusal
             && let Ok(source) = self.replica.machine.source.try_lock()
@@ -111,7 +112,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Makes the next turns come quickly.
+    /// Makes the group's loop run every `TURN_INTERVAL`, instead of at its idle rate, for the next
+    /// `ACTIVE_TIME`.
     pub(super) fn hurry(&mut self) {
         self.active_until = Instant::now() + ACTIVE_TIME;
     }
@@ -126,8 +128,9 @@ impl<'a> Run<'a> {
         Instant::now() < self.active_until
     }
 
-    /// Returns what follows once openraft has stopped: a restart of the stream if a catch-up needs one, and
-    /// otherwise the error.
+    /// Returns how the run ends after openraft has stopped. If a catch-up has found that the leader's events
+    /// begin after this stream's end, the replica reopens with an empty stream. Otherwise the result is
+    /// openraft's error.
     fn failure(&self) -> io::Result<Next> {
         if let Some(first) = self.replica.machine.state().restart_at {
             return Ok(Next::Open(Repair::Restart(first)));
@@ -147,8 +150,9 @@ pub(super) enum Woken {
 }
 
 impl Group {
-    /// Tells the host once the stream has the notes and states that belong to its events. Unless the replica
-    /// `has_caught_up`, that also waits until no saved state is ahead of the events.
+    /// Calls `Host::restored`, once in each run, as soon as the stream has the notes and states that belong
+    /// to its events. After a crash, a saved state can include events that aren't committed again yet. That
+    /// delays the call, unless the replica `has_caught_up` with the leader.
     pub(super) async fn report_restored(&mut self, run: &mut Run<'_>, has_caught_up: bool) {
         if !run.is_restored
             && run.is_whole()
@@ -160,7 +164,8 @@ impl Group {
         }
     }
 
-    /// Forgets the wishes that have expired, and starts the work for the others.
+    /// Forgets an operator's request to promote or to resolve once it has expired, and starts a resolve or a
+    /// scrub that was requested.
     fn pursue_wishes(&mut self, run: &mut Run<'_>) {
         for wish in [&mut self.wishes.promote, &mut self.wishes.resolve] {
             wish.take_if(|until| Instant::now() >= *until);
@@ -178,6 +183,8 @@ impl Group {
         }
     }
 
+    /// Starts a job that checks and repairs the replica's files beside the stream. If Raft's log is damaged,
+    /// the job has the replica opened again, because only that can repair the log.
     fn begin_scrub(&self, replica: Arc<Replica>) {
         let details = self.status_publisher.details.clone();
         let site = Arc::clone(&self.site);
