@@ -256,9 +256,9 @@ impl<D: Declaration> Service<D> {
         })
     }
 
-    /// Gives the command `allow` if the service has stopped at this sequence, with a failure to which the
-    /// command `applies`, and waits until the next recovery has started. `verb` names the command in the
-    /// error.
+    /// Implements `skip` and `accept_divergence`. If the service has failed at this sequence, and `applies`
+    /// returns true for that failure, `allow` adds the decision to the supervisor's commands. Then waits
+    /// until the next recovery has started. `verb` names the decision in the error.
     fn decide(
         &self,
         sequence: Sequence,
@@ -273,7 +273,8 @@ impl<D: Declaration> Service<D> {
         match &status.failure {
             Some(failure) if failure.sequence == Some(sequence) && applies(failure) => {
                 self.recover_after(&status, allow)?;
-                // A recovery also starts when a leader that was replaced is attached again.
+                // A new recovery doesn't prove that the decision was replicated: one also starts when a
+                // replaced leader is attached again.
                 if lock(&self.0.shared.current).decided_recovery >= status.recoveries {
                     return Ok(());
                 }
@@ -312,7 +313,9 @@ impl<D: Declaration> Service<D> {
     }
 
     /// Writes a snapshot that includes every call that has been answered, and waits until it is on the disk.
-    /// While the replay of a large state advances, it waits beyond the timeout.
+    ///
+    /// A large state may be computed by a replay of the log. The timeout is then extended as long as that
+    /// replay makes progress.
     ///
     /// # Errors
     /// Returns an [`Error`] unless this replica is the live leader and the snapshot is written in time.
@@ -463,8 +466,8 @@ impl<D: Declaration> Service<D> {
         Ok(())
     }
 
-    /// Ends a client's earlier connection, and returns a new one once the earlier calls are processed. It has
-    /// no timeout.
+    /// Opens a connection for a client, and ends the client's earlier connection. Returns once the earlier
+    /// calls are processed, and waits for that without a timeout.
     ///
     /// # Errors
     /// Returns [`CallError::Interrupted`] if the service has forgotten the client. The outcomes of its sent
@@ -488,7 +491,8 @@ impl<D: Declaration> Service<D> {
         self.0.shared.signals.is_expected.set(true);
     }
 
-    /// Answers the request of a courier in another process.
+    /// Handles an encoded request from the sending end of a channel in another process, such as a batch of
+    /// messages. Returns the encoded answer.
     #[doc(hidden)]
     #[must_use]
     pub fn receive(&self, request: &[u8]) -> Vec<u8> {
@@ -506,14 +510,15 @@ impl<D: Declaration> Service<D> {
         lock(&self.0.shared.route).as_ref().map_or_else(Vec::new, |route| route.names_of(&targets))
     }
 
-    /// For a backup: pauses the channels for a moment.
+    /// Keeps messages and deliveries out of the log for up to 2 s, so that a backup's copies of several
+    /// services fit together. It waits for a moment until the earlier entries are processed.
     #[doc(hidden)]
     pub fn hold_channels(&self, log: &Stream) {
         couriers::hold(&self.0.shared, log);
     }
 
-    /// Ends the pause of [`hold_channels`](Self::hold_channels). Returns true if no entry of a channel has
-    /// entered the log within `held`.
+    /// Ends the pause of [`hold_channels`](Self::hold_channels). Returns true if the pause has lasted long
+    /// enough: the log has no message or other entry of a channel at the sequences in `held`.
     #[doc(hidden)]
     pub fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure> {
         self.0.shared.gate.hold_channels(None);

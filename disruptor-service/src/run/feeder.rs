@@ -90,7 +90,8 @@ impl Replicate {
         half_ring - self.ahead.len()
     }
 
-    /// Passes the slots whose entries are committed, and runs the stages of this thread.
+    /// Lets the stage `replicate` pass the slots whose entries are below `committed`, and then runs `guests`,
+    /// the stages that share the feeder's thread.
     fn advance(&mut self, committed: Sequence, guests: &mut Option<&mut Guests<'_>>) {
         self.committed = committed;
         self.ahead.drain(..self.ahead.partition_point(|sequence| *sequence < committed));
@@ -116,8 +117,9 @@ impl<D: Declaration> Feeder<D> {
         }
     }
 
-    /// Lets the stages have the slots that are still ahead, as they are committed. So after a failure, they
-    /// still get every slot before it.
+    /// After the feeder's last batch, waits for the commit of the slots that `replicate` still holds back,
+    /// and lets the stages have them. So even after a failure, the stages get every slot before the failure.
+    /// Gives up if the feeder is told to stop, or if the log is closed.
     fn release_remaining_slots(&mut self, guests: &mut Option<&mut Guests<'_>>) {
         loop {
             self.handle.stopper.resume();
@@ -143,7 +145,8 @@ impl<D: Declaration> Feeder<D> {
         self.consumer.next_sequence() - Sequence::from(self.holds_entry)
     }
 
-    /// Publishes entries and the requested markers until the run ends.
+    /// Publishes the log's entries to the ring until the run ends. On request, it also publishes a marker: a
+    /// slot without an entry, which makes the stages run.
     fn feed(
         &mut self,
         feed: &mut dyn Feed<D::Event>,
@@ -158,6 +161,8 @@ impl<D: Declaration> Feeder<D> {
             let (committed, synced) = self.consumer.ends();
             self.replicate.advance(committed, guests);
             if self.handle.ports.is_live.get() {
+                // Tell the standbys which calls' outputs are known to read back, so that they skip that
+                // check.
                 self.consumer.set_checked(self.checked_from..self.shared.gate.processed());
             }
             let mut requests = lock(&self.handle.requests);
@@ -192,6 +197,7 @@ impl<D: Declaration> Feeder<D> {
                 }
             } else if !sends_marker {
                 pace.note_caught_up();
+                // A new sync ends the wait only if the feeder has no entry yet, and entries may run ahead.
                 let reads_ahead = !self.holds_entry && self.replicate.word.is_some();
                 let has_moved = |(now_committed, now_synced)| {
                     now_committed > committed || (reads_ahead && now_synced > next)
@@ -232,8 +238,8 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Returns true if the consumer's current entry may enter the ring before it is committed. Only the calls
-    /// of clients do, because other entries act when they are read. In a recovery none does, so that no
-    /// crash is blamed on an entry that a new leader may replace.
+    /// of clients may, because other entries can take effect as soon as they are read. In a recovery no entry
+    /// may, so that no crash is blamed on an entry that a new leader may replace.
     fn may_run_ahead(&self) -> Result<bool, Failure> {
         if self.replicate.word.is_none() || !self.handle.ports.is_live.get() {
             return Ok(false);
@@ -271,7 +277,8 @@ impl<D: Declaration> Feeder<D> {
         let ports = &self.handle.ports;
         let next = self.sequencer.cursor.next;
         if !ports.is_live.get() && ports.side_run.is_aside() {
-            // The other run judges each entry first, so that no effect acts on a call at which it fails.
+            // This is a side run, which only runs the effects. It waits until the main run has processed each
+            // entry, so that no effect acts on a call at which the main run fails.
             let first = self.consumer.next_sequence() - 1;
             if !self.wait_until(|| self.shared.gate.processed() > first) {
                 return Ok(false);
@@ -279,7 +286,8 @@ impl<D: Declaration> Feeder<D> {
             count = count.min((self.shared.gate.processed() - first).max(1) as usize);
         } else if !ports.is_live.get() {
             let Some(log) = self.shared.log() else { return Ok(false) };
-            // The lock also keeps the supervisor from marking the effects by an older note.
+            // Before each batch, check the log's notes for a new manifest, skip or list of effects. The lock
+            // also keeps the supervisor from overwriting `is_unknown_to_leader` from an older list.
             let mut watch = lock(&self.handle.watch);
             watch.follow(&log, ports, next)?;
             effects::follow(&log, ports, &watch.planned, &mut self.effects_version);
@@ -289,7 +297,8 @@ impl<D: Declaration> Feeder<D> {
         self.sequencer.strict_from = ports.strict_from.get();
         let entry = Entry::decode(&self.consumer.current().map_err(unreadable)?);
         let is_scheduled = matches!(entry, Some(Entry::Call { origin: Origin::Timer { .. }, .. }));
-        // Whether a tentative call counts depends on the timers that all earlier entries leave.
+        // A tentative scheduled call counts only if its timer is still the first after all earlier entries,
+        // so wait until those are processed.
         let is_tentative = entry.is_some_and(|entry| entry.tentative_timer().is_some());
         if is_tentative && !self.wait_until(|| self.processed() >= next) {
             return Ok(false);
@@ -303,7 +312,8 @@ impl<D: Declaration> Feeder<D> {
 
     /// Returns the sequence below which every entry has passed this run's collector.
     fn processed(&self) -> Sequence {
-        // Read the gate first, because it shows this run's progress only until the run is set aside.
+        // Once this run has become a side run, the gate shows the other run's progress. So read the gate
+        // first, and use that value only if this run still isn't a side run afterwards.
         let at_gate = self.shared.gate.processed();
         self.handle.ports.side_run.processed().unwrap_or(at_gate)
     }
@@ -371,7 +381,9 @@ impl<D: Declaration> Feeder<D> {
         }
     }
 
-    /// The fast path of [`fill_slot`](Self::fill_slot). Returns false if the next entry needs the slow one.
+    /// The fast path of [`fill_slot`](Self::fill_slot), for a call that has no id and doesn't name its
+    /// client. Returns false, and consumes nothing, if `fill_slot` must decide: for any other entry, for the
+    /// first entry of a batch, and for the first entry that would run ahead of the commit.
     #[inline(always)]
     fn fill_plain_call(&mut self, slot: &mut Slot<D::Event>, is_first: bool) -> Result<bool, Failure> {
         let Replicate { committed, ahead, .. } = &self.replicate;
@@ -451,15 +463,17 @@ impl<D: Declaration> Feeder<D> {
         Ok(true)
     }
 
-    /// Starts a snapshot after the entry that was read last, and returns the flag for its slot. It does
-    /// nothing, and returns no flag, if the previous snapshot is still in progress.
+    /// Starts a snapshot after the entry that was read last, and returns the header flag that its slot needs.
+    /// Does nothing, and returns 0, if the previous snapshot is still in progress. `is_logged` is true if an
+    /// `Entry::Snapshot` has requested the snapshot.
     fn begin_snapshot(&self, is_logged: bool) -> u32 {
         let ports = &self.handle.ports;
         if ports.is_snapshotting.set(true) {
             return 0;
         }
-        // A standby answers no calls, so it saves its live states, and compares them with the leader's
-        // snapshot. A snapshot that isn't logged is taken while no call is accepted.
+        // A replay only serves to keep calls from pausing. A standby answers no calls, so it clones its
+        // states, and compares them with the leader's snapshot. A snapshot without an entry is taken while no
+        // call is accepted.
         let may_replay = is_logged && ports.is_live.get() && ports.peers.get().is_none();
         ports.is_snapshot_replayed.set(may_replay && lock(&ports.clone_cost).needs_replay(ports.usage()));
         ports.contribute(Part::Begin {
@@ -472,6 +486,8 @@ impl<D: Declaration> Feeder<D> {
     }
 }
 
+/// Marks this call, if there is one, as the last of its batch. An effect that works in batches then completes
+/// its work.
 fn end_batch(last_call: Option<&mut Header>) {
     if let Some(header) = last_call {
         header.flags |= Header::ENDS_BATCH;

@@ -69,7 +69,8 @@ pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
     gathered
 }
 
-/// Removes the ring of a run that ended before every stage had attached. Other rings remove themselves.
+/// Removes the shared-memory ring that a run has left behind because it ended before every stage had
+/// attached. A ring to which all stages have attached removes itself.
 pub(super) fn remove_ring(config: &Config) {
     let Some(directory) = config.directory.as_deref() else { return };
     for has_side_run in [false, true] {
@@ -92,7 +93,9 @@ fn warn<D: Declaration>(stages: &[&str], directory: &Path) {
     );
 }
 
-/// Assigns to a new process every stage in `missing` that the process can run.
+/// Reads the greeting of a process that has connected, and moves every stage that the process can run from
+/// `missing` to the returned link. Returns `None` if the process has another build, or can run none of the
+/// missing stages.
 fn admit<D: Declaration>(
     stream: UnixStream,
     shared: &Shared<D>,

@@ -44,6 +44,8 @@ pub(super) struct Pace {
 }
 
 impl Pace {
+    /// Decides how many entries the feeder's next batch may have, and whether the feeder yields after it. A
+    /// standby uses small batches and yields, unless it has been behind for `MAX_YIELDING_TIME`.
     pub(super) fn next_turn(&mut self, role: Role, clock: impl FnOnce() -> Instant) -> Turn {
         match role {
             Role::Live { has_effects: false } => Turn { max_entries: LIVE_ENTRIES, yields: false },

@@ -103,7 +103,8 @@ pub(super) fn start<D: Declaration>(
     Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, recovery.preconditions))
 }
 
-/// Opens the position that keeps the last output from retention.
+/// Opens the named position that keeps retention from removing the last output. A recovery reads that output
+/// to find out which outputs are already written.
 fn hold_outputs(outputs: &Stream) -> Result<Position, Failure> {
     let first = outputs.first_sequence().map_err(outputs::unavailable)?;
     outputs.position(&format!("{HOLD_PREFIX}service"), first).map_err(outputs::unavailable)
@@ -147,7 +148,7 @@ impl<R> Loaded<R> {
             }),
             hash: Some(snapshot.hash()),
             sessions: snapshot.sessions()?,
-            // An older build has forgotten all clients when it wrote its snapshot.
+            // An older build's snapshot has no table of clients, so every earlier client counts as forgotten.
             clients: Clients::decode(&snapshot.clients, D::decode_reply)
                 .unwrap_or_else(|| Clients::new(next - 1)),
             states: snapshot.states,
@@ -185,7 +186,8 @@ struct Recovery<'a, D: Declaration> {
 }
 
 impl<'a, D: Declaration> Recovery<'a, D> {
-    /// Reads the stored data, lets the judge decide, and loads the snapshot that it has chosen.
+    /// Reads the stored data, lets `judge` decide whether this build may run on it and from which snapshot,
+    /// and loads that snapshot. Returns the plan for the run, and the snapshot's contents.
     fn plan(
         shared: &'a Arc<Shared<D>>,
         Streams { log, outputs }: &'a Streams,
@@ -258,6 +260,9 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         });
     }
 
+    /// Creates the ports, which the run's threads share. With `side_effects`, the effects' ports are those of
+    /// the side run, and otherwise their stored positions are opened. Of `states`, only the size is used, to
+    /// estimate what a clone for a snapshot would cost.
     fn open_ports(
         &self,
         side_effects: Option<Arc<[EffectPort]>>,
@@ -327,6 +332,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         Ok(wiring)
     }
 
+    /// Creates the `Watch`, with which the run notices a manifest or a skip that is stored after it has
+    /// started.
     fn watch(&self) -> Watch {
         Watch {
             planned: self.manifest.clone(),
@@ -339,8 +346,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         }
     }
 
-    /// Creates what writes the run's snapshots. `loaded_hash` is the hash of the states with which the run
-    /// begins.
+    /// Creates the writer of the run's snapshots. `loaded_hash` is the hash of the loaded snapshot's states,
+    /// or `None` if the run begins at the start of the log.
     fn snapshot_writer(
         &self,
         handle: &Arc<RunHandle>,
@@ -350,6 +357,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     ) -> SnapshotWriter<D> {
         let mut replayer =
             Replayer { baselines: Vec::new(), decisions: self.decisions.clone(), limits: self.limits() };
+        // After a reshard, the run's states differ from the loaded ones, so no replay can start from those.
         if self.resharded.is_empty() {
             replayer.add_baseline(Baseline {
                 next: self.cursor.next,
@@ -380,8 +388,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         sequencer
     }
 
-    /// Creates the feeder. It shares the table of `writer`, in which the leader's hashes of snapshots are
-    /// compared with this replica's.
+    /// Creates the feeder. The feeder and `writer` share one table of snapshot hashes: the feeder adds the
+    /// leader's hashes from the log, and `writer` adds this replica's, so that they are compared.
     fn feeder(
         &self,
         writer: &SnapshotWriter<D>,
@@ -441,7 +449,9 @@ fn spawn_snapshots<D: Declaration>(
     spawn::<D>("snapshots", &ports, move || writer.run(&parts))
 }
 
-/// Gives the feeder to the ring's thread that waits for it, or else to a thread of its own.
+/// Starts the feeder. If it also runs stages, the ring has already started a thread for it, to which `host`
+/// sends it, and the result is `None`. Otherwise the feeder gets a new thread, which is returned. If that
+/// thread can't start, the run fails.
 fn spawn_feeder<D: Declaration>(
     feeder: Feeder<D>,
     feed: Box<dyn Feed<D::Event>>,

@@ -78,7 +78,8 @@ impl Replayer {
         self.baselines.push(baseline);
     }
 
-    /// Returns the state of each worker after the entries below the target.
+    /// Replays the log up to `target.next` on a new thread with a large stack, and returns the resulting
+    /// state of each worker.
     pub(super) fn states<D: Declaration>(
         &self,
         target: &Target<'_, D>,
@@ -94,6 +95,9 @@ impl Replayer {
         })
     }
 
+    /// Loads a baseline into fresh stages, applies the entries from there to `target.next`, and returns the
+    /// workers' states. Fails if the results of those entries differ from the live run's, because the states
+    /// may then differ too.
     fn replay<D: Declaration>(&self, target: &Target<'_, D>) -> Result<Vec<FrozenState>, Unreplayed> {
         let Target { shared, handle, log, next, .. } = *target;
         let is_ending = || handle.ports.is_stopping.get() || shared.is_stopping();
@@ -138,7 +142,9 @@ impl Replayer {
         Ok(machine.freeze()?)
     }
 
-    /// Returns the newest baseline whose states are stored, and whose later entries are still in the log.
+    /// Returns the newest baseline from which a replay can start, with its snapshot, which is `None` at the
+    /// start of the log. A stored snapshot must have the baseline's hash, and the log must still have the
+    /// entries after it.
     fn load_baseline(&self, log: &Stream) -> Result<(Baseline, Option<Snapshot>), Unreplayed> {
         let first = log.first_sequence().map_err(Failure::storage)?;
         for baseline in self.baselines.iter().rev().filter(|baseline| baseline.next >= first) {

@@ -218,7 +218,8 @@ impl<D: Declaration> Shared<D> {
         }
     }
 
-    /// Returns the ports in which a query finds states that include the entry with the sequence `after`.
+    /// Returns the current run's ports for a query that must see the entry with the sequence `after`. Fails
+    /// like `readable_run`, and with `CallError::Recovering` until that entry is processed.
     pub(crate) fn queried_ports(&self, after: Sequence) -> Result<Arc<Ports>, CallError> {
         let run = self.readable_run()?;
         if self.gate.processed() > after { Ok(Arc::clone(&run.ports)) } else { Err(CallError::Recovering) }
@@ -231,7 +232,8 @@ impl<D: Declaration> Shared<D> {
         }
     }
 
-    /// Replaces the error of a closed gate with its reason.
+    /// The gate reports `CallError::Closed` whenever it accepts no calls. Replaces that error with the actual
+    /// reason, and returns any other error unchanged.
     #[cold]
     pub(crate) fn explain(&self, error: CallError) -> CallError {
         if error == CallError::Closed { self.refusal() } else { error }

@@ -131,8 +131,9 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
     }
 
-    /// Records what this snapshot has cost, so that the next one can choose between a clone and a replay. It
-    /// has needed the time `took`, and began `interval` after the previous one.
+    /// Records what this snapshot has cost, so that the next one can choose between a clone and a replay.
+    /// `took` is the snapshot's duration, and `interval` is the time from the previous snapshot's start to
+    /// its own. If a replay has been too slow to keep up with the calls, a snapshot by clone is requested.
     fn note_cost(&self, measured: Sizing, took: Duration, interval: Duration) {
         let ports = &self.handle.ports;
         if !ports.is_snapshot_replayed.get() {
@@ -241,7 +242,9 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(Collected { snapshot, pause, digest: received.digest })
     }
 
-    /// Runs the live workers' checks, and returns the states of a replay instead.
+    /// Computes the states for a snapshot by replaying the log up to `next`. For such a snapshot, the live
+    /// workers send `checks` instead of their states. These run first, and fail if a replay would share data
+    /// with a live state.
     fn replay(
         &self,
         checks: Vec<FrozenState>,
@@ -265,6 +268,7 @@ impl<D: Declaration> SnapshotWriter<D> {
     fn wait_for_effects(&self, next: Sequence) -> Result<(), Unsaved> {
         let ports = &self.handle.ports;
         let is_pending = |port: &EffectPort| {
+            // This run's own effects have sent their parts, so only those of a side run can be behind.
             let is_behind = ports.has_side_run.get() && port.next() < next;
             is_behind || lock(&port.outbox).calls.front().is_some_and(|it| it.cause.sequence < next)
         };
@@ -272,13 +276,15 @@ impl<D: Declaration> SnapshotWriter<D> {
             if ports.is_stopping.get() || ports.side_run.is_aside() {
                 return Err(Unsaved::RunEnded);
             }
+            // The condition never holds, so this just sleeps for the interval.
             self.shared.wait_until(Instant::now() + FOLLOW_UP_POLL_INTERVAL, || false);
         }
         Ok(())
     }
 
-    /// Lets a retention by age remove the last output, too. A recovery then takes the stream's first sequence
-    /// for the number of outputs, which is right as long as the stream has had no other events.
+    /// Lets retention by age remove the last output too, which is otherwise kept for the next recovery. A
+    /// recovery that finds no output uses the stream's first sequence as the number of outputs. That is right
+    /// only if the stream has never had other events, so otherwise the last output stays.
     fn release_last_output(&self, produced: Produced) -> Result<(), Failure> {
         let count = produced.count as Sequence;
         let is_exact = self.outputs.committed() == count && self.outputs.next_sequence() == count;
@@ -306,7 +312,8 @@ impl<D: Declaration> SnapshotWriter<D> {
                 self.handle.ports.fail(failure);
             }
             self.shared.update(|current| {
-                // A snapshot that the recovery only repeats replaces none that was found damaged.
+                // A new snapshot of the leader replaces a damaged one. An old `Entry::Snapshot`, which the
+                // recovery merely replays, doesn't.
                 if next > current.status.recovery_to {
                     current.status.snapshot_problem = None;
                 }
@@ -319,7 +326,7 @@ impl<D: Declaration> SnapshotWriter<D> {
             position.store().map_err(Failure::storage)?;
         }
         if self.log.retention_age().is_some() {
-            // Nothing of a call may outlive it in the log.
+            // Once retention has removed a call from the log, no snapshot may keep its reply or its input.
             snapshot.replies.forget_before(self.log.first_sequence().map_err(Failure::storage)?);
             self.samples.clear();
         }

@@ -25,6 +25,8 @@ pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Strea
     super::gather::remove_ring(&shared.config);
 }
 
+/// Starts one run after the other, each with a recovery, until the service is told to stop. After a failure,
+/// `failed::wait` decides when the next run starts.
 fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
     let mut backoff = RETRY_BACKOFF;
     loop {
@@ -33,6 +35,7 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
         let loaded = Decisions::load(&streams.log);
         let forced =
             loaded.clone().and_then(|it| checks::force_skips(streams, it, &shared.config.forced_skips));
+        // Keep what this run starts with, so that after a failure, `failed::wait` notices what has changed.
         let attempt = Attempt { judged, decisions: forced.clone().or(loaded) };
         let ended = match forced.and_then(|decisions| recover::start(shared, streams, decisions, None)) {
             Ok(run) => run_to_end(shared, streams, run, &mut backoff),

@@ -17,7 +17,8 @@ pub(super) struct Threads {
 }
 
 impl Threads {
-    /// Gives up a snapshot that lacks parts, and releases the store.
+    /// Ends the snapshots' thread, and waits for it, so that another run can store snapshots. A snapshot that
+    /// still lacks the part of some stage is abandoned.
     pub(super) fn stop_snapshots(&mut self, ports: &Ports) {
         ports.contribute(Part::End);
         join(self.snapshots.take());

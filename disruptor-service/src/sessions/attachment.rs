@@ -86,8 +86,9 @@ impl Attachment {
         }
     }
 
-    /// Returns the sequence below which all replies are in their mailboxes, and wakes the task at the next
-    /// message.
+    /// Returns the sequence below which the entries' messages may be sent, because the replies to those
+    /// entries have been passed to their connections. Also registers `waker`, which is woken when the
+    /// session's next message may be sent.
     pub(crate) fn released(&self, waker: &Waker) -> Sequence {
         let mut sessions = lock(&self.sessions);
         if let Some(record) = sessions.attached(self.session, self.connection) {
@@ -96,8 +97,9 @@ impl Attachment {
         sessions.released
     }
 
-    /// Passes on the next messages of the entries below `end`, with their numbers, until `each` returns
-    /// false. One call takes only a limited number, so more may remain.
+    /// Calls `each` with the number and the content of the session's next messages, as far as entries below
+    /// `end` have sent them. Stops after a message for which `each` returns false, or after
+    /// `MAX_TAKEN_MESSAGES`, so more may remain.
     pub(crate) fn read(&mut self, end: Sequence, mut each: impl FnMut(u64, &Message) -> bool) {
         let sessions = lock(&self.sessions);
         let record = sessions.records.get(&self.session);
@@ -119,7 +121,8 @@ impl Attachment {
         self.read(before_every_entry, |_, _| false);
     }
 
-    /// Drops the messages below this number, as far as they were passed on.
+    /// Drops the messages whose numbers are below `below`, because the client has received them. A message
+    /// that `read` hasn't passed on yet is never dropped.
     pub(crate) fn acknowledge(&self, below: u64) {
         lock(&self.sessions).acknowledge(self.session, below.min(self.next));
     }

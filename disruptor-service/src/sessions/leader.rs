@@ -17,7 +17,8 @@ pub(super) enum Presence {
 }
 
 impl Presence {
-    /// Returns when the session must close, which is 0 if that is already decided.
+    /// Returns the time at which the session must close: the end of its grace period, or 0 if the leader has
+    /// already decided to close it. Returns `None` if the session has no deadline.
     pub(super) fn deadline(self) -> Option<u64> {
         match self {
             Self::Absent(deadline) => Some(deadline),

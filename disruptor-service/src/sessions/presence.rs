@@ -106,7 +106,9 @@ impl Sessions {
         }
     }
 
-    /// Gives a client's open session to a new connection, and returns that connection's number too.
+    /// Gives a client's open session to a new connection. Returns the session, and the number that identifies
+    /// the connection. Returns `None` if the client has no open session, if its session is closing, or if
+    /// this replica doesn't lead.
     pub(super) fn connect(&mut self, client: u128) -> Option<(Session, u64)> {
         let session = *self.by_client.get(&client)?;
         if !matches!(self.records[&session].presence, Presence::Connected(_) | Presence::Absent(_)) {
@@ -152,13 +154,16 @@ impl Sessions {
         }
     }
 
-    /// Returns when the next session must close, which is 0 if that is decided.
+    /// Returns the earliest time at which a session must close, or 0 if one must close at once. Returns
+    /// `None` if no session has a deadline, or if this replica doesn't lead.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         let first = self.leader.as_ref()?.deadlines.first().map(|(deadline, _)| *deadline);
         if self.bytes > MAX_TOTAL_BYTES { Some(0) } else { first }
     }
 
-    /// Returns the entries that close the sessions that are due, with their callers.
+    /// Returns the entries that close the sessions whose deadlines have passed, each with the session's
+    /// caller, and marks those sessions as closing. If all backlogs together are too large, the sessions with
+    /// the largest ones are due too. A session stays due until its entry is applied.
     pub(crate) fn due(&mut self, now: u64, max_entries: usize) -> Vec<(SessionEntry, Option<Caller>)> {
         if self.bytes > MAX_TOTAL_BYTES {
             self.condemn_largest();
@@ -191,7 +196,9 @@ impl Sessions {
         }
     }
 
-    /// Takes new acknowledgements, as the payload of an entry. It is empty if there are none.
+    /// Takes the acknowledgements that aren't logged yet, as the payload of an `Entry::Received` of at most
+    /// `max_bytes`: pairs of a session and its number of acknowledged messages. The payload is empty if there
+    /// are none.
     pub(crate) fn take_received(&mut self, max_bytes: usize) -> Vec<u8> {
         let mut pairs = Vec::new();
         while pairs.len() + 2 * size_of::<u64>() <= max_bytes

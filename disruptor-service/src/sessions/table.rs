@@ -143,7 +143,8 @@ impl Sessions {
         self.changes.push_back(change);
     }
 
-    /// Applies the oldest queued change, which is that of this entry.
+    /// Applies the change to the sessions that the entry with this stamp makes. The sequencer queues these
+    /// changes in the order of the log, so it is the oldest one in the queue.
     pub(crate) fn apply(&mut self, Stamp { sequence, time }: Stamp) {
         match self.changes.pop_front().expect("the sequencer has queued the entry's change") {
             Change::Open(client, caller) => {
@@ -264,7 +265,8 @@ impl Sessions {
         self.set_presence(session, Presence::Absent(now.saturating_add(grace_nanos)));
     }
 
-    /// Decides to close an open session. The first reason stays.
+    /// Marks an open session as closing, so that the supervisor logs its end. A session that is already
+    /// closing keeps its first reason. On a standby, this does nothing.
     pub(super) fn condemn(&mut self, session: Session, reason: CloseReason) {
         if let Some(Record { presence: Presence::Connected(_) | Presence::Absent(_), .. }) =
             self.records.get(&session)
@@ -282,7 +284,7 @@ impl Sessions {
     /// Lets connections send the messages of the entries below `next`. Returns the tasks to wake.
     pub(crate) fn release(&mut self, next: Sequence) -> Vec<Waker> {
         self.released = next;
-        // A task may have polled since its message was added, so only now is its waker final.
+        // Take the wakers only now, because a task may have registered a new one since its message was added.
         self.touched.drain(..).filter_map(|session| self.records.get_mut(&session)?.waker.take()).collect()
     }
 

@@ -174,17 +174,19 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Confirms that a stateful stage or an effect has a new name. It keeps its state, its timers, its ids
-    /// and its random numbers, or its position. Later builds don't need this setting, and neither does a
-    /// build that has the old name.
+    /// Confirms that a stateful stage or an effect has a new name.
+    ///
+    /// A stateful stage keeps its state, its timers, its ids and its random numbers, and an effect keeps its
+    /// position. Later builds don't need this setting, and neither does a build that has the old name.
     pub fn renamed_stage(mut self, old: impl Into<String>, new: impl Into<String>) -> Self {
         self.config.renamed_stages.push(RenamedStage { old: old.into(), new: new.into() });
         self
     }
 
-    /// Confirms that every call to this shard keeps its key, although the option `shard` no longer reads
-    /// `old`. The refusal of such a build quotes that text. If the keys do change, call
-    /// [`reshard`](Self::reshard).
+    /// Confirms that the stage's `shard` option has another text, but still gives every call the same key.
+    ///
+    /// `old` is the former text, which the service quotes when it refuses such a build. If the keys do
+    /// change, call [`reshard`](Self::reshard).
     pub fn renamed_shard_key(mut self, stage: impl Into<String>, old: impl Into<String>) -> Self {
         self.config.renamed_shard_keys.push(RenamedShardKey { stage: stage.into(), old: old.into() });
         self

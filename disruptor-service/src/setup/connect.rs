@@ -57,13 +57,13 @@ impl Channels {
         self
     }
 
-    /// Sets the way to the services that another process leads.
+    /// Sets the function that carries a channel's requests to a receiver whose leader is in another process.
     #[doc(hidden)]
     pub fn relay(self, relay: Option<Relay>) -> Self {
         Self { relay, ..self }
     }
 
-    /// Lets the messages flow.
+    /// Connects the added services, which then start to deliver their messages to each other.
     ///
     /// # Errors
     /// Returns [`Error::Rejected`] if a name is invalid or used twice, or if a target is missing or has

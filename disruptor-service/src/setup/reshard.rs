@@ -108,7 +108,8 @@ fn convert<S: State>(
         let mut old = initial.clone();
         load_state(&mut old, state)?;
         workers.timers = timers;
-        // The workers' ids interleave, so none of this worker's exceeds the product.
+        // `ids` is this worker's counter for `next_id`. The workers' ids interleave, so no id of this worker
+        // exceeds that counter times the number of workers.
         highest_id = highest_id.max(ids * saved.len() as u64);
         catch(|| divide(old, &mut workers)).map_err(|panic| format!("`reshard` {panic}"))?;
         if let Some(id) = workers.collision {

@@ -39,7 +39,8 @@ impl Clients {
         self.clients.keys().copied().collect()
     }
 
-    /// Notes what an entry has done in the reference.
+    /// Tracks the open sessions, and the messages that were sent to each, from the results of one entry in
+    /// the reference replica. `read` later expects those messages. Fails if a session opens or closes twice.
     pub(super) fn observe(&mut self, event: Option<SessionEvent>, results: &Results) -> Result<(), Found> {
         let is_repeated = match event {
             Some(SessionEvent::Opened(session)) => self.open.insert(session, Vec::new()).is_some(),
@@ -104,8 +105,9 @@ impl Clients {
         }
     }
 
-    /// Reads all messages of a connected client, and returns their number. The last one isn't acknowledged,
-    /// as if that were still in flight.
+    /// Reads all new messages of the client with this number, if it is connected, and returns how many there
+    /// were. Fails unless they are those that the stages have sent. The last message isn't acknowledged, as
+    /// if its acknowledgement were still in flight.
     pub(super) fn read(&mut self, number: u64) -> Result<u64, Found> {
         let Some(Client { resume, attachment: Some(attachment), .. }) = self.clients.get_mut(&number) else {
             return Ok(0);

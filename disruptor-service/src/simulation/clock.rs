@@ -85,8 +85,9 @@ pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(
 }
 
 impl Suspect {
-    /// Returns a suspect if the entry's result differs between the past and the future, but is the same for
-    /// both dates on one of these sides.
+    /// Returns a suspect if the entry's result depends on whether the log is dated in the past or in the
+    /// future. `past` and `future` each hold two replays at different dates. One of these pairs must agree,
+    /// because otherwise the result may simply contain the date.
     fn find(entry: usize, past: &[Vec<Results>; 2], future: &[Vec<Results>; 2]) -> Option<Self> {
         for measure in MEASURES {
             let past = past.each_ref().map(|run| measure(&run[entry]));
@@ -104,13 +105,14 @@ impl Suspect {
         None
     }
 
-    /// Returns true if these results are those of a log that lies in the past, judging by the stable side.
+    /// Returns true if the entry has behaved as it does in a log that is dated in the past. Only one side has
+    /// a known measure, `stable`, so any other measure counts as the opposite side.
     fn is_like_past(&self, results: &Results) -> bool {
         ((self.measure)(results) == self.stable) == self.is_stable_in_past
     }
 
-    /// Fails if the entry's result flips as real time passes. `result` takes the date at which the log
-    /// begins.
+    /// Fails if the entry's result changes as real time passes. `result` replays the log as if it had begun
+    /// at the given time. A bisection first finds the offset from the real clock at which the result flips.
     fn examine(&self, result: impl Fn(i64) -> Results) -> Result<(), Found> {
         let mut early = -EXTREME_NANOS;
         let mut late = EXTREME_NANOS;
@@ -122,7 +124,8 @@ impl Suspect {
                 late = middle;
             }
         }
-        // Begin just before the flip. A slow machine may miss it, so the margin grows until it doesn't.
+        // Date the log slightly after the flip, and wait for the real clock to catch up. On a slow machine it
+        // may have caught up before the first replay ends, so the margin doubles until it hasn't.
         for doublings in 0..MAX_MARGINS {
             let margin = PRECISION_NANOS << doublings;
             let start = now() + late + margin;

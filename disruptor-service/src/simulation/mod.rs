@@ -364,7 +364,8 @@ impl<D: Declaration> Member for Simulation<D> {
             self.callers.extend(["anna", "ben", "cleo"].map(Caller::user));
         }
         let Case(steps) = Case::generate::<D>(random, steps, &self.callers, &mut self.generate)?;
-        // A new log begins at the build's version. Every other case begins at 1 instead, as an old log does.
+        // A real new log begins at the build's version, so cases with an even seed upgrade first. The other
+        // cases begin at version 1, as an old log does.
         let upgrades = if seed.is_multiple_of(2) { config.version as usize - 1 } else { 0 };
         Ok(Case([vec![Step::Upgrade; upgrades.min(MAX_UPGRADES)], steps].concat()))
     }

@@ -54,8 +54,9 @@ fn test_name() -> Option<String> {
 }
 
 impl SecondProcess {
-    /// Returns how the simulation that begins now starts its second process, if it has one. In that process,
-    /// this function does the work, and exits.
+    /// Counts the simulation that begins now, and returns its second process, or `None` if it gets none.
+    /// `runs` is the user's setting, if any. If this process is itself the second process of that simulation,
+    /// the function doesn't return: it repeats the log, and exits.
     pub(super) fn for_next_simulation<D: Declaration>(
         checks: &Checks<D>,
         runs: Option<bool>,
@@ -128,7 +129,9 @@ fn first_line(text: &str) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// The second process's part. Its first line only says that it has reached the simulation.
+/// Runs in the second process: reads a snapshot and a log from the standard input, and prints the results of
+/// each entry after the snapshot, or a failure. The first line only shows that the process has reached the
+/// simulation. Returns `None` if the input can't be read, or a line can't be printed.
 fn repeat<D: Declaration>(checks: &Checks<D>) -> Option<()> {
     let mut input = Vec::new();
     io::stdin().read_to_end(&mut input).ok()?;

@@ -131,8 +131,8 @@ impl<D: Declaration> Checks<D> {
         self.start_shifted(disk, snapshot, 0)
     }
 
-    /// Starts a replica for a log whose times are this many nanoseconds later. It draws the same random
-    /// numbers.
+    /// Starts a replica for a log whose times are all moved by `shift` nanoseconds. The replica draws the
+    /// same random numbers as it would without the shift.
     pub(super) fn start_shifted(
         &self,
         disk: &Disk,

@@ -16,7 +16,8 @@ const RUNS_PER_PAUSE: usize = MAX_RUNS / 12;
 /// Tries to remove ranges of steps, from large to small. A removal is kept if the same kind of fault still
 /// occurs.
 pub(super) fn shrink(run: &Run<'_>, mut found: Counterexample) -> Counterexample {
-    // The slow checks before the last one have passed, and would slow down every run.
+    // The last step has shown the fault. Drop the slow checks before it, which have passed, and would slow
+    // down every run.
     let last = found.case.0.pop();
     found.case.0.retain(|step| !step.is_slow());
     found.case.0.extend(last);

@@ -206,7 +206,8 @@ impl<'a, D: Declaration> World<'a, D> {
         self.standby.follow(&self.disk.log, self.effects_done)
     }
 
-    /// Makes the standby the leader. Its clock is this far behind.
+    /// Makes the standby the leader, and starts a new standby from the last snapshot. The new leader's clock
+    /// is `behind_nanos` behind the old leader's.
     fn fail_over(&mut self, behind_nanos: u64, report: &mut Report) -> Result<(), Found> {
         report.failovers += 1;
         report.restarts += 1;
@@ -216,8 +217,8 @@ impl<'a, D: Declaration> World<'a, D> {
         self.take_over(self.end() - 1)
     }
 
-    /// Writes the scheduled calls that come before a client's entry. That entry itself fires the plain
-    /// timers.
+    /// Logs the scheduled calls that are due, because they must come before a client's next entry. Plain
+    /// timers need no tick of their own here, because the client's entry fires them.
     fn fire_due_calls(&mut self, report: &mut Report) -> Result<(), Found> {
         for _ in 0..MAX_OWN_CALL_ROUNDS {
             if self.leader.machine.due().call <= self.clock {
@@ -267,7 +268,8 @@ impl<'a, D: Declaration> World<'a, D> {
         self.clients.check_all_closed()
     }
 
-    /// Writes what fires the first timer.
+    /// Logs the entries for the timer that is due first: a tick for a plain timer, or else the scheduled
+    /// calls that are due.
     fn fire(&mut self, report: &mut Report) -> Result<(), Found> {
         if let Some(Firing::Tick(time)) = self.leader.machine.due().firing(self.clock) {
             report.ticks += 1;
@@ -281,7 +283,8 @@ impl<'a, D: Declaration> World<'a, D> {
         Ok(())
     }
 
-    /// Writes the follow-up calls of the leader's effects, apart from those that a repeated effect has made.
+    /// Logs the follow-up calls of the leader's effects, in several rounds, because each may cause further
+    /// ones. Leaves out the duplicates from an effect that has run again after a crash or a failover.
     fn log_follow_ups(&mut self, report: &mut Report) -> Result<(), Found> {
         let max_end = self.end() + MAX_FOLLOW_UPS;
         for _ in 0..MAX_OWN_CALL_ROUNDS {

@@ -98,13 +98,17 @@ impl CloneCost {
         if self.has_replay_failed || self.is_replay_forbidden {
             return false;
         }
+        // The states' current size is unknown, but they can only have grown much if the stages were busy, and
+        // the process has more memory.
         let had_time_to_grow = now.busy > self.usage.busy + MAX_PAUSE;
         let has_more_memory = now.resident_bytes > self.usage.resident_bytes + MAX_GROWTH_BYTES;
         self.was_slow() || had_time_to_grow && has_more_memory
     }
 
-    /// Returns true if a clone would have been slow at the last snapshot. It scales the last measured clone
-    /// to that snapshot's size, and without a useful measurement goes by the size and the initial clone.
+    /// Returns true if cloning states of the last snapshot's size would pause the calls for too long. The
+    /// estimate scales the time of the last measured clone to that size. If no clone was measured, or the
+    /// states are too small to trust the measurement, only a large size or a slow clone of the initial state
+    /// counts.
     fn was_slow(&self) -> bool {
         let clone = match self.last_clone {
             Some(clone) if self.bytes >= MIN_SLOW_BYTES => clone,

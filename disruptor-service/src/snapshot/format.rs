@@ -93,6 +93,7 @@ impl Snapshot {
         }
     }
 
+    /// Returns the key that sorts snapshots from old to new.
     pub(crate) fn age(&self) -> Age {
         let generation = self.manifest.as_ref().map_or(0, |manifest| manifest.generation);
         Age { next: self.cursor.next, generation }
@@ -143,7 +144,8 @@ impl Snapshot {
         bytes
     }
 
-    /// Decodes only the position of a snapshot.
+    /// Decodes only the first fields of a snapshot: its place in the log, and the outputs up to there. `rest`
+    /// holds the remaining bytes.
     pub(crate) fn head(bytes: &[u8]) -> Result<Head<'_>, Failure> {
         let read = || {
             let mut fields = Fields(bytes);

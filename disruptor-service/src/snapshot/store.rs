@@ -11,9 +11,10 @@ use crate::stored::outputs::Produced;
 
 pub(crate) const NOTES: [&str; 2] = ["snapshot-0", "snapshot-1"];
 
-/// Returns the sequence at which a new output stream must start, for
-/// [`Options::first_sequence`](crate::Options::first_sequence). It is 0 unless retention has removed the
-/// start of the log, or a stage was resharded. Outputs then have the same sequences on all replicas.
+/// Returns the sequence at which a new output stream must start, so that outputs have the same sequences on
+/// all replicas. Pass it to [`Options::first_sequence`](crate::Options::first_sequence).
+///
+/// It is 0 unless retention has removed the start of the log, or a stage was resharded.
 ///
 /// # Errors
 /// Returns a [`Failure`] if the log or its snapshots can't be read.
@@ -125,7 +126,8 @@ impl Store {
         self.newest = Some(Stored { note, next });
         if let Some(previous) = previous {
             // Keep the calls in the id window too, because after a restart the log rebuilds its ids by
-            // reading those calls. But a retention by age says how long a call may be stored.
+            // reading those calls. A retention by age takes precedence, because it limits how long a call may
+            // be stored.
             let ids_from =
                 if self.log.retention_age().is_some() { next } else { next - self.log.id_window() };
             let kept_from = previous.next.min(ids_from);

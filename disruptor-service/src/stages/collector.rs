@@ -141,8 +141,9 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
-    /// Takes the pending callers and outputs. The callers and outputs of every slot in the batch were added
-    /// before the batch began.
+    /// Takes the waiting callers from the gate, and the new outputs from the workers. Once per batch is
+    /// enough, because the callers and outputs of every slot in the batch were added before the batch began.
+    /// A side run takes no callers, and stops writing outputs.
     #[inline(never)]
     fn begin_batch(&mut self) {
         self.is_in_batch = true;
@@ -214,8 +215,9 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    /// Stores the reply if a retry may need it. The call has changed the states already, so a reply that
-    /// can't be stored only makes its retries fail.
+    /// Encodes the reply, and returns its hash and size. If the call has an id, the reply is also stored for
+    /// retries. The call has changed the states already, so a reply that can't be stored only causes a
+    /// warning, and makes the retries fail.
     #[inline(always)]
     fn store_reply(&mut self, header: &Header, reply: &D::Reply) -> Encoded {
         let has_id = header.has(Header::HAS_ID);
@@ -309,7 +311,8 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
-    /// Compares this replica's results with the leader's record at this sequence.
+    /// Compares this replica's results with the leader's hashes, which the `Entry::Hashes` at this sequence
+    /// holds. Fails if they differ, unless the operator has accepted the divergence.
     fn verify_hashes(&mut self, sequence: Sequence) -> Result<(), Failure> {
         let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
         let verified =
@@ -321,8 +324,8 @@ impl<D: Declaration> Collector<D> {
         if sequence >= *accepted_below {
             verified?;
         }
-        // A mismatch from a skipped call on does count. This replica may have handled that call in an earlier
-        // run, and heard of the skip before any hash could stop it.
+        // The exception is a mismatch at or after a skipped call. An earlier run of this replica may have
+        // handled that call and stored its outputs, and then heard of the skip before any hash could stop it.
         if let Some(skip) = skipped.iter().find(|skip| *skip >= first.max(accepted_below))
             && let Some(mismatch) = mismatches.range(skip..).next()
         {
@@ -333,6 +336,8 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
+    /// Publishes the pending outputs, and sends the snapshots' thread the collector's part: copies of the
+    /// stored replies, the clients, the sessions and the outboxes, and how far the outputs have got.
     fn contribute_to_snapshot(&mut self, header: &Header) -> Result<(), Failure> {
         self.flush_outputs()?;
         if header.has(Header::ENTRY) && self.ports.is_live.get() {

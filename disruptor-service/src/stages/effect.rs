@@ -37,7 +37,9 @@ struct Acting {
     released: Sequence,
 }
 
-/// If this thread is running an effect of this service, returns the first entry whose slot the effect holds.
+/// If this thread is inside the handler of an effect of this service, returns the first sequence whose slot
+/// the effect hasn't released. The ring can't reuse that slot until the handler returns, so a blocking call
+/// from the handler to its own service could wait forever.
 pub(crate) fn acting_effect(signals: &Arc<Signals>) -> Option<Sequence> {
     let acting = ACTING.get();
     if acting.service == Arc::as_ptr(signals).addr() { Some(acting.released) } else { None }
@@ -193,6 +195,7 @@ impl<D: Declaration> Effect<D> {
         }
         self.next = next;
         let port = &self.ports.effects[self.port];
+        // Through the outbox, the position stops at the first call whose follow-ups aren't committed.
         if self.has_followed_up {
             port.update_outbox(next, |_| ());
         } else {

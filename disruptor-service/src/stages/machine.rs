@@ -119,9 +119,10 @@ impl<D: Declaration> Machine<D> {
         )
     }
 
-    /// Returns a machine that repeats a live run from the entry after `snapshot`. It has no effects, and
-    /// makes none of the checks that the run has made below the sequence `end`. [`freeze`](Self::freeze)
-    /// moves the states out of this machine instead of cloning them, so call it last.
+    /// Returns a machine that repeats a live run from the entry after `snapshot`, without its effects. It
+    /// skips the checks of inputs and outputs, which the live run has already made for the entries below
+    /// `end`. [`freeze`](Self::freeze) moves the states out of this machine instead of cloning them, so call
+    /// `freeze` last.
     pub(crate) fn repeating(
         recipe: &Recipe<D>,
         config: &Config,
@@ -137,8 +138,9 @@ impl<D: Declaration> Machine<D> {
         Ok(machine)
     }
 
-    /// Returns a machine that only [routes](Self::route) calls, with these stages. Returns `None` if there
-    /// are none, or if another process has one of them.
+    /// Returns a machine that only finds out which workers a call [reaches](Self::route). It has only the
+    /// stages with these indices. Returns `None` if `stages` is empty, or if a stage can't be created, for
+    /// example because only another process has its handler.
     pub(crate) fn router(recipe: &Recipe<D>, stages: &[usize]) -> Option<Self> {
         if stages.is_empty() {
             return None;
@@ -183,14 +185,16 @@ impl<D: Declaration> Machine<D> {
         Ok(Self { ports, parts, inline, slot, sequencer, buffer, manifest, schedule_changes: Vec::new() })
     }
 
-    /// Returns the name and the worker of each shard that this input reaches, unless a stage fails.
+    /// Returns the stage's name and the worker's index for each stateful worker that gets this input. The
+    /// result is empty if the input can't be decoded, or if a stage fails.
     pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
         let call = Entry::Call { input, has_id: false, origin: Origin::Client, caller: None };
         let is_routed =
             self.sequencer.fill(&mut self.slot, Stamp::new(0, 0), call).is_ok() && self.run_slot().is_ok();
         let mut reached = Vec::new();
         for port in &self.ports.workers {
-            // No stateful stage of a router has started, so a worker only notes that it has got the call.
+            // A router's stateful workers don't run their handlers, and only set this flag when they get a
+            // call. `set` returns the flag's previous value.
             let has_call = port.has_ignored_call.set(false);
             if has_call && is_routed {
                 reached.push((D::STAGES[port.stage].name, port.worker as u32));
@@ -228,6 +232,7 @@ impl<D: Declaration> Machine<D> {
         if !header.has(Header::IDENTIFIED) {
             return Identity::default();
         }
+        // In a slot with this flag, `timer` holds the index of the identity.
         self.ports.identities.read(header.timer, Identity::clone)
     }
 
@@ -282,7 +287,9 @@ impl<D: Declaration> Machine<D> {
         Ok(results)
     }
 
-    /// Does the collector's work for the slot.
+    /// Does what the collector does in a running service: applies the entry's changes to the sessions and the
+    /// channels, and passes on its messages. Adds the outputs and the messages to `results`, and keeps the
+    /// changes of the scheduled calls in `schedule_changes`.
     fn collect_outputs(&mut self, results: &mut Results) {
         let mut all = Results::default();
         for port in &self.ports.workers {

@@ -100,7 +100,7 @@ impl Plain {
         })
     }
 
-    /// Passes a call that belongs to another worker.
+    /// Ignores a call that belongs to another worker of the shard.
     #[inline(always)]
     pub fn pass(&mut self, _: &Header, _: bool) -> HandlerResult {
         Ok(())

@@ -89,7 +89,8 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Passes a call that belongs to another worker. If this worker has scheduled that call, its timer ends.
+    /// Lets a call go by that belongs to another worker of the shard. If this worker has scheduled that call,
+    /// the call's timer is removed.
     #[inline(always)]
     pub fn pass(&mut self, header: &Header, end_of_batch: bool) -> HandlerResult {
         if header.has(Header::SCHEDULED) {
@@ -103,8 +104,8 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Ends a batch: leaves the state to the queries until the next one. The state includes the entry with
-    /// this sequence.
+    /// Ends a batch, and lets queries read the state until the next batch begins. `sequence` is the last
+    /// entry that the state includes.
     #[inline(never)]
     pub(crate) fn park(&mut self, sequence: Sequence) {
         let state = self.state.take().unwrap_or_else(|| self.unpark());
@@ -117,9 +118,10 @@ impl<S: State> Stateful<S> {
         }
     }
 
-    /// Forbids snapshots by replay if the state shares data with its clones, because a replay would then
-    /// change the live state. Shared data shows as a change of the initial state. Later calls may undo that
-    /// change, so the check at a snapshot isn't enough.
+    /// Checks that the initial state is unchanged, and otherwise forbids snapshots by replay. A change means
+    /// that clones of the state share data, so a replay would change the live state. Later calls may undo the
+    /// change, so the check at a snapshot isn't enough. This one runs after each of the first batches, and
+    /// then ever more rarely.
     fn watch_initial_state(&mut self) {
         let Some(batches) = &mut self.watched_batches else { return };
         *batches += 1;
@@ -143,8 +145,8 @@ impl<S: State> Stateful<S> {
     }
 
     /// If the current entry is a call that this worker has scheduled, removes that call's timer, and returns
-    /// when the timer fired. In a replay, a changed build may have set the timer for later, but the call must
-    /// not arrive twice.
+    /// its due time, but at most the entry's time. The timer is removed even if it isn't due yet: in a
+    /// replay, a changed build may have set it for later, and the call must not arrive twice.
     fn arrive(&mut self) -> Option<u64> {
         let Context { header, timers, seed, .. } = &mut self.context;
         if !header.has(Header::SCHEDULED) {
@@ -161,8 +163,9 @@ impl<S: State> Stateful<S> {
     fn fire_timers(&mut self, state: &mut S) -> HandlerResult {
         let arrived = self.arrive();
         let Header { sequence, time, .. } = self.context.header;
-        // Entries can be in the log before the leader knows of a scheduled call. This worker's time stops
-        // short of that call until it arrives, so the call still comes before everything that is later.
+        // The leader may log later entries before it knows of a scheduled call. Until that call arrives, this
+        // worker's time stays just below the call's due time, so the worker still sees the call before any
+        // later time or timer.
         let horizon = |context: &Context| time.min(context.timers.first().call - 1);
         let seen = horizon(&self.context).max(self.context.timers.clock).max(arrived.unwrap_or(0));
         self.context.header.time = seen;
@@ -184,7 +187,8 @@ impl<S: State> Stateful<S> {
         self.pass_on_changes(FailureKind::Input)
     }
 
-    /// Passes the new outputs to the collector, and the first due times to the supervisor.
+    /// Passes the new outputs to the collector, and the first due times to the supervisor. If the handler
+    /// that has just run has misused its context, that is reported first, as a failure of this `kind`.
     #[inline(never)]
     fn pass_on_changes(&mut self, kind: FailureKind) -> HandlerResult {
         if let Some(fault) = self.context.fault.take() {
@@ -199,6 +203,8 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
+    /// Shows the other threads when this worker's first timers are due, how many timers it has, and which
+    /// scheduled call comes first.
     fn publish_timers(&self) {
         let Context { timers, seed, .. } = &self.context;
         if let Some((Timer { id, .. }, _)) = timers.calls().next() {
@@ -224,8 +230,8 @@ impl<S: State> Stateful<S> {
         self.ports.signals.supervisor.wake();
     }
 
-    /// Stops the run because a handler has used its context wrongly. Only in an older service, a timer
-    /// without a handler is at most a warning.
+    /// Stops the run because a handler has used its context wrongly. The exception is a timer without a
+    /// handler, in a service whose log is older than that check: this returns `Ok`, at most with a warning.
     #[cold]
     fn report(&self, kind: FailureKind, fault: Fault) -> Result<(), BoxError> {
         let header = &self.context.header;
@@ -301,8 +307,9 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Returns this worker's part of a snapshot whose states a replay computes. It has no bytes, and only
-    /// checks that the replay's clone of the initial state shares no data with the live state.
+    /// Returns what this worker contributes to a snapshot instead of its state, if a replay computes the
+    /// states. The returned function yields no bytes. It only checks that clones of the initial state, from
+    /// which the replay starts, share no data with the live state.
     fn check_for_replay(&self) -> Frozen {
         let name = self.name;
         let guard = self.guard.clone();

@@ -123,6 +123,8 @@ impl<D: Declaration> Wiring<D> {
         // Only a run with a collector writes snapshots, so only its workers need to look for shared data.
         let is_watched =
             self.collector.is_some() && saved.as_ref().is_some_and(|it| it.len() <= MAX_WATCHED_BYTES);
+        // If the initial state's fingerprint changes later, its clones share data, and a replay would change
+        // the live state. Without a fingerprint that can't be checked, so snapshots must clone.
         let pristine = saved.map(|saved| fingerprint(&saved));
         if pristine.is_none() {
             lock(&self.ports.clone_cost).forbid_replays();
@@ -246,7 +248,7 @@ pub struct Launched<D: Declaration> {
 }
 
 impl<D: Declaration> Launched<D> {
-    /// Takes the result of `Pipeline::spawn`.
+    /// Takes over the ring that `Pipeline::spawn` has started, or turns its error into a failure.
     pub fn new<T, H>(spawned: Result<(Producer<T>, Running<H>), SpawnError>) -> Result<Self, Failure>
     where
         T: ProducerTypes<Event = Slot<D::Event>> + 'static,

@@ -29,7 +29,10 @@ pub(crate) struct Decisions {
     pub(crate) new_stages: BTreeMap<String, Sequence>,
 }
 
-/// Returns where the log ended when a divergence was last accepted, unless an earlier release did that.
+/// Returns where the log ended when a divergence was last accepted.
+///
+/// Returns `None` if none was, or if an earlier release has recorded the acceptance, because the replicas
+/// then keep their own outputs.
 #[doc(hidden)]
 pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
     let decisions = Decisions::load(log)?;
@@ -57,7 +60,9 @@ impl Decisions {
         sequences
     }
 
-    /// Records the skip of a failure's cause, or the acceptance of a divergence. `end` is the end of the log.
+    /// Records the decision, by the operator or by the service itself, to go on after a failure. If that is a
+    /// divergence, or has no sequence, the hashes that were logged before `end`, the end of the log, are no
+    /// longer compared. Otherwise the input, timer or effect that has failed is skipped.
     pub(crate) fn allow(&mut self, failure: &Failure, manifest: Option<&Manifest>, end: Sequence) {
         let Failure { kind, sequence, reason, .. } = failure.clone();
         let stages = || manifest.into_iter().flat_map(|manifest| &manifest.stages);

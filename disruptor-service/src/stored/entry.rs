@@ -152,7 +152,8 @@ impl ClientCall {
 }
 
 impl Origin {
-    /// Reads an event's `causation`, unless it is that of a message or of no known origin.
+    /// Parses the origin of a call from its event's `causation`. Returns `None` for an unknown text, and for
+    /// that of a channel's message, which `Position::from_causation` parses.
     pub(crate) fn decode(causation: &str) -> Option<Self> {
         let number = |digits| u64::from_str_radix(digits, 16).ok();
         if let Some(timer) = causation.strip_prefix("timer:") {
@@ -264,7 +265,8 @@ impl<'a> Entry<'a> {
         matches!(self, Self::Call { origin: Origin::Client | Origin::Connection(_), .. })
     }
 
-    /// Returns the timer of a tentative scheduled call.
+    /// Returns the timer of a tentative scheduled call, and `None` for any other entry. Such a call was
+    /// logged together with earlier ones, and counts only if its timer is still the first once they have run.
     #[inline]
     pub(crate) fn tentative_timer(&self) -> Option<u64> {
         match *self {

@@ -67,6 +67,7 @@ impl Hashes {
         }
     }
 
+    /// Notes that the entry with this sequence has scheduled or cancelled a call, which `change` describes.
     pub(crate) fn push_schedule(&mut self, sequence: Sequence, change: &[u8]) {
         self.schedule.push_back((sequence, add(sequence.cast_unsigned(), change)));
         self.digest.add_schedule(sequence, change);
@@ -122,8 +123,8 @@ impl Hashes {
         is_written
     }
 
-    /// Compares the record at this sequence with this replica's hashes, and forgets the hashes that it
-    /// covers.
+    /// Compares the leader's `record`, which is in the log at `sequence`, with this replica's hashes, and
+    /// fails if they differ. Either way, it forgets the hashes of the entries that the record covers.
     pub(crate) fn verify(&mut self, sequence: Sequence, record: Record<'_>) -> Result<(), Failure> {
         let mut fields = Fields(record.bytes);
         let Some(from) = fields.i64() else { return Ok(()) };
@@ -195,7 +196,8 @@ pub(crate) struct SnapshotHashes(VecDeque<SnapshotHash>);
 impl SnapshotHashes {
     const KEPT_HASHES: usize = 8;
 
-    /// Remembers a hash. Fails if the same build has arrived at another hash for the same snapshot.
+    /// Remembers the hash of a snapshot, which is this replica's or the leader's. Fails if a remembered hash
+    /// of the same snapshot, from a build with the same version, differs.
     pub(crate) fn verify(&mut self, new: SnapshotHash) -> Result<(), Failure> {
         if self.0.iter().any(|old| old.next == new.next && old.build == new.build && old.hash != new.hash) {
             return Err(diverged(new.next - 1, "the saved state differs"));

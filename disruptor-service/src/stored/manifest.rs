@@ -103,7 +103,8 @@ impl Stage {
         }
     }
 
-    /// Returns true if the stage has this name, and is an effect exactly if the declared stage is one.
+    /// Returns true if this stored stage matches a declared stage: it has the name `name`, and either both
+    /// are effects or neither is.
     pub(crate) fn is(&self, name: &str, info: &StageInfo) -> bool {
         self.name == name && self.is_effect == (info.kind == StageKind::Effect)
     }
@@ -167,25 +168,29 @@ impl Manifest {
         self.stages.iter().filter(|stage| stage.is_effect)
     }
 
-    /// Returns where `reshard` has last moved a state, or 0. Only a later snapshot leads to the current
-    /// states.
+    /// Returns the sequence at which `reshard` last moved states to other workers, or 0 if it never has. A
+    /// replay from an earlier snapshot doesn't lead to the current states.
     pub(crate) fn moved_at(&self) -> Sequence {
         self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0).min(self.replays_from)
     }
 
-    /// Returns true if a run that began with this entry has the same states as the leader.
+    /// Returns true if a run whose first entry was `first` must have the same states as the leader. It
+    /// needn't if `build_from` isn't 0 and the run began at or before it, because a new build may keep more
+    /// in its states, and each replica began to keep that only when it was upgraded.
     pub(crate) fn shares_states(&self, first: Sequence) -> bool {
         self.build_from == 0 || first > self.build_from
     }
 
-    /// Returns the sequence after which a run that began with the entry `first` must arrive at the leader's
-    /// hashes of snapshots, or [`UNRECORDED`] if it never must.
+    /// Returns the sequence after which a run's snapshots must have the same hashes as the leader's. `first`
+    /// is the run's first entry. If the run's states may differ from the leader's, the result is
+    /// [`UNRECORDED`], so that no snapshot is compared.
     pub(crate) fn compares_snapshots_from(&self, first: Sequence) -> Sequence {
         if self.shares_states(first) { self.hashes_from } else { UNRECORDED }
     }
 
-    /// Places the unrecorded changes at the end of the log. A recorded change lies beyond that end only if
-    /// the history has become shorter, and then it moves there too.
+    /// Lowers every sequence in the manifest to at most `end`, the end of the log. So each change that is
+    /// still `UNRECORDED` takes effect there. A recorded change moves only if the log has become shorter
+    /// since.
     pub(crate) fn recorded_at(mut self, end: Sequence) -> Self {
         let of_stages = self.stages.iter_mut().flat_map(|stage| [&mut stage.first, &mut stage.resharded_at]);
         let own = [

@@ -130,7 +130,8 @@ pub(crate) enum Written {
 }
 
 impl Written {
-    /// Searches backwards for the last output. The stream may also hold other events, such as the control
+    /// Finds out which outputs the stream already has, once all its events are on the disk. It searches
+    /// backwards for the last output, because the stream may also hold other events, such as the control
     /// messages of agents.
     pub(crate) fn find(stream: &Stream) -> Result<Self, Failure> {
         // The previous run in this process may have published outputs that aren't on the disk yet.
@@ -194,7 +195,8 @@ pub(crate) struct StoredOutput {
     payload_hash: u64,
 }
 
-/// Reads the last stored outputs of the entries from the sequence `from` on.
+/// Reads the causes and the hashes of the newest stored outputs, which a recovery compares with the outputs
+/// that it replays. Leaves out the outputs of entries below `from`.
 pub(crate) fn read_tail(stream: &Stream, from: Sequence) -> Result<Tail, Failure> {
     let first = stream.first_sequence().map_err(unavailable)?.max(stream.committed() - COMPARED_OUTPUTS);
     let mut events = stream.consumer(Start::At(first));
@@ -280,13 +282,15 @@ impl OutputWriter {
         self.staged.push(Staged { time, key, causation: start..texts.len(), payload });
     }
 
-    /// Compares the output that was just counted with the stored output.
+    /// Compares the output that was just counted with the stored output that has the same cause. If that one
+    /// differs or is missing, the output's entry is noted as a mismatch.
     #[inline]
     fn compare(&mut self, payload: &[u8]) {
         let cause = self.produced.last;
         self.note_missing_before(cause);
         let is_stored = self.tail.front().is_some_and(|stored| stored.cause == cause);
-        // The tail has only the last outputs, so a missing one counts only after the first that it has.
+        // `tail` has only the newest stored outputs. So an output that isn't in `tail` is a mismatch only
+        // once the replay has found one that is.
         self.compares |= is_stored;
         let stored = if is_stored { self.tail.pop_front() } else { None };
         if self.compares && stored.is_none_or(|stored| stored.payload_hash != hashes::add(0, payload)) {

@@ -31,7 +31,8 @@ impl Position {
         Some(Self { next: fields.u64()?, time: fields.u64()?, hash: fields.u64()? })
     }
 
-    /// Returns the `causation` of the message before this position.
+    /// Encodes this position as the `causation` of the message that ends here: the message's number, and then
+    /// the position's time and hash.
     pub(crate) fn to_causation(self) -> String {
         format!("message:{}/{:x}/{:x}", self.next - 1, self.time, self.hash)
     }

@@ -33,6 +33,7 @@ pub(crate) enum Firing {
 impl Due {
     pub(crate) const NEVER: Self = Self { plain: NEVER, call: NEVER };
 
+    /// Returns when the first timer of either kind is due, or `NEVER`.
     #[inline]
     pub(crate) fn first(self) -> u64 {
         self.plain.min(self.call)
@@ -42,7 +43,8 @@ impl Due {
         Self { plain: self.plain.min(other.plain), call: self.call.min(other.call) }
     }
 
-    /// Returns what fires the first timer, if that timer is due.
+    /// Returns what the leader must log to fire the first timer: a tick for a plain timer, or else the
+    /// scheduled calls. Returns `None` if no timer is due at `now`.
     pub(crate) fn firing(self, now: u64) -> Option<Firing> {
         if self.first() > now || self.first() == NEVER {
             None
@@ -102,6 +104,7 @@ impl Default for Timers {
 }
 
 impl Timers {
+    /// Returns when the first plain timer and the first scheduled call are due.
     #[inline(always)]
     pub(crate) fn first(&self) -> Due {
         self.due
@@ -134,7 +137,7 @@ impl Timers {
     pub(crate) fn set(&mut self, id: u64, mut due: u64, input: Option<Vec<u8>>) {
         self.cancel(id);
         if let Some(input) = input {
-            // The time 0 is left free, so that there is a time before every call.
+            // No call is due at time 0, because ticks and workers use the time just before a call's.
             due = due.max(1);
             self.calls.insert(Timer { due, id }, input);
         } else {
@@ -254,8 +257,9 @@ pub(crate) struct Offer {
     pub(crate) later: u64,
 }
 
-/// Returns the log's entries for the earliest of these calls, at most `max_calls`. `others` is the due time
-/// of the first timer that isn't among them, and no call that is due later gets an entry.
+/// Turns the earliest of these due calls into entries for the log, at most `max_calls`. `others` is the due
+/// time of the first timer that isn't in `calls`, and a call that is due after it gets no entry. Every entry
+/// but the first is tentative, because an earlier call may still cancel it.
 pub(crate) fn entries(mut calls: Vec<DueCall>, others: u64, now: u64, max_calls: usize) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
     let mut calls = calls.into_iter().peekable();
@@ -264,7 +268,8 @@ pub(crate) fn entries(mut calls: Vec<DueCall>, others: u64, now: u64, max_calls:
         if due > others || entries.len() == max_calls {
             break;
         }
-        // An entry's time stops short of the next timer, which must fire after it.
+        // The entry's time stays below the next timer's due time if it can, so that this call doesn't make
+        // that timer fire before it.
         let next_due = calls.peek().map_or(NEVER, |next| next.due).min(others);
         let time = now.min(next_due.saturating_sub(1)).max(due);
         let origin = Origin::Timer { timer, is_tentative: !entries.is_empty() };

@@ -20,8 +20,9 @@ pub(crate) struct DeliveryWriter {
 }
 
 impl DeliveryWriter {
-    /// Makes the gate refuse clients while a channel is full, and logs the confirmed deliveries. It does that
-    /// at intervals, or at once if a channel is full, but never while the last entries are in flight.
+    /// Makes the gate refuse the calls of clients while a channel is full, and logs how many messages the
+    /// receivers have confirmed. It logs once per `DELIVERED_INTERVAL`, or at once if a channel is full, but
+    /// never while its previous entries are in flight.
     pub(crate) fn write<R>(&mut self, gate: &Gate<R>, ports: &Ports, max_backlog: usize) {
         let refusal = ports.channels.refusal(max_backlog);
         let is_due = refusal.is_some() || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);

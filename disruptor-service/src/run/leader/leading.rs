@@ -26,7 +26,8 @@ impl<'a, D: Declaration> Leading<'a, D> {
         Self { gate: &shared.gate, handle, log }
     }
 
-    /// Makes the collector wake the supervisor once it reaches `end`. Returns a zero sleep if it has already.
+    /// Makes the collector wake the supervisor once every entry below `end` is processed. Returns a limit for
+    /// the supervisor's sleep: zero if those entries are processed already, and otherwise `None`.
     pub(super) fn wake_after(&self, end: Sequence) -> Option<Duration> {
         let wake_at = &self.handle.ports.wake_at_sequence;
         wake_at.set(wake_at.get().min(end));

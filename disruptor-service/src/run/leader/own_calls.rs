@@ -62,7 +62,8 @@ struct InFlight {
 }
 
 impl OwnCalls {
-    /// Writes everything that is due.
+    /// Writes the ticks, scheduled calls and follow-up calls that are due. Returns how long the supervisor
+    /// may sleep.
     pub(crate) fn write<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -83,7 +84,8 @@ impl OwnCalls {
         let Leading { gate, handle, .. } = leading;
         let now = nanos(SystemTime::now());
         handle.ports.sleep_until(now.saturating_add(duration_nanos(max_sleep)));
-        // Read this first. Once these entries are processed, the due times below include their changes.
+        // Read the progress before the due times. If `is_settled`, no entry in flight can change a state, so
+        // the due times below are up to date.
         let end = gate.changes_end();
         let is_settled = gate.processed() >= end;
         let due = handle.ports.due();
@@ -97,7 +99,8 @@ impl OwnCalls {
                     self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
                 }
             }
-            // An entry in flight may cancel the calls. No later call is admitted, so the wait ends.
+            // Wait for the entries in flight, because one may cancel the calls. The wait ends, because the
+            // gate admits no call that must come after an overdue scheduled call.
             Some(Firing::Calls) if !is_settled => {}
             Some(Firing::Calls) => {
                 let Some(calls) = self.take_due_calls(leading, now, end) else { return Ok(max_sleep) };
@@ -114,8 +117,9 @@ impl OwnCalls {
         Ok(leading.wake_after(written_end).unwrap_or(max_sleep))
     }
 
-    /// Asks the workers for the calls that are due after the entries below `end`. Returns `None` until they
-    /// have answered.
+    /// Returns the scheduled calls that are due, as the workers see them once they have handled the entries
+    /// below `end`. The first call only sends the question through the ring. The result is `None` until the
+    /// workers have answered.
     fn take_due_calls<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -123,14 +127,16 @@ impl OwnCalls {
         end: Sequence,
     ) -> Option<Vec<OwnCall>> {
         let Leading { handle, log, .. } = leading;
-        // No worker answers a question for a time at which no call is due any more.
+        // Ask again if there are new entries, or if no call is due by the time of the last question any more,
+        // because no worker would answer that question.
         let is_current = |asked: &Asked| asked.end == end && handle.ports.due().call <= asked.until;
         let Some(asked) = self.asked.filter(is_current) else {
             self.asked = Some(Asked { until: now, end });
             handle.ask(|requests| requests.due_calls = Some(now));
             return None;
         };
-        // Batches grow while their calls count, and start again from one if calls disturb each other.
+        // A call is void if an earlier call of its batch has cancelled it, or has set an earlier timer. The
+        // batch size doubles while no call is void, and otherwise falls back to one.
         let void_calls = handle.ports.void_calls.get();
         let max_calls =
             if void_calls > self.void_calls { 1 } else { (2 * self.batch_calls).max(MIN_BATCH_CALLS) };
@@ -177,8 +183,10 @@ impl OwnCalls {
     }
 }
 
-/// Returns the next batch of an effect's follow-up calls. It first removes those that the log has from the
-/// outbox: the first `committed` ones, and those that a repeated effect has made again.
+/// Returns the next batch of an effect's follow-up calls, which stay in the outbox until they are committed.
+/// First removes from the outbox the calls that the log already has: the first `committed` calls, and
+/// duplicates from an effect that has run again for the same call. That may advance the effect's position,
+/// which is then written.
 fn next_follow_ups<D: Declaration>(
     leading: &Leading<'_, D>,
     port: &EffectPort,

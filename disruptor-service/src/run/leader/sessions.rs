@@ -50,7 +50,8 @@ impl SessionWriter {
         self.close_due(leading, nanos(now), max_sleep)
     }
 
-    /// Extends the grace periods by the time since the last round, if no client could connect in it.
+    /// Moves the ends of the grace periods by the time since the last round, if clients couldn't use that
+    /// time to reconnect: the process was frozen, the clock was set, or the service is marked as unreachable.
     fn make_up_for_pause(&mut self, ports: &Ports, now: u64) {
         let last_round = self.ran_at.replace(now);
         // The pause is negative if the clock was set back.

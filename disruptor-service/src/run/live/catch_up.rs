@@ -27,8 +27,9 @@ use crate::stored::entry::Entry;
 use crate::stored::source::Source;
 
 impl<D: Declaration> Run<D> {
-    /// Waits for the replay to reach its target, which is the end of the log when the run started, or when
-    /// this replica became the leader. Returns how long to sleep.
+    /// One turn of a run that isn't live. Once the replay has reached its target, the run goes live if this
+    /// replica leads, and otherwise becomes a standby. The target is the end of the log when the run started,
+    /// or when this replica became the leader. Returns how long the supervisor may sleep.
     pub(super) fn catch_up(&mut self) -> Result<Duration, RunError> {
         let ports = &self.handle.ports;
         if !self.target.leads && ports.signals.leads.get() {
@@ -79,8 +80,8 @@ impl<D: Declaration> Run<D> {
         };
         self.stored_snapshot = Some(StoredSnapshot { note_versions, end });
         let adopted = &mut lock(&self.shared.current).adopted_snapshot;
-        // The outputs must reach the snapshot. If the next run can't use it anyway, that run waits for
-        // another.
+        // Adopt only a snapshot that the new build has written, and only once this run has produced the
+        // outputs up to it. Try each snapshot once: if the next run can't use it, that run waits for another.
         if end <= after || end > self.shared.gate.processed() || end == *adopted {
             return Ok(());
         }
@@ -128,13 +129,16 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Stores the manifest and the list of effects, and waits until the standbys have them. No call depends
-    /// on them before then.
+    /// Stores the manifest and the list of effects, and waits until the standbys have both, so that no call
+    /// depends on a note that a failover could lose. Ends the run with `RunError::Replan` if its plan doesn't
+    /// fit a log that ends at `end`.
     fn record_manifest(&self, end: Sequence) -> Result<(), RunError> {
         let mut watch = lock(&self.handle.watch);
         if watch.is_premature(end) {
             return Err(RunError::Replan);
         }
+        // Only a leader can tell whether a removed effect still has calls, so a plan that was made as a
+        // standby gets that check now.
         if watch.planned_at.is_none() {
             pending_effect(&watch.stored, &watch.planned, &self.log.pending_effects()?, &self.shared.config)?;
         }
@@ -151,8 +155,9 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Takes or requests a snapshot if no stored one has these states, or if the standbys need one of this
-    /// build.
+    /// Requests a snapshot if no stored snapshot has the run's states, or if the standbys must adopt the
+    /// states of this new build. After a reshard, it writes a snapshot at once and waits for it, because only
+    /// this build can compute those states again.
     fn save_new_states(&mut self) {
         let is_new_build =
             lock(&self.handle.watch).adopts_snapshot_after(self.shared.config.version).is_some();
@@ -175,9 +180,9 @@ impl<D: Declaration> Run<D> {
         if version > 1 && self.log.next_sequence() == 0 {
             drop(gate.append(Entry::Version(version), SystemTime::now()));
         }
-        // A halted channel recognizes a restored sender's new messages by their times. So a tick moves the
-        // log's time to the present, or the messages of overdue scheduled calls would get their old due
-        // times.
+        // If this service was restored from a backup, a halted channel tells its new messages from the old
+        // ones by their times. Messages of overdue scheduled calls would get the old due times, so a tick
+        // first moves the log's time to the present.
         if !D::TARGETS.is_empty() && self.handle.ports.due().call <= nanos(SystemTime::now()) {
             drop(gate.append(Entry::Tick, SystemTime::now()));
         }

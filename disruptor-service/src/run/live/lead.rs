@@ -60,14 +60,15 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Returns true if the snapshots are so old that they keep data beyond its retention by age. That happens
-    /// even without calls, because the older snapshot holds the log, and both hold replies.
+    /// Returns true if a new snapshot is due so that retention by age can remove old data. One is needed even
+    /// without new calls, because the older stored snapshot keeps retention from removing the log after it,
+    /// and both stored snapshots contain replies.
     fn holds_back_retention(&self) -> bool {
         let Some(age) = self.retention_age else { return false };
         let interval = (age / SNAPSHOTS_PER_RETENTION_AGE).max(CHECKPOINT_INTERVAL);
         let since_request = self.snapshot.at.elapsed();
-        // A service that often restarts has made no request for long, so the stored snapshot's time counts,
-        // too.
+        // `since_request` starts at zero in each run, so a service that often restarts would never reach the
+        // interval. Until the run's first request, the stored snapshot's age therefore counts too.
         let snapshot = lock(&self.shared.current).status.snapshot;
         let is_old = snapshot.is_none_or(|it| it.time.elapsed().is_ok_and(|elapsed| elapsed >= interval));
         since_request >= interval || (is_old && !self.has_requested_snapshot)

@@ -200,7 +200,8 @@ impl<D: Declaration> Run<D> {
         Failure::new(kind, stopped.cause()).in_stage(stopped.stage())
     }
 
-    /// Takes a snapshot that isn't in the log, and waits until it is written or has failed.
+    /// Takes a snapshot without appending an `Entry::Snapshot` to the log. Waits until the snapshot is
+    /// written or has failed, or until the deadline.
     fn write_snapshot(&mut self, deadline: Option<Instant>) {
         let shared = Arc::clone(&self.shared);
         let before = lock(&shared.current).status.snapshots;
@@ -212,7 +213,8 @@ impl<D: Declaration> Run<D> {
         });
     }
 
-    /// Waits until `is_done`, the deadline or a failure.
+    /// Waits until `is_done` returns true, the deadline passes or the run fails. With `FollowUps::Write`, it
+    /// keeps logging the effects' follow-up calls meanwhile, because effects and snapshots wait for those.
     fn wait(&mut self, deadline: Option<Instant>, follow_ups: FollowUps, is_done: &dyn Fn() -> bool) {
         while !is_done() && !self.has_failed() && deadline.is_none_or(|it| Instant::now() < it) {
             let leading = Leading::new(&self.shared, &self.handle, &self.log);

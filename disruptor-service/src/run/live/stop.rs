@@ -74,16 +74,19 @@ impl<D: Declaration> Run<D> {
         true
     }
 
-    /// Writes the deliveries, a snapshot and the hashes.
+    /// The last step of a graceful stop: logs the deliveries that receivers have confirmed, takes a snapshot
+    /// if the run has done any work, and logs the remaining hashes.
     fn write_last_entries(&mut self, deadline: Option<Instant>) {
         let gate = Arc::clone(&self.shared.gate);
         let ports = Arc::clone(&self.handle.ports);
-        // The next build may lack the target, or have another name, and must not find these messages waiting.
+        // Without these entries, the delivered messages would stay in the outbox. The next build may lack
+        // their target, or have another name, and must not find them waiting.
         let delivered = self.deliveries.write_now(&gate, &ports);
         self.wait(deadline, FollowUps::Write, &|| delivered.is_none_or(|end| gate.processed() >= end));
         ports.wants_hashes.set(ports.work.get() > self.checkpoint.work || ports.wants_hashes.get());
-        // A snapshot's replay gives up at its next entry, but can't be interrupted while it loads. That wait
-        // doesn't count towards the deadline, so that the last snapshot still has its time.
+        // A replay for an earlier snapshot may still be running. It gives up at its next entry, but can't be
+        // interrupted while it loads its states. Extend the deadline by that wait, so that the last snapshot
+        // still has its time.
         let wait_began = Instant::now();
         self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
         let deadline = deadline.and_then(|deadline| deadline.checked_add(wait_began.elapsed()));
@@ -104,8 +107,8 @@ impl<D: Declaration> Run<D> {
             side_run.threads.stop(&side_run.handle, side_run_timeout);
         }
         threads.stop(&handle, DRAIN_TIMEOUT);
-        // Effects have acted until now. Without their follow-up calls in the log, the next run would repeat
-        // them.
+        // Keep logging the effects' last follow-up calls until all are committed, or the time is up. Without
+        // them in the log, the next run would repeat the effects that have made them.
         let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;
         while ports.is_live.get()
             && own_calls.write_follow_ups(&Leading::new(&shared, &handle, &log)).is_ok()

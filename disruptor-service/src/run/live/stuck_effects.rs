@@ -34,8 +34,9 @@ impl<D: Declaration> Run<D> {
         stalls.iter().flatten().any(|stall| stall.since.elapsed() >= MAX_STALL_IN_RECOVERY)
     }
 
-    /// If an effect holds up the recovery, sets this run aside. Returns the ports of the effects, which the
-    /// run beside it shares.
+    /// If a stuck effect holds up the recovery, turns this run into a side run, which only runs the effects.
+    /// Returns the effects' ports, with which the caller must then start a new main run. Returns `None` if
+    /// this run doesn't become a side run. If its plan is outdated, the run is made to end instead.
     pub(crate) fn set_aside_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
         let ports = &self.handle.ports;
         let has_own_effects = !ports.is_live.get() && self.side_run.is_none();
@@ -53,13 +54,15 @@ impl<D: Declaration> Run<D> {
         Some(Arc::clone(&ports.effects))
     }
 
-    /// Makes this run responsible for the run that has the effects.
+    /// Makes this run the owner of `side_run`, which runs the effects in its place. This run then fails if
+    /// the side run fails, and stops the side run when it ends.
     pub(crate) fn with_side_run(self, side_run: Self) -> Self {
         Self { side_run: Some(Box::new(side_run)), ..self }
     }
 
-    /// Returns true if this live run has a side run, whose effects have passed all that was processed when
-    /// this was last called. They are then less than one turn of the supervisor behind.
+    /// Returns true if this run is live, and the effects of its side run are less than one turn of the
+    /// supervisor behind. Call this once per turn: it notes how far this run has got, and the next call
+    /// checks whether all effects have reached that sequence.
     pub(crate) fn has_side_run_caught_up(&mut self) -> bool {
         let ports = &self.handle.ports;
         if self.side_run.is_none() || !ports.is_live.get() {

@@ -43,7 +43,8 @@ impl Binary {
         if left.get() == 0 { Err("a sequence has too many elements without data".into()) } else { read }
     }
 
-    /// Runs `encode`, which must check a value with its codec.
+    /// Runs `encode`, which must encode a value with its codec and check that it reads back. This refuses a
+    /// value that is to travel as postcard, although its type is stored as JSON.
     ///
     /// # Errors
     /// Fails if that codec writes JSON. Nothing then shows that the value reads back the same from postcard,
@@ -60,8 +61,9 @@ impl Binary {
         Ok(encoded)
     }
 
-    /// Returns true if the value's own type has `stored_as_binary!(unchecked: …)`. The bytes from which it
-    /// was parsed are then a stored form of it.
+    /// Returns true if the value's own type has `stored_as_binary!(unchecked: …)`.
+    ///
+    /// The postcard bytes that a client has sent for such a value can then be logged as they are.
     pub fn is_stored_unchecked<T: Encode>(value: &T) -> bool {
         LAST_UNCHECKED_BINARY.set("");
         // Only the call of the generated `encode` matters here, and not its result.
@@ -115,7 +117,8 @@ impl Format for Binary {
     }
 
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
-        // What is already stored has passed the check, and must load in a build with larger stack frames too.
+        // Limit the stack only while a new value is checked. A stored value has passed that check, and must
+        // load in a build with larger stack frames too.
         let max_stack_bytes = if MODE.get() == Mode::Checked { MAX_STACK_BYTES } else { usize::MAX };
         read_with(bytes, max_stack_bytes, |from| T::deserialize(from))
     }

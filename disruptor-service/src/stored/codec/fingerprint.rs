@@ -135,7 +135,8 @@ impl Walk {
         self.part(None, value)
     }
 
-    /// Returns the fields of the value, as far as it can be serialized.
+    /// Hashes the value field by field, so that an error can name the field that doesn't read back. If
+    /// serializing fails, the trace has the fields up to that point.
     pub(super) fn trace(mut self, value: &impl Serialize) -> Trace {
         self.trace = Some(Box::default());
         drop(self.part(None, value));
@@ -368,6 +369,8 @@ impl Default for Text {
 }
 
 impl Text {
+    /// Returns the hash that `named` gives the same text. A text that fits into `start` is hashed from there,
+    /// and a longer one has been hashed piece by piece in `long`.
     fn finish(&self) -> u64 {
         let short = self.start.get(..self.length).and_then(|text| str::from_utf8(text).ok());
         short.map_or_else(|| self.long.finish(), |text| named(Kind::Text, text))
@@ -408,7 +411,7 @@ impl Parts<'_> {
 
     #[inline(always)]
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Refusal> {
-        // Without a closure, the compiler hashes the name.
+        // This uses `?` rather than a closure, so that the name's hash is computed at compile time.
         let hash = self.walk.part(Some(name), value)?;
         self.add(named(Kind::Text, name), hash);
         Ok(())

@@ -35,7 +35,8 @@ pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
     catch(|| fingerprint(one).is_some_and(|one| Some(one) == fingerprint(other))).unwrap_or(false)
 }
 
-/// Returns a field of a JSON input that has a value, and that this build ignores.
+/// Returns the path of a field that is set in a logged JSON input, but that this build's type drops. Returns
+/// `None` if there is no such field, or if the input isn't JSON or can't be decoded.
 pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
     let mut checker = InputChecker::<D>::new();
     let mut buffer = EncodeBuffer::new();
@@ -50,8 +51,9 @@ pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
     fields(logged)?.difference(&fields(kept)?).next().cloned()
 }
 
-/// Adds the path of each field that has a value. It leaves out the values that a field usually has by
-/// default. A path has no indices of arrays, because a set has no order.
+/// Adds to `paths` the path of each field in `value`, unless the field holds a usual default: null, false,
+/// zero or an empty string. A path has no indices of arrays, because an array may be a set, which has no
+/// order.
 fn collect_fields(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
@@ -92,7 +94,8 @@ impl<D: Declaration> InputChecker<D> {
         LAST_CHECKED.set("");
         let encoded = catch(|| checked(|| buffer.encode(input)));
         let bytes = encoded.map_err(|panic| refuse(format_args!("its encoder {panic}")))?.map_err(refuse)?;
-        // A generated `encode` has already decoded its bytes. That isn't enough if it only wrote a part.
+        // An `encode` from this crate's macros has already checked that its bytes decode. Decode them here
+        // unless that check covered the whole input, and not just a field of it.
         if LAST_CHECKED.get() != type_name::<D::Input>() {
             self.check(bytes)?;
         }

@@ -153,6 +153,7 @@ macro_rules! __state_as {
                     id: u64,
                     context: &mut $crate::Context,
                 ) {
+                    // Calls the state's own `on_timer` if it has one, and otherwise reports the timer.
                     Method(state, <<Stage as Keeps>::State>::on_timer).fire(id, context);
                 }
             }

@@ -46,7 +46,8 @@ pub trait Format {
     /// Decodes exactly one value.
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError>;
 
-    /// Returns what the format depends on beyond a type's JSON Schema.
+    /// Returns the order and the widths of a type's fields, if the format depends on those in addition to the
+    /// type's JSON Schema. JSON doesn't, and returns `None`.
     #[must_use]
     fn layout<T: DeserializeOwned>() -> Option<crate::stored::contract::Layout> {
         None
@@ -203,6 +204,8 @@ fn write_checked<F: Format, T: Serialize + DeserializeOwned>(
     }
 }
 
+/// Builds the error for a value that doesn't read back the same. `read` is the result of decoding the bytes
+/// of `written`.
 #[cold]
 fn explain<F: Format, T: Serialize>(written: &T, read: Result<T, BoxError>) -> BoxError {
     let trace = |value| Walk::new(F::IS_HUMAN_READABLE).trace(value);

@@ -51,7 +51,8 @@ impl Trace {
         self.fields.iter().filter(move |(_, field)| has(field)).map(|(path, _)| path.as_str())
     }
 
-    /// Returns an innermost path whose values differ.
+    /// Compares this trace of a written value with that of the value that was read back, and returns the
+    /// longest path at which they differ. The path is empty if no field that both have differs.
     pub(super) fn difference(&self, read: &Self) -> Difference<'_> {
         let differences = self.fields.iter().filter_map(|(path, written)| {
             let read = read.fields.get(path).filter(|read| read.sum != written.sum)?;

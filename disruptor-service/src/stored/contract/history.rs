@@ -44,7 +44,8 @@ impl History {
         self.0.is_empty()
     }
 
-    /// Returns true if a later build has had another input, whose new fields this build would ignore.
+    /// Returns true if the newest recorded input type isn't this build's, as after a rollback. The log may
+    /// then hold inputs with fields that this build would ignore.
     pub(crate) fn has_later_input(&self, contract: &Contract) -> bool {
         let Some((_, describe)) = contract.parts.iter().find(|(name, _)| *name == INPUT) else {
             return false;
@@ -53,8 +54,9 @@ impl History {
         last.is_some_and(|last| describe(Direction::Written) != last.stored)
     }
 
-    /// Adds a build's types, or says why it can't read the earlier ones. `key_of` returns where a part is
-    /// stored.
+    /// Adds a build's types to the history. Fails if they can't read the data of an earlier type, unless the
+    /// build has confirmed that change. `key_of` maps the name of a part of the contract, such as `input`, to
+    /// its key in the history.
     pub(crate) fn admit(
         &mut self,
         contract: &Contract,
@@ -67,9 +69,9 @@ impl History {
             let read = describe(Direction::Read);
             let types = self.0.entry(key_of(name)).or_default();
             let is_known = types.iter().any(|known| known.stored == written);
-            // A build that returns to an earlier type isn't compared with the later ones. Without a confirmed
-            // change, those only have more values. The sequencer stops at such a value instead of misreading
-            // it, except in bytes that a stage parses.
+            // After a rollback to an earlier type, the build isn't compared with the later types. Unless a
+            // change was confirmed, those only allow more values, and the sequencer stops at such a value
+            // instead of misreading it. It can't do that for a raw input, which a stage parses.
             let returns_to = if rollback == Rollback::JudgedByData && name != RAW_INPUT {
                 types.iter().position(|known| known.stored == written && known.accepted.is_empty())
             } else {

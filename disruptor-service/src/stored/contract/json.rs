@@ -63,7 +63,8 @@ impl Form {
         self.get("required").as_array().is_some_and(|required| required.iter().any(|it| it == field))
     }
 
-    /// Returns the schema of the fields that aren't listed: null for a struct that ignores them.
+    /// Returns the schema of the fields that `properties` doesn't list. It is null if a struct ignores
+    /// unknown fields, and false if it denies them.
     fn others(&self) -> &Value {
         self.keywords.get("additionalProperties").unwrap_or(self.get("unevaluatedProperties"))
     }
@@ -76,8 +77,8 @@ impl Form {
         }
     }
 
-    /// Returns the form that has the keywords of both. Their fields add up, and for any other keyword,
-    /// `other` wins.
+    /// Combines the keywords of two forms. The lists `properties` and `required` are joined, and for any
+    /// other keyword that both have, `other` wins. The names of their variants are joined by a dot.
     fn merged(mut self, other: &Self) -> Self {
         for (keyword, value) in &other.keywords {
             match (self.keywords.get_mut(keyword), value) {
@@ -218,9 +219,9 @@ struct Comparison<'a> {
     breaks: Breaks,
 }
 
-/// Returns the index of the new form that is meant to read the data of `olds[index]`. Among the forms of the
-/// same type and variant, that is an unchanged one, or else the one with the same rank. Failing that, it is a
-/// form that is no variant.
+/// Returns the index in `news` of the form that is meant to read the data of `olds[index]`, if there is one.
+/// Among the forms with the same JSON type and variant name, it prefers an unchanged one, and then the one at
+/// the same position among those forms. The last resort is a form that isn't a variant.
 fn counterpart(olds: &[Form], index: usize, news: &[Form]) -> Option<usize> {
     let form = &olds[index];
     let is_like = |other: &Form| other.kind() == form.kind() && other.variant == form.variant;
@@ -262,7 +263,8 @@ impl Comparison<'_> {
                 }
                 continue;
             };
-            // The only field of an externally tagged variant adds the name to the path.
+            // Add the variant's name to the path, unless the variant is externally tagged: the name is then
+            // its only field, and gets into the path as that field.
             let has_tag = form.variant.as_ref().filter(|name| form.get("properties").get(name).is_none());
             let path = has_tag.map_or_else(|| path.to_owned(), |name| format!("{path}.{name}"));
             let inner = Buffered {
@@ -270,8 +272,8 @@ impl Comparison<'_> {
                 new: buffered.new || has_tag.is_some() || is_untagged(&news),
             };
             self.forms(form, &news[at], &path, inner);
-            // Serde takes the first untagged variant that fits, so whatever comes first must be what came
-            // first.
+            // Serde takes the first untagged variant that fits. So each new variant that precedes the
+            // counterpart, and could take this form's data, must have preceded this form unchanged.
             let may_fit =
                 |new: &&Form| new.takes_kind_of(form) && (new.variant.is_none() || form.variant.is_none());
             let came_first = |new: &Form| olds[..index].iter().any(|old| self.is_same(old, new));
@@ -282,7 +284,8 @@ impl Comparison<'_> {
                 );
             }
         }
-        // Types without references can't recur, and each of their places should be named.
+        // A schema without references can't contain itself. Forget its pair, so that a break is reported at
+        // every path where the pair occurs.
         if !old.to_string().contains("$ref") {
             self.open.remove(&Pair { old: old.to_string(), new: new.to_string(), buffered });
         }
@@ -316,7 +319,8 @@ impl Comparison<'_> {
         for (keyword, value) in
             new.keywords.iter().filter(|(keyword, _)| !UNDERSTOOD.contains(&keyword.as_str()))
         {
-            // Ranges are compared below, and a caller's pattern may gain the prefix of services.
+            // Any other keyword must stay the same, with two exceptions: ranges are compared below, and the
+            // pattern of a `Caller` may be widened to allow services.
             let is_range = is_number && ["format", "minimum", "maximum"].contains(&keyword.as_str());
             let is_caller = old.get(keyword) == PATTERN_WITHOUT_SERVICES && value == PATTERN;
             if !is_range && !is_caller && old.get(keyword) != value {

@@ -46,8 +46,9 @@ impl de::Error for Node {
     }
 }
 
-/// Describes the part of `T` to which the path leads. The probe reports that part as its error, so a success
-/// or a panic means that the part is unknown.
+/// Describes the part of `T` to which `path` leads, which has the index of a field, a variant or an element
+/// for each level. The probe aborts the deserialization there, with the description as its error. So a
+/// success or a panic means that the part is unknown.
 pub(super) fn node<T: DeserializeOwned>(path: &[usize]) -> Node {
     let probe = Probe { path: Some(path), outer: Vec::new() };
     catch(|| T::deserialize(probe).err()).ok().flatten().unwrap_or_else(Node::unknown)
@@ -70,9 +71,10 @@ struct Parts<'a> {
 }
 
 impl<'a> Probe<'a> {
-    /// Steps into a part that has this kind and these names of its own parts. If the path ends here, it
-    /// returns the part's description as the error. `container` is the name of a struct or an enum, which may
-    /// contain itself.
+    /// Takes one step along the path, into a value of this `kind` whose fields or variants have these
+    /// `names`. If the path ends here, returns the value's description as the error, which ends the
+    /// deserialization. `container` is the type name of a struct or an enum, and reveals a type that contains
+    /// itself.
     fn enter(
         mut self,
         kind: &str,
@@ -164,7 +166,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         self.deserialize_unit(visitor)
     }
 
-    /// The codec stores only the inner value. The depth limit ends a newtype that contains itself.
+    /// A newtype is no step of the path, because the codec stores only its inner value. The depth limit ends
+    /// a newtype that contains itself.
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
@@ -180,7 +183,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
         let parts = self.enter("sequence", texts(&["[]"]), None)?;
-        // Unless the path leads into the sequence, it starts after its only element, and so is empty.
+        // Give the visitor one element if the path leads into the sequence. Otherwise, starting at index 1
+        // makes the sequence empty.
         let next = usize::from(parts.target.is_none());
         visitor.visit_seq(Parts { next, ..parts })
     }
@@ -228,8 +232,8 @@ impl Parts<'_> {
         seed.deserialize(StrDeserializer::new(name))
     }
 
-    /// Returns the probe for a part. It continues the path if that leads there, and otherwise makes the
-    /// smallest value.
+    /// Returns the probe for the part with this index. If the path leads into that part, the probe follows
+    /// the rest of the path. Otherwise it only makes a minimal value, so that the visitor can go on.
     fn part(&self, index: usize) -> Probe<'_> {
         let path = if self.target == Some(index) { self.inner.path } else { None };
         Probe { path, outer: self.inner.outer.clone() }
@@ -280,7 +284,9 @@ impl<'de> MapAccess<'de> for Entries<'_> {
         seed.deserialize(self.0.part(1))
     }
 
-    /// Reaches the value without making a key.
+    /// Probes the map's key or its value, whichever the path leads into. The value is reached without making
+    /// a key, which the key's type might reject. A probe that has found its target always returns an error,
+    /// so a success means that the part is unknown.
     fn next_entry_seed<K: DeserializeSeed<'de>, S: DeserializeSeed<'de>>(
         &mut self,
         key: K,
