@@ -18,6 +18,18 @@ use crate::raft::transport::link::lost;
 /// A node that could found a cluster alone first gives the nodes of an existing one time to dial it.
 const DIAL_TIME: Duration = Duration::from_secs(1);
 
+/// Returns the history with which this node founds the list of pipelines.
+///
+/// A list that begins again after damage keeps the cluster of its pipelines, because no new replica would
+/// follow them otherwise. It keeps its generation too, so that it doesn't replace an absent server's list.
+async fn history_of_list(node: &Node, own: &Standing) -> io::Result<History> {
+    if let Some(former) = own.lineage() {
+        return Ok(History::begin(former.cluster, former.generation));
+    }
+    let listed = if own.has_past() { node.listed_cluster().await? } else { None };
+    Ok(History::begin(listed.unwrap_or_else(|| fastrand::u64(..)), 0))
+}
+
 impl Replica {
     /// Begins the group's log, if that is up to this replica. `waited` is how long the replica has searched
     /// for a leader. `Ok` doesn't mean that the group exists, so the caller surveys again. An error says what
@@ -67,8 +79,11 @@ impl Replica {
                 return Err(io::Error::other(self.describe_lack(count, census, own, others)));
             }
         };
-        let cluster = if is_registry { fastrand::u64(..) } else { node.cluster_id().ok_or_else(lost)? };
-        let history = History::begin(cluster, 0);
+        let history = if is_registry {
+            history_of_list(node, own).await?
+        } else {
+            History::begin(node.cluster_id().ok_or_else(lost)?, 0)
+        };
         let founding =
             Founding { history, voters: founders.iter().map(|it| (it.replica, it.member.clone())).collect() };
         let founding = if is_registry { founding } else { node.record_founding(&self.key, founding).await? };

@@ -56,6 +56,16 @@ impl Node {
         self.call_and_read(|| Call::ReadIndex, |_| ()).await
     }
 
+    /// Returns the cluster in which this node's list has founded pipelines. It needs no leader.
+    pub(crate) async fn listed_cluster(&self) -> io::Result<Option<u64>> {
+        let registry = Arc::clone(&self.registry);
+        // An unreadable list still shows the edits before its damage.
+        if let Ok(false) = self.endpoint.world.unblock(move || registry.fold(0)).await {
+            return Err(io::Error::other("this server's replica of the list isn't open yet"));
+        }
+        Ok(lock(&self.registry.folded).foundings.values().next().map(|it| it.history.cluster))
+    }
+
     pub(crate) async fn list(&self, only: Option<&str>) -> io::Result<List> {
         let read = |folded: &Folded| match only {
             None => folded.list.clone(),

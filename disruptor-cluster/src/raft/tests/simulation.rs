@@ -462,6 +462,10 @@ fn the_list_keeps_its_events_although_its_checkpoint_is_damaged_on_all_servers()
         let node = &servers.running["a"].node;
         node.refresh_list().await.expect("the list has a leader");
         assert!(node.registry.founding(&key()).is_some());
+        // A new replica follows only the streams of its list's cluster.
+        servers.crash("a");
+        let disk = servers.empty_disk();
+        servers.start("a", &PEERS, disk);
     });
 }
 
