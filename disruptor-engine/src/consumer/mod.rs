@@ -369,8 +369,9 @@ impl Consumer {
         self.core.signal.wait(deadline, || self.is_available(self.next)).unwrap_or(false)
     }
 
-    /// Loads the next event into `batch`, and moves past it. Returns false if this consumer must not get the
-    /// event.
+    /// Loads the next event into `batch`, and moves past it. Returns false if the event is skipped: it is a
+    /// timer, it has another key, or an upstream consumer has rejected or dead-lettered it. A consumer that
+    /// confirms by hand also skips the events that it has rejected or dead-lettered itself.
     fn fetch(&mut self) -> Result<bool, ConsumeError> {
         let start = self.next;
         if self.key.is_some() && !self.skip_to_key()? {

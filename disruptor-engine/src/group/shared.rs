@@ -372,7 +372,7 @@ impl Shared {
         Ok(version)
     }
 
-    /// Lets retention remove the events that the saved state has finished.
+    /// Stores the group's position if it has changed, so that retention can remove the events before it.
     pub(super) fn store_position(&self) -> Result<(), Error> {
         let Some(position) = self.named.position() else { return Ok(()) };
         let before = lock(&self.saving).position.replace((position, Instant::now()));

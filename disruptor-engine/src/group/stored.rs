@@ -135,8 +135,9 @@ fn put_extension(bytes: &mut Vec<u8>, index: u64, kind: u64, values: [u64; 2]) {
     put(bytes, [0, 0, index, 0, values[0], values[1], kind, 0]);
 }
 
-/// Decodes a state for a dispatcher whose clock shows 0 while the system clock shows `time`. Events from
-/// `end` on count as unread, because the stream's tail may have been cut since the state was saved.
+/// Decodes a saved state, or returns `None` if the bytes are malformed. Its deadlines count from `time`, at
+/// which the dispatcher's clock shows 0. Events from `end` on count as unread, because the stream's tail may
+/// have been cut since the state was saved.
 pub(super) fn decode(
     bytes: &[u8],
     end: Sequence,

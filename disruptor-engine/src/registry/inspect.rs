@@ -120,8 +120,8 @@ impl ConsumerFiles {
         self.0.iter().find(|(known, _)| known == name).map(|(_, bytes)| &bytes[..])
     }
 
-    /// Returns the first flaw of these files, which were read from `directory`. It doesn't check the contents
-    /// of the snapshot.
+    /// Returns the first flaw of these files, which were read from `directory`. Of the file `snapshot`, it
+    /// checks only that it hasn't vanished.
     fn find_flaw(&self, directory: &Path) -> Option<Flaw> {
         let lost = |name, reason| {
             Some(Flaw::Lost(Error::Lost {

@@ -45,7 +45,8 @@ impl Replica {
     /// Returns a [`PublishError`] if the stream is closed, or its journal can't be written now.
     pub fn new(stream: &Stream) -> Result<Self, PublishError> {
         let core = Arc::clone(stream.core());
-        let queue = if core.unwritten.is_none() { Some(core.join_any()?) } else { None };
+        let has_write_ahead_log = core.unwritten.is_some();
+        let queue = if has_write_ahead_log { None } else { Some(core.join_any()?) };
         Ok(Self { next: stream.next_sequence(), core, queue })
     }
 

@@ -6,7 +6,7 @@
 //! [`Cluster::look_for_warnings`], which stores its result in [`Findings`].
 //!
 //! What keeps this server from using the list is its [`problem`](Cluster::problem) instead. The levels and
-//! the help of all alerts are in `observe/alerts/`.
+//! the help of the alerts are in `observe/alerts/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -12,6 +12,9 @@
 //! | repeated calls, in `quick/repeat.rs` | for the first call, which earns a [`Pass`] | for each call |
 //! | a service's WebSocket, in `service/connect/inbox.rs` | for the handshake | for all calls and queries |
 //!
+//! The leader runs `check` again for a forwarded request, which has only the `REQUEST_HEADERS` of
+//! `forward.rs`. A header that a check requires must be in that list.
+//!
 //! A CORS preflight from an allowed origin reaches neither function: `listen/cors.rs` answers it from the settings.
 //!
 //! Repeated calls differ in their `Idempotency-Key` and their `Content-Length`, so `check` must not depend on

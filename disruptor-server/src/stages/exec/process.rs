@@ -199,9 +199,9 @@ impl Program {
         self.input.as_ref().and_then(|input| ioctl_fionread(input).ok()).unwrap_or(0)
     }
 
-    /// Waits until the program blocks on its input, writes output or exits, but not beyond the deadline. It
-    /// also looks for the thread that reads the input, and keeps it as the [`Reader`]. At the deadline, the
-    /// reader is forgotten, because it has failed to show that the program is waiting.
+    /// Waits until the program blocks on its input, writes output or exits, but not beyond the deadline. To
+    /// see it block, this finds the program's own thread that reads the input, and keeps that as the
+    /// [`Reader`]. At the deadline, that thread is forgotten, because it may be the wrong one.
     fn settle(&mut self, deadline: Instant) -> Result<(), Trouble> {
         for round in 0_u32.. {
             // The order of these checks matters. If the pipe is empty and the thread is blocked afterwards,

@@ -24,7 +24,7 @@ impl<R> Mailbox<R> {
         Self(Mutex::new(Inner { replies: Vec::new(), is_closed: false, waker: None }))
     }
 
-    /// Adds the replies to consecutive calls, of which the first has this number and this sequence.
+    /// Stores one reply for each of several consecutive calls. `number` and `sequence` are the first call's.
     pub(crate) fn add(&self, number: u64, sequence: Sequence, replies: impl Iterator<Item = R>) {
         let answers = (sequence..).zip(replies).map(|(sequence, reply)| Answer::new(sequence, reply));
         // `zip` asks `answers` first, so it computes no number after the last reply, which could overflow.
