@@ -42,8 +42,8 @@ pub fn is_internal(event: &Event<'_>) -> bool {
 
 /// An entry of the log.
 ///
-/// The matches that a new kind may concern have no wildcard, so the compiler points to them. One is in this
-/// file's test, which checks [`decode_internal`](Self::decode_internal).
+/// The matches that a new kind may concern have no wildcard, so the compiler points to them. This file's test
+/// points to [`decode_internal`](Self::decode_internal).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry<'a> {
     Call {
@@ -366,27 +366,35 @@ impl<'a> Entry<'a> {
 mod tests {
     use super::*;
 
-    /// Returns an example of the kind after this one. The match makes a new kind join the chain.
-    fn next_example(entry: Entry<'_>) -> Option<Entry<'static>> {
-        Some(match entry {
-            Entry::Tick => Entry::Snapshot,
-            Entry::Snapshot => Entry::SnapshotHash(SnapshotHash { next: 1, build: 2, hash: 3 }),
-            Entry::SnapshotHash(_) => Entry::Version(4),
-            Entry::Version(_) => Entry::Session(SessionEntry::Open { client: 5 }, None),
-            Entry::Session(..) => Entry::Received(b"pairs"),
-            Entry::Received(_) => {
-                Entry::Channel(ChannelEntry::Delivered { target: "a", count: 6, handled: 7 })
-            }
-            Entry::Channel(_) => return None,
-            Entry::Call { .. } | Entry::Hashes(_) => unreachable!("they need their event's other fields"),
-        })
+    /// Returns the kinds that this file defines, apart from those that need more than a payload.
+    fn internal_kinds() -> Vec<&'static str> {
+        let constants = include_str!("entry.rs").lines().filter(|line| line.starts_with("const "));
+        let texts = constants.filter_map(|line| line.split('"').nth(1));
+        texts.filter(|kind| kind.starts_with(PREFIX) && ![PREFIX, MESSAGE, HASHES].contains(kind)).collect()
     }
 
     #[test]
     fn each_internal_entry_is_decoded_as_it_was_written() {
-        for entry in std::iter::successors(Some(Entry::Tick), |entry| next_example(*entry)) {
+        let close = SessionEntry::Close { client: 5, session: Session(6), reason: CloseReason::Left };
+        let position = Position::default();
+        let examples = [
+            Entry::Tick,
+            Entry::Snapshot,
+            Entry::SnapshotHash(SnapshotHash { next: 1, build: 2, hash: 3 }),
+            Entry::Version(4),
+            Entry::Session(SessionEntry::Open { client: 5 }, None),
+            Entry::Session(close, None),
+            Entry::Received(b"pairs"),
+            Entry::Channel(ChannelEntry::Delivered { target: "a", count: 7, handled: 8 }),
+            Entry::Channel(ChannelEntry::Resume { sender: "b", from: position, to: position }),
+        ];
+        let mut kinds = Vec::new();
+        for entry in examples {
             let (kind, payload) = entry.encode();
-            assert_eq!(Entry::decode_internal(kind.expect("a kind"), &payload, None), Some(entry));
+            let kind = kind.expect("a kind");
+            assert_eq!(Entry::decode_internal(kind, &payload, None), Some(entry));
+            kinds.push(kind);
         }
+        assert_eq!(kinds, internal_kinds(), "each kind needs an example");
     }
 }
