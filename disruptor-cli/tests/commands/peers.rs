@@ -85,7 +85,8 @@ fn a_recovery_shows_its_plan_and_needs_every_survivor() {
         until("the event to be replicated", || a.data("orders") == ["1"]);
         retry(&b, &["cluster", "promote", "orders"]);
         let mistaken = a.fail(&["cluster", "recover", "--lost", "n1,n2", "--yes"], 3);
-        assert!(mistaken.contains("`n1` responds"), "{mistaken}");
+        // On a busy machine, either server may just be reconnecting, or opening its replica again.
+        assert!(mistaken.contains("`n1` responds") || mistaken.contains("`n2` responds"), "{mistaken}");
         b.process.kill();
         c.process.kill();
         until("the leader to be gone", || testkit::http::get(a.address(), "/health").status == 503);
