@@ -52,12 +52,32 @@ impl Outages {
     }
 }
 
-/// Tracks when each replicated pipeline stopped working.
+/// How much longer a replicated pipeline may have a problem before that counts as an outage.
+///
+/// Time with a problem uses the grace period up, and time without one restores it at the same rate. If each
+/// working moment restored all of it, a replica whose connections keep breaking would stay healthy while it
+/// falls behind.
+#[derive(Clone, Copy, Debug)]
+struct Grace {
+    left: Duration,
+    has_problem: bool,
+    checked_at: Instant,
+}
+
+impl Grace {
+    /// Returns what is left at `now`, if the pipeline has stayed as it was at the last check.
+    fn left_at(&self, now: Instant) -> Duration {
+        let elapsed = now.saturating_duration_since(self.checked_at);
+        if self.has_problem { self.left.saturating_sub(elapsed) } else { GRACE_TIME.min(self.left + elapsed) }
+    }
+}
+
+/// Tracks how long each replicated pipeline has had problems.
 #[derive(Debug, Default)]
 pub(crate) struct Detector {
-    /// When each pipeline's grace period ends, or `None` while the pipeline works. The map itself is `None`
-    /// before the first check.
-    deadlines: Mutex<Option<BTreeMap<String, Option<Instant>>>>,
+    /// Each pipeline's grace period, or `None` if the pipeline hasn't worked since the server started. The
+    /// map itself is `None` before the first check.
+    graces: Mutex<Option<BTreeMap<String, Option<Grace>>>>,
 }
 
 impl Detector {
@@ -100,13 +120,11 @@ impl Detector {
         unopened: BTreeMap<String, String>,
         now: Instant,
     ) -> Outages {
-        let mut deadlines = lock(&self.deadlines);
-        // A server that has just started gets no grace period, so that it receives no requests until it is
-        // ready.
-        let grace = if deadlines.is_some() { GRACE_TIME } else { Duration::ZERO };
+        let mut graces = lock(&self.graces);
+        let is_first_check = graces.is_none();
         // The map is filled anew, which drops the pipelines that no longer exist.
-        let before = deadlines.take().unwrap_or_default();
-        let deadlines = deadlines.insert(BTreeMap::new());
+        let before = graces.take().unwrap_or_default();
+        let graces = graces.insert(BTreeMap::new());
         let mut outages = BTreeMap::new();
         for (name, reason) in unopened {
             // An unopened replica gets the grace period too, because a replica is briefly closed whenever its
@@ -118,17 +136,23 @@ impl Detector {
             }
         }
         for (name, reason) in replicated {
-            let Some(reason) = reason else {
-                deadlines.insert(name, None);
-                continue;
-            };
+            let has_problem = reason.is_some();
             // A replica that was opened during an outage of the whole cluster gets no new grace period.
-            let known = before.get(&name).or(before.get(CLUSTER)).copied().flatten();
-            let deadline = known.unwrap_or(now + grace);
-            if deadline <= now {
+            let known = before.get(&name).or(before.get(CLUSTER));
+            // A server that has just started gets no grace period, so that it receives no requests until it
+            // is ready.
+            let is_starting = is_first_check || known.is_some_and(Option::is_none);
+            let left = match known {
+                Some(Some(grace)) => Some(grace.left_at(now)),
+                _ if is_starting && has_problem => None,
+                _ => Some(GRACE_TIME),
+            };
+            if let Some(reason) = reason
+                && left.is_none_or(|left| left.is_zero())
+            {
                 outages.insert(name.clone(), Outage { cause: Cause::Replication, reason });
             }
-            deadlines.insert(name, Some(deadline));
+            graces.insert(name, left.map(|left| Grace { left, has_problem, checked_at: now }));
         }
         Outages(outages)
     }
@@ -170,6 +194,27 @@ mod tests {
             let replicated = BTreeMap::from([(name.to_owned(), Some("not yet".to_owned()))]);
             assert!(detector.judge(replicated, BTreeMap::new(), now).0.contains_key(name));
         }
+    }
+
+    #[test]
+    fn a_replica_that_works_only_for_moments_is_out() {
+        let detector = Detector::default();
+        let start = Instant::now();
+        let is_out = |millis, problem: Option<&str>| {
+            let replicated = BTreeMap::from([("orders".to_owned(), problem.map(str::to_owned))]);
+            !detector.judge(replicated, BTreeMap::new(), start + Duration::from_millis(millis)).0.is_empty()
+        };
+        // In each second, the replica works for the first 100 ms.
+        let mut outages = Vec::new();
+        for second in 0..6 {
+            assert!(!is_out(second * 1000, None));
+            is_out(second * 1000 + 100, Some("no leader"));
+            outages.push(is_out(second * 1000 + 900, Some("no leader")));
+        }
+        assert_eq!(outages, [false, false, false, true, true, true]);
+        assert!(!is_out(6000, None));
+        assert!(!is_out(9000, Some("a handover")));
+        assert!(!is_out(11_900, Some("a handover")));
     }
 
     #[test]

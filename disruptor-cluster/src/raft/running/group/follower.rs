@@ -19,6 +19,15 @@ const MAX_UNREACHED_TIME: Duration = Duration::from_secs(2);
 /// How often a replica that wants to lead asks for a handover.
 const HANDOVER_INTERVAL: Duration = TURN_INTERVAL.saturating_mul(5);
 
+/// The sequences after the last committed events.
+#[derive(Clone, Copy)]
+struct Ends {
+    /// On this replica.
+    committed: Sequence,
+    /// On the leader, when this replica last heard from one.
+    leader: Option<Sequence>,
+}
+
 impl Group {
     /// Runs until the replica must be opened again, and leads whenever Raft elects it.
     pub(super) async fn follow(&mut self, run: &mut Run<'_>) -> io::Result<Next> {
@@ -26,6 +35,8 @@ impl Group {
         let mut following = replica.following.subscribe();
         let mut asked_at = None;
         let mut reached_at = Instant::now();
+        // This outlasts the connection to the leader, so that losing the leader doesn't reset the lag.
+        let mut leader_end = None;
         loop {
             if let Some(vote) = replica.leading() {
                 match Box::pin(self.lead(run, vote)).await? {
@@ -36,6 +47,7 @@ impl Group {
             // A standby's stream refuses events by itself, and with the right reason.
             run.refuse_events(None);
             let leader = following.borrow_and_update().clone();
+            leader_end = leader.end().or(leader_end);
             let committed = run.store.stream.committed();
             let is_removed = leader.view().is_some_and(|view| !view.is_member);
             let has_left = self.wishes.leave.is_some_and(|until| Instant::now() >= until || is_removed);
@@ -56,7 +68,7 @@ impl Group {
             }
             let rival = replica.rival(&self.node).filter(|it| it.prevails).map(|it| it.alert);
             let problem = rival.or(fitness.problem).or_else(|| self.describe_unreached(reached_at));
-            self.show_following(run, leader, committed, problem);
+            self.show_following(run, leader, Ends { committed, leader: leader_end }, problem);
             tokio::select! {
                 biased;
                 woken = self.wait(run) => if let Woken::End(next) = woken { return next },
@@ -87,26 +99,18 @@ impl Group {
         Some(format!("the leader can't connect to this server at {address}; check `peers` and the firewall"))
     }
 
-    /// Publishes the status of a follower whose events end at `committed`.
-    fn show_following(
-        &mut self,
-        run: &Run<'_>,
-        leader: Following,
-        committed: Sequence,
-        problem: Option<String>,
-    ) {
+    /// Publishes the status of a follower.
+    fn show_following(&mut self, run: &Run<'_>, leader: Following, ends: Ends, problem: Option<String>) {
         let replica = &run.replica;
-        let installing = replica.machine.state().installing;
-        let logged = replica.machine.log.state().events_end();
-        let end = installing.max(logged).max(leader.end()).unwrap_or(0);
-        let is_available = leader.view().is_some_and(|view| view.is_serving && view.is_member)
-            && replica.members().is_voter(replica.id)
-            && installing.is_none()
-            && problem.is_none();
+        let snapshot_end = replica.machine.state().installing;
+        let log_end = replica.machine.log.state().events_end();
+        let end = snapshot_end.max(log_end).max(ends.leader).unwrap_or(0);
+        let is_installing = snapshot_end.is_some();
+        let is_served = leader.view().is_some_and(|view| view.is_serving && view.is_member);
         let mut status = Status {
             epoch: replica.vote().term,
-            next: committed,
-            lag: (end - committed).max(0) as u64,
+            next: ends.committed,
+            lag: (end - ends.committed).max(0) as u64,
             problem,
             ..Status::default()
         };
@@ -120,7 +124,10 @@ impl Group {
             }
             Following::Nobody(reason) => status.problem = status.problem.or(reason),
         }
+        let has_leader = is_served && status.leader.is_some();
+        let is_voter = replica.members().is_voter(replica.id);
+        let is_available = has_leader && is_voter && !is_installing && status.problem.is_none();
         self.show_details(run, None);
-        self.publish_status(is_available && status.leader.is_some(), |old| *old = status);
+        self.publish_status(is_available, |old| *old = status);
     }
 }
