@@ -65,6 +65,8 @@ impl Cluster {
             }
             let running =
                 self.members().into_iter().filter(|server| server.is_up() && !server.is_apart.get());
+            // A server that doesn't respond holds up the whole poll, so the others' claims may be this old.
+            let asked_at = now();
             let views = join_all(running.map(async |server| View {
                 server,
                 is_healthy: self.get(server, "/health").await.is_ok(),
@@ -82,7 +84,7 @@ impl Cluster {
                     let since =
                         earlier.get(&key).copied().unwrap_or(now()).max(view.server.disturbed_at.get());
                     doubts.insert(key, since);
-                    if now() > since + GRACE_TIME {
+                    if asked_at > since + GRACE_TIME {
                         self.note(Err(finding));
                     }
                 }
