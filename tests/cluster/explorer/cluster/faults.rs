@@ -21,6 +21,7 @@ pub(super) enum Part {
 impl Cluster {
     pub(super) fn inject(&'static self, fault: Fault) {
         self.is_whole.set(false);
+        self.note_peers();
         match fault {
             Fault::Kill(span) => self.during(&span, Part::Process, Server::kill),
             Fault::Stop(span) => self.during(&span, Part::Process, Server::terminate),

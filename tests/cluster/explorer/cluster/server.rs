@@ -74,6 +74,8 @@ pub(super) struct Server {
     pub(super) is_apart: Cell<bool>,
     /// When it last started, was paused or resumed, or its disk's state changed.
     pub(super) disturbed_at: Cell<Duration>,
+    /// When the last fault began before which it could reach another member.
+    pub(super) had_peer_at: Cell<Duration>,
     /// Each pipeline's known end when its disk was replaced. Set until the cluster settles.
     pub(super) forgotten: RefCell<Option<BTreeMap<String, u64>>>,
     pub(super) defect: RefCell<Option<Defect>>,
@@ -131,6 +133,7 @@ impl Server {
             is_held: Cell::new(false),
             is_apart: Cell::new(false),
             disturbed_at: Cell::new(now()),
+            had_peer_at: Cell::default(),
             forgotten: RefCell::default(),
             defect: RefCell::default(),
             idle_connections: RefCell::default(),

@@ -33,6 +33,19 @@ struct View {
     cluster: Value,
 }
 
+impl View {
+    /// Returns the last time at which the server got a new grace period for this check.
+    fn excused_at(&self, check: Check) -> Duration {
+        let disturbed_at = self.server.disturbed_at.get();
+        let is_hung = self.server.host.disk.state() == DiskState::Hung;
+        if check == Check::FalseHealth && !is_hung {
+            disturbed_at.max(self.server.had_peer_at.get())
+        } else {
+            disturbed_at
+        }
+    }
+}
+
 fn replica_in(cluster: &Value, pipeline: &str) -> Value {
     let mut replicas = cluster["pipelines"].as_array().into_iter().flatten();
     replicas.find(|replica| replica["name"] == pipeline).cloned().unwrap_or_default()
@@ -81,8 +94,8 @@ impl Cluster {
                 let checks = [self.check_health(view), check_lag(view, &ends), check_voter(view, &views)];
                 for finding in checks.into_iter().filter_map(Result::err) {
                     let key = (view.server.to_string(), finding.check);
-                    let since =
-                        earlier.get(&key).copied().unwrap_or(now()).max(view.server.disturbed_at.get());
+                    let first_seen = earlier.get(&key).copied().unwrap_or(now());
+                    let since = first_seen.max(view.excused_at(finding.check));
                     doubts.insert(key, since);
                     if asked_at > since + GRACE_TIME {
                         self.note(Err(finding));
@@ -106,7 +119,6 @@ impl Cluster {
 
     fn check_health(&self, view: &View) -> Checked {
         let server = view.server;
-        let network = &self.machines.network;
         let has_replicas = view.cluster["pipelines"].as_array().is_some_and(|all| !all.is_empty());
         if !view.is_healthy || !has_replicas || self.unsettled.get().members {
             return Ok(());
@@ -118,13 +130,26 @@ impl Cluster {
             // Its replicas need no link to each other.
             return Ok(());
         }
+        check!(self.has_peer(server), FalseHealth, "{server} is healthy, although it reaches no other server")
+    }
+
+    /// Call this before a fault begins. A server may have recovered from the last one between two polls.
+    pub(super) fn note_peers(&self) {
+        for server in self.members() {
+            if self.has_peer(server) {
+                server.had_peer_at.set(now());
+            }
+        }
+    }
+
+    /// Whether another member runs, and the links to it are open in both directions.
+    fn has_peer(&self, server: &Server) -> bool {
+        let network = &self.machines.network;
         let reaches = |other: &Server| {
             network.is_open(server.host, other.host) && network.is_open(other.host, server.host)
         };
         let responds = |other: &Server| other.process().is_some_and(|process| !process.is_paused());
-        let has_peer =
-            self.members().into_iter().any(|other| other != server && responds(other) && reaches(other));
-        check!(has_peer, FalseHealth, "{server} is healthy, although it reaches no other server")
+        self.members().into_iter().any(|other| other != server && responds(other) && reaches(other))
     }
 }
 
