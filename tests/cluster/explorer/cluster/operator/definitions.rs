@@ -50,8 +50,8 @@ impl Cluster {
     ) -> Result<(), Skipped> {
         self.check_changeable(pipeline)?;
         let is_steady = self.is_whole.get() && self.setup.no_balance && self.is_replicated.get();
-        let before = self.leader_of(pipeline).await;
         let faults = self.disturbances();
+        let before = self.leader_of(pipeline).await;
         self.model.borrow_mut().log(pipeline).set_retention(retention);
         self.model.borrow_mut().forgets_keys = true;
         self.send_change(server, format!("PUT {API}/{pipeline}"), &self.definition(pipeline).to_string())
