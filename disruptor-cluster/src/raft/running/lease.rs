@@ -24,6 +24,12 @@ impl Replica {
         *end
     }
 
+    /// Makes the next [`confirm_lead`](Self::confirm_lead) ask a majority. This is needed once a follower's
+    /// call has ended, because followers whose connections break elect another leader without any wait.
+    pub(super) fn give_up_lease(&self) {
+        *lock(&self.lease_end) = Instant::now();
+    }
+
     /// Returns the time until which this replica may act as the leader. If that time has passed, it first
     /// asks a majority to confirm its leadership, and fails if none does. Each commit of events extends the
     /// time, so only an idle or a former leader has to ask.

@@ -10,21 +10,22 @@ use tokio::time::Instant;
 use super::replica::{Replica, not_leader};
 use crate::raft::formats::message::{Reply, Report, View};
 use crate::raft::formats::types::{Member, ReplicaId, next_index};
-use crate::raft::transport::watchers::{Watcher, Watchers};
+use crate::raft::transport::watchers::Watcher;
 
 /// A follower that lacks a committed entry for this long is told where the leader's events end.
 const LAG_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Marks a follower as gone when its call ends, even if the connection fails.
 struct Leaving<'a> {
-    watchers: &'a Watchers,
+    leader: &'a Replica,
     follower: ReplicaId,
     call: u64,
 }
 
 impl Drop for Leaving<'_> {
     fn drop(&mut self) {
-        self.watchers.send_modify(|all| {
+        self.leader.give_up_lease();
+        self.leader.watchers.send_modify(|all| {
             if let Some(watcher) = all.get_mut(&self.follower)
                 && watcher.call == self.call
             {
@@ -56,7 +57,7 @@ impl Replica {
             all.retain(|_, it| it.member.disk != caller.disk);
             all.insert(id, Watcher { member: caller.clone(), report, call, left: None });
         });
-        let _leaving = Leaving { watchers: &self.watchers, follower: id, call };
+        let _leaving = Leaving { leader: self, follower: id, call };
         if known.is_none() {
             self.greet(id).await?;
         }

@@ -515,3 +515,21 @@ fn a_replica_catches_up_from_the_next_leader_if_the_disk_of_the_first_hangs() {
         }
     });
 }
+
+#[test]
+fn a_leader_whose_connections_break_has_no_lease_left() {
+    simulate(0..1, async |servers| {
+        let leader = servers.leader().expect("a server leads");
+        // Each commit renews the lease.
+        servers.publish_in_series(2).await;
+        let standbys = PEERS.into_iter().filter(|name| *name != leader);
+        let images: Vec<_> = standbys.map(|name| (name, servers.crash(name))).collect();
+        servers.rest(Duration::from_millis(1)).await;
+        let replica = servers.running[&leader].node.replica(&key()).expect("it is open");
+        assert!(replica.confirm_lead().await.is_err(), "the others could have elected a leader by now");
+        drop(replica);
+        for (name, image) in images {
+            servers.start(name, &PEERS, image);
+        }
+    });
+}
