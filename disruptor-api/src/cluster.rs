@@ -182,6 +182,9 @@ pub struct RecoveryPlan {
     pub list: Option<String>,
     /// The surviving replicas of the pipelines that have no leader.
     pub replicas: Vec<SurvivingReplica>,
+    /// Whether a pipeline, or the list, is missing here because no survivor has its replica open.
+    #[serde(default)]
+    pub closed: bool,
 }
 
 /// A surviving replica of a pipeline that has no leader.

@@ -348,7 +348,7 @@ pub(super) async fn plan_recovery(
     let lost: Option<Vec<_>> =
         query.lost.map(|names| names.split(',').map(|it| it.trim().to_owned()).collect());
     let plan = blocking(move || cluster.plan_recovery(lost.as_deref())).await??;
-    let mut shown = build!(RecoveryPlan { lost: plan.lost });
+    let mut shown = build!(RecoveryPlan { lost: plan.lost, closed: plan.has_closed });
     for survivor in plan.survivors {
         // The list of pipelines has an empty name.
         if !survivor.name.is_empty() {

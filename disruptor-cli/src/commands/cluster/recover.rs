@@ -11,6 +11,9 @@ use crate::output::{confirm, plain, show};
 
 const QUESTION: &str = "Drop the acknowledged events that only the lost servers have?";
 
+const CLOSED: &str = "some replicas aren't open, so their ends are unknown; they are recovered too, without any \
+                      damaged parts";
+
 /// Continue from the best surviving replicas, after a majority of the servers is lost for good
 ///
 /// It shows what each survivor has, and asks before it changes anything.
@@ -32,7 +35,7 @@ impl Recover {
     pub(super) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let client = client::connect(shared)?;
         let recovery = match client.recovery_plan(&self.lost) {
-            Ok(plan) if plan.list.is_none() && plan.replicas.is_empty() => Default::default(),
+            Ok(plan) if plan.list.is_none() && plan.replicas.is_empty() && !plan.closed => Default::default(),
             Ok(plan) => {
                 anstream::eprint!("{}", describe(&plan));
                 confirm(QUESTION, self.yes)?;
@@ -75,6 +78,9 @@ fn describe(plan: &RecoveryPlan) -> String {
             chosen.node,
             chosen.next
         ));
+    }
+    if plan.closed {
+        lines.push(CLOSED.to_owned());
     }
     lines.iter().map(|line| plain(line) + "\n").collect()
 }

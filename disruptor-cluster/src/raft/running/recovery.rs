@@ -59,6 +59,9 @@ pub struct RecoveryPlan {
     pub lost: Vec<String>,
     /// The open replicas of the streams that have no leader.
     pub survivors: Vec<Survivor>,
+    /// Whether a stream is missing from `survivors` because no survivor has its replica open. A recovery
+    /// tries to open such a replica.
+    pub has_closed: bool,
 }
 
 /// A surviving replica of a stream that has no leader.
@@ -324,7 +327,7 @@ impl Node {
     /// nothing.
     pub(crate) async fn plan_recovery(&self, lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
         let (lost, survivors) = self.divide(lost).await;
-        let mut plan = RecoveryPlan { lost, survivors: Vec::new() };
+        let mut plan = RecoveryPlan { lost, ..RecoveryPlan::default() };
         for key in self.surviving_groups(&survivors).await? {
             let mut all = self.open_replicas(&key, &survivors).await?;
             if self.is_served(&key, &all) {
@@ -337,8 +340,12 @@ impl Node {
                     leader.last = None;
                 }
             }
-            let Some(best) = best_survivor(&all) else { continue };
             self.check_lost(&key, &plan.lost).await?;
+            let Some(best) = best_survivor(&all) else {
+                // An empty plan would say that every group has a leader.
+                plan.has_closed = true;
+                continue;
+            };
             check_choice(&key, &all, best)?;
             plan.survivors.extend(all.iter().map(|it| Survivor {
                 name: key.name.clone(),
