@@ -128,10 +128,30 @@ impl Cluster {
         for server in self.members() {
             if self.get(server, "/api/v1/alerts").await.text().contains("disruptor cluster recover") {
                 self.update_unsettled(|it| it.identity = false);
-                return self.command(server, "cluster recover --yes").await.is_ok();
+                return self.recover_votes(server).await;
             }
         }
         false
+    }
+
+    /// A recovery refuses to choose if the longest replica has forgotten its history. The operator then keeps
+    /// that replica's events, and repeats the command. Each pipeline can need that once.
+    async fn recover_votes(&self, server: &Server) -> bool {
+        let mut pipelines: Vec<String> = self.model.borrow().logs.keys().cloned().collect();
+        loop {
+            let ran = self.command(server, "cluster recover --yes").await;
+            if ran.is_ok() {
+                return true;
+            }
+            let is_named = |pipeline: &String| ran.output.contains(&format!("cluster resolve {pipeline}`"));
+            let Some(index) = pipelines.iter().position(is_named) else { return false };
+            let is_longest = |member: &&Server| ran.output.contains(&format!("`{member}`, whose replica"));
+            let Some(longest) = self.members().into_iter().find(is_longest) else { return false };
+            let line = format!("cluster resolve {}", pipelines.remove(index));
+            if !self.command(longest, &line).await.is_ok() {
+                return false;
+            }
+        }
     }
 
     /// The journal has all events once the server has stopped, so that a recovery may lose none.
