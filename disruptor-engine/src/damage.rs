@@ -17,6 +17,8 @@ pub struct Damage {
     /// Whether a crash could have caused it, too. The file is one of two copies, and the stream uses the
     /// other.
     pub may_be_torn: bool,
+    /// Whether the disk has only failed to read a file beside the journals, so that the file may be intact.
+    pub is_read_error: bool,
 }
 
 impl Error {
@@ -30,7 +32,8 @@ impl Error {
             Self::Io { action: "read", path, error } if error.raw_os_error() == Some(EIO) => path,
             _ => return None,
         };
-        Some(Damage { path: path.to_owned(), message: self.to_string(), may_be_torn: false })
+        let is_read_error = matches!(self, Self::Io { .. });
+        Some(Damage { path: path.to_owned(), message: self.to_string(), may_be_torn: false, is_read_error })
     }
 }
 

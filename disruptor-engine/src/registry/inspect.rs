@@ -27,7 +27,7 @@ impl Flaw {
         match self {
             Self::Torn(path) => {
                 let message = format!("{} is damaged, or a crash has torn it", path.display());
-                Some(Damage { path: path.clone(), message, may_be_torn: true })
+                Some(Damage { path: path.clone(), message, may_be_torn: true, is_read_error: false })
             }
             Self::Lost(error) | Self::State(error) => error.damage(),
         }

@@ -149,9 +149,10 @@ impl Healer {
                 let can_fill = gap.events().start >= end || !donors.is_empty();
                 if can_fill { Some(Cure::Patch { gap, end, donors }) } else { None }
             }
-            (Need::Files(name), _) => {
-                self.fetch_files(checkpoint, &name).await.map(|it| Cure::Files(name, it))
-            }
+            (Need::Files(name), _) => match self.fetch_files(checkpoint, &name).await {
+                Some(files) => Some(Cure::Files(name, files)),
+                None => self.is_readable_again(case, name).await.then_some(Cure::Nothing),
+            },
             (Need::Cut | Need::Patch(_) | Need::LastResort, _) => None,
         };
         if let Some(cure) = cure {
@@ -204,6 +205,14 @@ impl Healer {
             }
         }
         None
+    }
+
+    /// Whether a consumer's damage was a read error that has passed, and its files are intact.
+    async fn is_readable_again(&self, case: &Case, consumer: String) -> bool {
+        if !case.damage.is_read_error {
+            return false;
+        }
+        self.site.unblock(move |site| ConsumerFiles::read(&site.directory, &consumer).is_ok()).await
     }
 
     /// Returns the peers to ask for the events of a gap, up to `end`. The result is empty if nothing is

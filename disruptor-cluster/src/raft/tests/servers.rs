@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::{Options, Publisher, Retention, Sequence, Start, Stream, lock};
+use disruptor_engine::{Error, Options, Publisher, Retention, Sequence, Start, Stream, lock};
+use rustix::io::Errno;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -216,6 +217,15 @@ impl Servers {
     pub(super) fn takes_events(&self, name: &str) -> bool {
         let stream = lock(&self.running[name].application).stream.clone();
         stream.is_some_and(|it| it.publisher().try_publish(&b"probe"[..]).is_ok())
+    }
+
+    /// Reports that the disk has failed to read the consumer's position, and returns that file.
+    pub(super) fn fail_to_read_position(&self, name: &str) -> PathBuf {
+        let stream = lock(&self.running[name].application).stream.clone().expect("the replica is open");
+        let path = stream.directory().join("consumers").join(CONSUMER).join("position");
+        let error = Error::Io { action: "read", path: path.clone(), error: Errno::IO.into() };
+        stream.report_damage(error.damage().expect("a failed read counts as damage"));
+        path
     }
 
     /// Has the leader commit events one after the other, and returns the longest that one took.

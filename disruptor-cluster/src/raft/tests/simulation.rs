@@ -427,6 +427,31 @@ fn a_survivor_recovers_alone_and_new_servers_join_it() {
 }
 
 #[test]
+fn a_recovery_keeps_an_intact_consumer_that_the_disk_once_failed_to_read() {
+    simulate(0..1, async |servers| {
+        servers.work(Duration::from_secs(3)).await;
+        servers.rest(Duration::from_secs(2)).await;
+        let survivor = servers.leader().expect("a server leads");
+        let lost: Vec<_> = PEERS.into_iter().filter(|name| *name != survivor).map(str::to_owned).collect();
+        for name in &lost {
+            servers.crash(name);
+        }
+        // The survivor steps down, and opens its replica again.
+        servers.rest(Duration::from_secs(10)).await;
+        let position = servers.fail_to_read_position(&survivor);
+        assert!(position.exists(), "the consumer has run");
+        servers.rest(Duration::from_secs(4)).await;
+        let node = servers.running[&survivor].node.clone();
+        node.recover(Some(&lost[..])).await.expect("recovered");
+        assert!(position.exists(), "the consumer was moved aside");
+        for name in &lost {
+            let disk = servers.empty_disk();
+            servers.start(name, &PEERS, disk);
+        }
+    });
+}
+
+#[test]
 fn a_recovery_continues_from_the_survivor_with_all_events_although_its_checkpoints_are_damaged() {
     simulate(0..1, async |servers| {
         let lost = servers.leader().expect("a server leads");
