@@ -11,8 +11,8 @@ use crate::output::{confirm, plain, show};
 
 const QUESTION: &str = "Drop the acknowledged events that only the lost servers have?";
 
-const CLOSED: &str = "some replicas aren't open, so their ends are unknown; they are recovered too, without any \
-                      damaged parts";
+const CLOSED: &str = "some replicas aren't open, so their ends are unknown; they are recovered too, without \
+                      any damaged parts";
 
 /// Continue from the best surviving replicas, after a majority of the servers is lost for good
 ///
