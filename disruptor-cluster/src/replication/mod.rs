@@ -55,3 +55,12 @@ pub enum Consistency {
 pub fn copy_id(directory: &Path) -> Option<u64> {
     checkpoint::NatsCheckpoint::stored(directory).ok().flatten().map(|checkpoint| checkpoint.id)
 }
+
+/// Returns the voters that the replica in this directory has stored on NATS, or none if they can't be read.
+/// [`Details::voters`] has them only once the replica has reached NATS.
+#[doc(hidden)]
+#[must_use]
+pub fn stored_voters(directory: &Path) -> Vec<String> {
+    let checkpoint = checkpoint::NatsCheckpoint::stored(directory).ok().flatten();
+    checkpoint.and_then(|it| it.term).map(|term| term.voters.names).unwrap_or_default()
+}

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use disruptor_api::Problem;
+use disruptor_cluster::replication::stored_voters;
 use disruptor_cluster::{Cluster as Backend, Error, RaftSettings, Recovered, RecoveryPlan};
 use disruptor_engine::{Sequence, files};
 
@@ -130,12 +131,18 @@ impl Cluster {
 
     /// Refuses a migration that would leave a voter of one of these pipelines behind.
     fn ensure_voters_are_peers(&self, names: &[String], peers: &Peers) -> Result<(), Refusal> {
-        let voters: BTreeSet<_> =
-            names.iter().filter_map(|name| self.details(name)).flat_map(|it| it.voters).collect();
+        let voters: BTreeSet<_> = names.iter().flat_map(|name| self.known_voters(name)).collect();
         let Some(voter) = voters.iter().find(|voter| !peers.contains_key(*voter)) else { return Ok(()) };
         let text = format!("`{voter}` may have the only copy of some events, but isn't among the servers");
         let help = "start it, and check that `disruptor cluster members` shows it as alive";
         Err(Refusal::Conflict(Problem::new(text).help(help)))
+    }
+
+    /// Returns a pipeline's voters on NATS. A replica shows none until it has reached NATS, so its disk tells
+    /// them then.
+    fn known_voters(&self, name: &str) -> Vec<String> {
+        let shown = self.details(name).map(|it| it.voters).unwrap_or_default();
+        if shown.is_empty() { stored_voters(&self.pipelines.stream_directory(name)) } else { shown }
     }
 
     /// Returns the settings for Raft, if they are valid and the port is free.
