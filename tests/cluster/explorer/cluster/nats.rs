@@ -11,6 +11,9 @@ use crate::tracer::Image;
 const CLIENT_PORT: u16 = 4_222;
 const ROUTE_PORT: u16 = 6_222;
 
+/// A pipeline with at least so many voters drops a silent one only if as many remain.
+const QUORUM_VOTERS: usize = 3;
+
 fn url(nats: &Server, port: u16) -> String {
     format!("nats://{}:{port}", nats.host.address.get())
 }
@@ -103,9 +106,28 @@ impl Cluster {
             return Err("it is no cluster on NATS");
         }
         self.update_unsettled(|it| it.members = true);
-        self.insist("cluster migrate", async || self.command(server, "cluster migrate").await).await;
+        let ran =
+            self.insist("cluster migrate", async || self.command(server, "cluster migrate").await).await;
         self.nats_servers.take().into_iter().for_each(Server::kill);
+        self.kill_left_behind(&ran.output);
         self.settle().await;
         Ok(())
+    }
+
+    /// The manual says to migrate only while all servers are alive, because one that has lost its vote stays
+    /// on NATS until it starts with peers. So this kills the servers that the command's `output` doesn't name
+    /// as peers, unless they can't have lost their votes.
+    fn kill_left_behind(&self, output: &str) {
+        let members = self.members();
+        let is_named = |server: &Server| output.contains(&format!("{server}="));
+        let named = members.iter().filter(|server| is_named(server)).count();
+        if named < QUORUM_VOTERS && members.len() >= QUORUM_VOTERS {
+            return;
+        }
+        for server in members {
+            if !is_named(server) {
+                server.kill();
+            }
+        }
     }
 }
