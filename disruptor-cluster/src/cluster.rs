@@ -8,7 +8,7 @@ use disruptor_engine::{Options, Sequence};
 
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
-use crate::nats::{self, Nats, ReplicaSettings};
+use crate::nats::{self, Log, Nats, ReplicaSettings};
 use crate::raft::{Embedded, Key, RaftSettings, Recovered, RecoveryPlan};
 use crate::replication::{Consistency, Details, Host, Replication};
 use crate::{Access, Error, Settings};
@@ -236,6 +236,18 @@ impl Cluster {
     /// NATS.
     pub fn confirm_lead(&self, name: &str, id: u64) -> Result<Instant, Error> {
         self.raft("confirm the leader")?.confirm_lead(&Key::new(name, id))
+    }
+
+    /// On NATS, returns the epoch of the last record in a stream's log. A leader with an earlier
+    /// [epoch](crate::replication::Status::epoch) has been replaced. Returns `None` on Raft, and for a log
+    /// that has lost its records.
+    ///
+    /// # Errors
+    /// Returns [`Error::Nats`] if JetStream doesn't respond, and [`Error::Deleted`] for a deleted stream.
+    #[doc(hidden)]
+    pub fn last_epoch(&self, name: &str, id: u64) -> Result<Option<u64>, Error> {
+        let Backend::Nats(nats) = &self.0 else { return Ok(None) };
+        nats.block_on(async || Log::open(nats, name, id).await?.last_epoch().await)
     }
 
     /// Like [`recover_without`](Self::recover_without), but finds the lost nodes itself.

@@ -217,6 +217,13 @@ impl Log {
         Ok(self.state().await?.ok_or_else(leaderless)?.last_sequence)
     }
 
+    /// Returns the epoch of the last record, or `None` if there is no such record, or it names no epoch.
+    pub(crate) async fn last_epoch(&self) -> Result<Option<u64>, Error> {
+        let last = self.last().await?;
+        let entry = if last == 0 { Entry::Next } else { self.get_surely(last).await? };
+        Ok(if let Entry::Record(stored) = entry { stored.stamp.epoch } else { None })
+    }
+
     /// Like [`last`](Self::last), but fails if the log isn't writable. A read alone can't tell, because the
     /// log's leader keeps responding for about ten seconds after it has lost its peers.
     pub(crate) async fn probe(&self) -> Result<u64, Error> {

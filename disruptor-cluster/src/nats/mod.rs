@@ -38,6 +38,7 @@ mod start;
 mod voters;
 
 pub(crate) use connection::Nats;
+pub(crate) use log::Log;
 pub(crate) use node::ReplicaSettings;
 #[cfg(feature = "_fuzzing")]
 pub use record::check::check_record;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use disruptor_api::Problem;
-use disruptor_cluster::replication::stored_voters;
+use disruptor_cluster::replication::{Role, stored_voters};
 use disruptor_cluster::{Cluster as Backend, Error, RaftSettings, Recovered, RecoveryPlan};
 use disruptor_engine::{Sequence, files};
 
@@ -226,6 +226,15 @@ impl Cluster {
             Some(id) if self.is_raft() => self.backend().confirm_lead(name, id).map(Some),
             _ => Ok(None),
         }
+    }
+
+    /// Whether this server leads a pipeline on NATS, and the log there shows no later leader. This waits for
+    /// JetStream.
+    pub(crate) fn leads_log(&self, name: &str) -> Result<bool, Error> {
+        let Some(id) = self.id_of(name) else { return Ok(false) };
+        let Some(last_epoch) = self.backend().last_epoch(name, id)? else { return Ok(false) };
+        // The status is read last, because this server may begin an epoch of its own meanwhile.
+        Ok(self.status(name).is_some_and(|status| status.role == Role::Leader && status.epoch >= last_epoch))
     }
 
     /// Returns the last sequence that a linearizable read of a service must wait for. Returns -1 if there is

@@ -463,16 +463,17 @@ fn a_linearizable_query_sees_each_answered_call_on_any_server() {
 fn a_leader_without_a_majority_tells_no_reader_that_the_pipeline_was_replaced() {
     within("a leader without a majority tells no reader that the pipeline was replaced", || {
         let mut trio = Trio::started();
-        if !trio.is_raft() {
-            return;
-        }
         trio.add(0, 1);
         let resume =
             |trio: &Trio| trio.request(0, &format!("GET {SERVICE}/events"), &["Last-Event-ID: 99"], "");
         until("the leader knows that there is no such event", || resume(&trio).status == 410);
         // The leader can't tell whether the others have stopped, or have gone on without it.
-        trio.stop(1);
-        trio.stop(2);
+        if trio.is_raft() {
+            trio.stop(1);
+            trio.stop(2);
+        } else {
+            trio.kill_nats();
+        }
         resume(&trio).expect(503);
     });
 }

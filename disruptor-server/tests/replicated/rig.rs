@@ -140,6 +140,10 @@ impl Trio {
         crate::cluster_settings(node, &NODES, &self.gossip, self.nats.as_ref())
     }
 
+    pub(super) fn kill_nats(&mut self) {
+        self.nats.as_mut().expect("the cluster runs on NATS").kill();
+    }
+
     /// Stops all servers, and restarts NATS without its data.
     pub(super) fn stop_and_wipe_nats(&mut self) {
         let running: Vec<_> = (0..3).filter(|node| self.servers[*node].is_some()).collect();

@@ -25,7 +25,7 @@ use disruptor_api::Published;
 
 use super::access::Caller;
 use super::body::{read_all, verify_compression};
-use super::commits::confirm_lead;
+use super::commits::confirm_end;
 use super::encoding::Encoded;
 use super::extract::{Path, Query};
 use super::headers::{DRY_RUN, wants_lines};
@@ -144,7 +144,7 @@ pub(super) async fn publish_to(
         // The condition would fail, and tell the client that the pipeline was replaced. But this server may
         // have lost the lead without knowing it, and the new leader may have the event, so confirm the lead
         // first. Box this future, so that the futures of all other requests stay small.
-        Box::pin(confirm_lead(app, pipeline)).await?;
+        Box::pin(confirm_end(app, pipeline)).await?;
         hosted = find_writable(app, pipeline)?;
     }
     let claim = envelope.claim(&hosted).await;

@@ -6,7 +6,7 @@ use disruptor_api::{Code, ServicePhase};
 
 use crate::http::Shared;
 use crate::http::access::Caller;
-use crate::http::commits::confirm_lead;
+use crate::http::commits::confirm_end;
 use crate::http::forward::Leader;
 use crate::http::headers::LAST_EVENT_ID;
 use crate::http::last_event::LastEvent;
@@ -45,7 +45,7 @@ impl LastEvent {
         } else {
             self.check_absent(app, hosted, outputs_of)?;
             // This server may have lost the lead without knowing it, and its successor may have the event.
-            confirm_lead(app, outputs_of.unwrap_or(name)).await?;
+            confirm_end(app, outputs_of.unwrap_or(name)).await?;
             let current = find(app, name)?;
             self.check_absent(app, &current, outputs_of)?;
             true
