@@ -4,6 +4,7 @@
 
 use serde_json::{Value, json};
 
+use super::damage::Defect;
 use super::server::{Build, DATA, PEER_PORT, Server};
 use super::{Cluster, Skipped};
 use crate::tracer::Image;
@@ -110,6 +111,11 @@ impl Cluster {
             self.insist("cluster migrate", async || self.command(server, "cluster migrate").await).await;
         self.nats_servers.take().into_iter().for_each(Server::kill);
         self.kill_left_behind(&ran.output);
+        // The command prints addresses as peers, but later starts use names, which must be right by then.
+        for member in self.members() {
+            member.defect.borrow_mut().take_if(|defect| matches!(defect, Defect::OwnLoopback));
+        }
+        self.write_host_names();
         self.settle().await;
         Ok(())
     }
