@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use disruptor_runtime::Sequence;
@@ -40,6 +40,9 @@ pub(crate) struct Consumers {
     pub(crate) findings: Arc<Findings>,
     /// Never held while waiting for the disk, because the thread of a server's Raft groups reads it.
     by_name: RwLock<ByName>,
+    /// How often notes were removed, plus how often those had been saved. It changes only while `by_name` is
+    /// locked for writing.
+    removed_changes: AtomicU64,
     /// Held while a consumer is added, joined or removed.
     changing: Mutex<()>,
     /// See [`Stream::rolled_back`](crate::Stream::rolled_back).
@@ -63,6 +66,7 @@ impl Consumers {
             memory,
             findings,
             by_name: RwLock::default(),
+            removed_changes: AtomicU64::new(0),
             changing: Mutex::default(),
             rolled_back: Mutex::default(),
         };
@@ -127,6 +131,14 @@ impl Consumers {
 
     pub(crate) fn get(&self, name: &str) -> Option<Arc<Named>> {
         self.read().get(name).cloned()
+    }
+
+    /// Returns a number that grows whenever this note is saved, or any note is removed.
+    pub(crate) fn note_version(&self, name: &str) -> u64 {
+        let by_name = self.read();
+        let saves = by_name.get(name).map_or(0, |note| note.saves());
+        // Relaxed: the lock orders all accesses.
+        saves + self.removed_changes.load(Ordering::Relaxed)
     }
 
     /// Returns the note with a group's changes. Other consumers have none.
@@ -218,7 +230,12 @@ impl Consumers {
         let outcome = self.fence.guard(|| remove_directory(&removed.directory));
         // The disk may have failed after the rename. A consumer without its files would count as damaged.
         if outcome.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists) {
-            self.by_name.write().unwrap_or_else(PoisonError::into_inner).remove(name);
+            let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
+            by_name.remove(name);
+            if removed.is_note() {
+                // Relaxed: the lock orders all accesses.
+                self.removed_changes.fetch_add(removed.saves() + 1, Ordering::Relaxed);
+            }
         }
         outcome
     }

@@ -118,11 +118,12 @@ impl Stream {
         Ok(note.load_snapshot()?.map(|(_, value)| value))
     }
 
-    /// Returns a number that changes whenever the note is saved or replicated to this stream. This is much
-    /// cheaper than reading the note. The number starts at zero each time the stream is opened.
+    /// Returns a number that changes whenever the note is saved, replicated to this stream, or removed. The
+    /// removal of another note changes it too. This is much cheaper than reading the note. The number starts
+    /// at zero each time the stream is opened.
     #[must_use]
     pub fn note_version(&self, name: &str) -> u64 {
-        self.core().consumers.get(&format!("{NOTE_PREFIX}{name}")).map_or(0, |note| note.saves())
+        self.core().consumers.note_version(&format!("{NOTE_PREFIX}{name}"))
     }
 
     /// Waits until all saved notes are replicated. Returns false after `limit`, or if the stream is closed
@@ -146,5 +147,24 @@ impl StreamCore {
             if self.is_closed() { Some(false) } else { None }
         };
         wait(&notes.changed, Instant::now().checked_add(limit), check).unwrap_or(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_does_not_return_after_its_note_was_removed() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Stream::open(scratch.path()).expect("opened");
+        let mut versions = vec![stream.note_version("plan")];
+        for _ in 0..2 {
+            stream.save_note("plan", b"value").expect("saved");
+            versions.push(stream.note_version("plan"));
+            stream.remove_consumer("_note-plan").expect("removed");
+            versions.push(stream.note_version("plan"));
+        }
+        assert!(versions.is_sorted_by(|earlier, later| earlier < later), "{versions:?}");
     }
 }

@@ -23,6 +23,8 @@ pub(crate) struct Watch {
     /// The skips with which the run has started, and the last version of their note that had the same.
     pub(crate) skips: Vec<Skip>,
     pub(crate) skips_version: Option<u64>,
+    /// The [`Decisions::accepted_below`] with which the run has started.
+    pub(crate) accepted_below: Sequence,
     /// The first entry that the run has read.
     pub(crate) first: Sequence,
 }
@@ -35,7 +37,7 @@ impl Watch {
         // A new skip needs a new plan at once, because this replica's build may not fail at the skipped call.
         let version = Some(log.note_version(decisions::NOTE));
         let has_new_decisions = std::mem::replace(&mut self.skips_version, version) != version;
-        if has_new_decisions && Decisions::load(log)?.skips != self.skips {
+        if has_new_decisions && !self.fits(&Decisions::load(log)?) {
             return Err(RunError::Replan);
         }
         let version = log.note_version(manifest::NOTE);
@@ -53,6 +55,12 @@ impl Watch {
         self.planned = stored.clone();
         self.stored = stored;
         Ok(())
+    }
+
+    /// Returns true if the run may go on under these decisions. They may lack one with which it has started,
+    /// because a new leader undoes what a former one hasn't replicated.
+    fn fits(&self, decisions: &Decisions) -> bool {
+        decisions.skips == self.skips && decisions.accepted_below >= self.accepted_below
     }
 
     /// Returns true if the run needs a new plan before it can go live with a log that ends at `end`. A change

@@ -342,6 +342,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             planned_at: self.planned_at,
             skips: self.decisions.skips.clone(),
             skips_version: None,
+            accepted_below: self.decisions.accepted_below,
             first: self.cursor.next,
         }
     }
