@@ -236,7 +236,7 @@ impl<D: Declaration> Service<D> {
             |failure: Failure| failure.kind == FailureKind::Input && failure.sequence == Some(sequence);
         if let Some(streams) = self.streams()
             && self.status().failure.is_some_and(is_input)
-            && let Some(obstacle) = run::checks::skip_obstacle(&streams, sequence)?
+            && let Some(obstacle) = run::checks::skip_obstacle(&self.0.shared, &streams, sequence)?
         {
             let reason = format!("{obstacle}, so it can't be skipped: deploy a build that handles the call");
             return Err(Error::Rejected { reason });

@@ -2,8 +2,10 @@
 
 use disruptor_journal::Sequence;
 
-use super::shared::Streams;
+use super::shared::{Shared, Streams};
+use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
+use crate::base::sync::lock;
 use crate::snapshot::newest_snapshot;
 use crate::stored::decisions::Decisions;
 use crate::stored::effect_names::position_name;
@@ -45,18 +47,29 @@ pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result
 }
 
 /// Returns true if any stored data shows that the stages have handled this entry.
-pub(super) fn is_handled(Streams { log, outputs }: &Streams, sequence: Sequence) -> Result<bool, Failure> {
+pub(super) fn is_handled<D: Declaration>(
+    shared: &Shared<D>,
+    Streams { log, outputs }: &Streams,
+    sequence: Sequence,
+) -> Result<bool, Failure> {
     let has_output = matches!(Written::find(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
-    Ok(has_output || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)
+    // A run with a skip that was later undone has written later outputs without handling the entry.
+    let was_skipped = lock(&shared.current).followed_skips.contains(&sequence);
+    let is_shown_by_outputs = has_output && !was_skipped;
+    Ok(is_shown_by_outputs || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)
 }
 
 /// Returns the reason why the input with this sequence must not be skipped: an effect has acted on it, or an
 /// earlier run has answered it. Returns `None` if the stored data shows neither.
-pub(crate) fn skip_obstacle(streams: &Streams, sequence: Sequence) -> Result<Option<String>, Failure> {
+pub(crate) fn skip_obstacle<D: Declaration>(
+    shared: &Shared<D>,
+    streams: &Streams,
+    sequence: Sequence,
+) -> Result<Option<String>, Failure> {
     if let Some(effect) = effect_beyond(&streams.log, sequence)? {
         return Ok(Some(format!("the effect `{effect}` has acted on call {sequence}")));
     }
-    if is_handled(streams, sequence)? {
+    if is_handled(shared, streams, sequence)? {
         return Ok(Some(format!("an earlier run has answered call {sequence}")));
     }
     Ok(None)
@@ -64,13 +77,13 @@ pub(crate) fn skip_obstacle(streams: &Streams, sequence: Sequence) -> Result<Opt
 
 /// Records skips of inputs that the service hasn't tried. A skip is permanent, so it is refused if the stored
 /// data shows that the input was handled.
-pub(super) fn force_skips(
+pub(super) fn force_skips<D: Declaration>(
+    shared: &Shared<D>,
     streams: &Streams,
     mut decisions: Decisions,
-    sequences: &[Sequence],
 ) -> Result<Decisions, Failure> {
     let log = &streams.log;
-    for &sequence in sequences {
+    for &sequence in &shared.config.forced_skips {
         if decisions.skipped_inputs().contains(&sequence) {
             continue;
         }
@@ -78,7 +91,7 @@ pub(super) fn force_skips(
         if !(0..log.next_sequence()).contains(&sequence) {
             return refuse("`force_skip` names a sequence that isn't in the log");
         }
-        if is_handled(streams, sequence)? {
+        if is_handled(shared, streams, sequence)? {
             return refuse("`force_skip` names an input that the stages have already handled");
         }
         decisions.force_skip(sequence);

@@ -64,7 +64,7 @@ pub(super) fn wait<D: Declaration>(
     if failure.kind == FailureKind::Input
         && let Some(sequence) = failure.sequence
     {
-        failure.is_answered = checks::is_handled(streams, sequence) == Ok(true);
+        failure.is_answered = checks::is_handled(shared, streams, sequence) == Ok(true);
     }
     let retry_at = if retries { Some(Instant::now() + backoff.next_delay()) } else { None };
     // A standby's build may fit the data that the leader stores later.
@@ -124,7 +124,7 @@ fn refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &mut 
                            the same `max_event`";
         return None;
     }
-    if checks::is_handled(streams, sequence) == Ok(false) { Some(sequence) } else { None }
+    if checks::is_handled(shared, streams, sequence) == Ok(false) { Some(sequence) } else { None }
 }
 
 fn report<D: Declaration>(shared: &Shared<D>, failure: &Failure) {
@@ -158,7 +158,7 @@ fn decide<D: Declaration>(
     }
     let mut decisions = Decisions::load(&streams.log)?;
     if failure.kind == FailureKind::Input
-        && let Some(obstacle) = checks::skip_obstacle(streams, sequence)?
+        && let Some(obstacle) = checks::skip_obstacle(shared, streams, sequence)?
     {
         let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
         return Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() });

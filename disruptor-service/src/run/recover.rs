@@ -257,6 +257,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
                 }
             }
             current.manifest = Some(self.manifest.clone());
+            current.followed_skips.extend(self.decisions.skipped_inputs());
         });
     }
 

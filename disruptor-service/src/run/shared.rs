@@ -1,5 +1,6 @@
 //! What a service's handles share with its threads. These values outlive a run.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -62,6 +63,8 @@ pub(crate) struct Current {
     pub(crate) has_unreplicated_notes: bool,
     /// The number of the last recovery for whose failure this replica has recorded and replicated a decision.
     pub(crate) decided_recovery: u64,
+    /// The inputs that any run of this process has skipped, even if a new leader has undone the skip.
+    pub(crate) followed_skips: BTreeSet<Sequence>,
 }
 
 /// What the handles have asked the supervisor to do.

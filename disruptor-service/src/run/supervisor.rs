@@ -33,8 +33,7 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
         let judged = Judged::now(shared, streams);
         begin_recovery(shared);
         let loaded = Decisions::load(&streams.log);
-        let forced =
-            loaded.clone().and_then(|it| checks::force_skips(streams, it, &shared.config.forced_skips));
+        let forced = loaded.clone().and_then(|it| checks::force_skips(shared, streams, it));
         // Keep what this run starts with, so that after a failure, `failed::wait` notices what has changed.
         let attempt = Attempt { judged, decisions: forced.clone().or(loaded) };
         let ended = match forced.and_then(|decisions| recover::start(shared, streams, decisions, None)) {

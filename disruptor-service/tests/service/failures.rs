@@ -107,24 +107,42 @@ fn a_running_service_skips_and_tells_the_retry() {
     assert_eq!(Vec::from_iter(ledger(&bank).balances), [(1, 5)]);
 }
 
-#[test]
-fn a_skip_fails_if_its_leader_becomes_a_standby_before_it_is_replicated() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
-    bank.call(&Poison).expect_err("it panics");
-    let sequence = failure_of(&bank).sequence.expect("a sequence");
+/// Skips the call at which the service fails, and makes it a standby before the skip is replicated.
+fn skip_while_deposed(bank: &BankService) -> Result<(), Error> {
+    let sequence = failure_of(bank).sequence.expect("a sequence");
     let log = bank.log().expect("attached");
     let outputs = bank.outputs().expect("attached");
     // From now on, no note is confirmed.
     let _notes = Source::new(&log, "notes").expect("a source").watch_notes();
-    let skipped = thread::scope(|scope| {
+    thread::scope(|scope| {
         let skip = scope.spawn(|| bank.skip(sequence));
         until("the skip is saved", || log.note_version("decisions") > 0);
         bank.detach();
         bank.attach(log.clone(), outputs).expect("attached");
         skip.join().expect("no panic")
-    });
+    })
+}
+
+#[test]
+fn a_skip_fails_if_its_leader_becomes_a_standby_before_it_is_replicated() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    bank.call(&Poison).expect_err("it panics");
+    let skipped = skip_while_deposed(&bank);
     assert!(matches!(skipped, Err(Error::Rejected { .. })), "{skipped:?}");
+}
+
+#[test]
+fn a_skip_that_a_new_leader_has_undone_can_be_repeated() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    drop(bank.send_batch(&[Poison, Add(1, 5)]).expect("sent"));
+    skip_while_deposed(&bank).expect_err("it isn't replicated");
+    let outputs = bank.outputs().expect("attached");
+    until("the later call has its output", || outputs.next_sequence() > 0);
+    bank.log().expect("attached").remove_consumer("_note-decisions").expect("removed");
+    let failure = failure_of(&bank);
+    assert!(failure.can_be_skipped(), "{failure}");
 }
 
 #[test]
