@@ -214,6 +214,10 @@ impl Cluster {
     }
 
     async fn take(&'static self, Step { text, action, interruption }: Step) {
+        if matches!(action, Action::Diverge { .. } | Action::AcceptDivergence { .. }) {
+            // An earlier step's interruption must not fall into the preparation.
+            tasks::until(|| self.awaited_interruptions.get() == 0).await;
+        }
         if self.must_settle_before(&action) {
             self.settle().await;
         }

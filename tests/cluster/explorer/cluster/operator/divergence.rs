@@ -95,7 +95,9 @@ impl Cluster {
                 self.command(server, &format!("service accept-divergence {name} {sequence} --yes")).await;
             }
             // After a fault, the acceptance may stand although another server leads.
-            let has_handed_over = status["phase"] == "standby" && self.disturbances() != before;
+            let has_handed_over = status["phase"] == "standby"
+                && self.disturbances() != before
+                && self.leaders_service_status().await["phase"] == "live";
             let works = status["phase"] == "live" || has_handed_over;
             check!(works, Unavailable, "{server} doesn't take over: {status}")
         })

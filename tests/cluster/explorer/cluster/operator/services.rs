@@ -24,6 +24,12 @@ impl Cluster {
         self.get(server, &format!("{API}/{}/service", self.main_pipeline())).await.json()
     }
 
+    /// Returns `null` if no server leads. A former leader may show a decision that it hasn't replicated.
+    pub(super) async fn leaders_service_status(&self) -> Value {
+        let Some(leader) = self.leader_of(self.main_pipeline()).await else { return Value::Null };
+        self.service_status(leader).await
+    }
+
     /// Like [`require`](Self::require), for a cluster with an [intact service](Self::intact_service).
     pub(super) async fn await_that(&'static self, attempt: impl AsyncFnMut() -> Checked) {
         assert!(self.require(attempt).await.is_ok(), "no server has a defect");
@@ -44,11 +50,16 @@ impl Cluster {
         let key = format!("failing-{}", self.next_number());
         let call = Request { line: format!("POST {API}/{}/call", service.name), key: Some(&key), body };
         self.is_whole.set(false);
+        let before = self.disturbances();
         let sequence = self.await_failure(server, &call).await;
         if restarts {
             let line = format!("service restart {}", service.name);
             let ran = self.command(server, &line).await;
-            self.note(check!(!ran.is_ok(), FalseExit, "the call isn't skipped yet, but `{line}` has {ran}"));
+            // The command waits only briefly for the recovery, which a fault may hold up.
+            let is_live = ran.output.split_whitespace().any(|word| word == "live");
+            let is_held_up = !is_live && self.disturbances() != before;
+            let is_true = !ran.is_ok() || is_held_up;
+            self.note(check!(is_true, FalseExit, "the call isn't skipped yet, but `{line}` has {ran}"));
             let again = self.await_failure(server, &call).await;
             self.note(check!(again == sequence, WrongReply, "it fails at {sequence}, and then at {again}"));
         }
@@ -81,7 +92,7 @@ impl Cluster {
     /// An attempt that was interrupted may have had its effect, and the command then refuses.
     async fn run_skip(&self, server: &Server, line: &str, sequence: u64) -> Ran {
         let ran = self.command(server, line).await;
-        let status = self.service_status(server).await;
+        let status = self.leaders_service_status().await;
         let is_skipped = status["skips"].as_array().is_some_and(|skips| skips.contains(&sequence.into()));
         if is_skipped { Ran { exit: Exit::Code(0), ..ran } } else { ran }
     }
