@@ -40,9 +40,9 @@ pub(crate) struct Consumers {
     pub(crate) findings: Arc<Findings>,
     /// Never held while waiting for the disk, because the thread of a server's Raft groups reads it.
     by_name: RwLock<ByName>,
-    /// How often notes were removed, plus how often those had been saved. It changes only while `by_name` is
-    /// locked for writing.
-    removed_changes: AtomicU64,
+    /// How often the removed consumers had been saved, plus one for each removal. Groups don't count. It
+    /// changes only under the write lock of `by_name`.
+    removed_saves: AtomicU64,
     /// Held while a consumer is added, joined or removed.
     changing: Mutex<()>,
     /// See [`Stream::rolled_back`](crate::Stream::rolled_back).
@@ -66,7 +66,7 @@ impl Consumers {
             memory,
             findings,
             by_name: RwLock::default(),
-            removed_changes: AtomicU64::new(0),
+            removed_saves: AtomicU64::new(0),
             changing: Mutex::default(),
             rolled_back: Mutex::default(),
         };
@@ -133,12 +133,12 @@ impl Consumers {
         self.read().get(name).cloned()
     }
 
-    /// Returns a number that grows whenever this note is saved, or any note is removed.
+    /// Returns a number that grows whenever this note is saved, or any consumer but a group is removed.
     pub(crate) fn note_version(&self, name: &str) -> u64 {
         let by_name = self.read();
         let saves = by_name.get(name).map_or(0, |note| note.saves());
-        // Relaxed: the lock orders all accesses.
-        saves + self.removed_changes.load(Ordering::Relaxed)
+        // Relaxed: the lock of `by_name` orders this with `forget`.
+        saves + self.removed_saves.load(Ordering::Relaxed)
     }
 
     /// Returns the note with a group's changes. Other consumers have none.
@@ -210,6 +210,14 @@ impl Consumers {
         self.read().values().cloned().collect()
     }
 
+    /// Returns a number that grows with each save and each removal, except those of groups.
+    pub(crate) fn mirrored_saves(&self) -> u64 {
+        let by_name = self.read();
+        let saves: u64 = by_name.values().filter(|it| !it.is_part_of_group()).map(|it| it.saves()).sum();
+        // Relaxed: the lock of `by_name` orders this with `forget`.
+        saves + self.removed_saves.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn remove(&self, name: &str) -> Result<(), Error> {
         let _changing = self.lock_changes();
         let Some(consumer) = self.get(name) else { return Ok(()) };
@@ -230,13 +238,19 @@ impl Consumers {
         let outcome = self.fence.guard(|| remove_directory(&removed.directory));
         // The disk may have failed after the rename. A consumer without its files would count as damaged.
         if outcome.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists) {
-            let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
-            by_name.remove(name);
-            if removed.is_note() {
-                // Relaxed: the lock orders all accesses.
-                self.removed_changes.fetch_add(removed.saves() + 1, Ordering::Relaxed);
-            }
+            self.forget(&removed);
         }
         outcome
+    }
+
+    /// Takes a consumer out of the table. Its saves still count, or later saves could bring the sum back to
+    /// an earlier value.
+    fn forget(&self, removed: &Named) {
+        let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
+        by_name.remove(&removed.name);
+        if !removed.is_part_of_group() {
+            // Relaxed: the lock of `by_name` orders this with `mirrored_saves` and `note_version`.
+            self.removed_saves.fetch_add(removed.saves() + 1, Ordering::Relaxed);
+        }
     }
 }

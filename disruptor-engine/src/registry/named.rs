@@ -297,6 +297,11 @@ impl Named {
         self.name.starts_with(CHANGES_PREFIX)
     }
 
+    /// Whether this is a group, or the note with a group's changes.
+    pub(super) fn is_part_of_group(&self) -> bool {
+        self.is_group() || self.is_changes()
+    }
+
     /// Returns the name of the note that holds this group's changes.
     pub(crate) fn changes_name(&self) -> String {
         self.name.replacen(GROUP_PREFIX, CHANGES_PREFIX, 1)

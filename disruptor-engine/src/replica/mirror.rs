@@ -61,11 +61,10 @@ impl Mirror {
         all.iter().filter_map(export).collect()
     }
 
-    /// Returns a number that changes whenever a consumer saves its state, or a note is saved.
+    /// Returns a number that grows whenever a consumer saves its state or is removed, or a note is saved.
     #[must_use]
     pub fn saves(&self) -> u64 {
-        let all = self.0.consumers.all();
-        all.iter().filter(|named| !named.is_group() && !named.is_changes()).map(|named| named.saves()).sum()
+        self.0.consumers.mirrored_saves()
     }
 
     /// Returns the saved states of all consumers, and the notes.

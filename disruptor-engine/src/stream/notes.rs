@@ -119,8 +119,8 @@ impl Stream {
     }
 
     /// Returns a number that changes whenever the note is saved, replicated to this stream, or removed. The
-    /// removal of another note changes it too. This is much cheaper than reading the note. The number starts
-    /// at zero each time the stream is opened.
+    /// removal of another note or consumer changes it too. This is much cheaper than reading the note. The
+    /// number starts at zero each time the stream is opened.
     #[must_use]
     pub fn note_version(&self, name: &str) -> u64 {
         self.core().consumers.note_version(&format!("{NOTE_PREFIX}{name}"))

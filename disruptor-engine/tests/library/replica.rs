@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, SystemTime};
 
-use disruptor_engine::replica::{Batch, Progress, Replica, Source, cut};
+use disruptor_engine::replica::{Batch, Mirror, Progress, Replica, Source, cut};
 use disruptor_engine::{
     CommitError, Condition, Consumer, Message, Options, Outcome, PublishError, Retention, Sequence, Start,
     Stream,
@@ -389,4 +389,16 @@ fn with_shared_retention_a_replica_removes_only_what_the_leader_has_decided() {
             is_same && !oldest(&here) && !oldest(&there)
         });
     });
+}
+
+#[test]
+fn a_removal_hides_no_save_from_a_mirror() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let stream = Stream::open(scratch.path()).expect("opened");
+    let mirror = Mirror::new(&stream);
+    stream.save_note("removed", b"old").expect("saved");
+    let exported = mirror.saves();
+    stream.remove_consumer("_note-removed").expect("removed");
+    stream.save_note("kept", b"new").expect("saved");
+    assert!(mirror.saves() > exported);
 }
