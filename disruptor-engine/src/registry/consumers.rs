@@ -114,7 +114,7 @@ impl Consumers {
         self.by_name.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_changes(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn lock_changes(&self) -> MutexGuard<'_, ()> {
         lock(&self.changing)
     }
 
@@ -235,9 +235,13 @@ impl Consumers {
     /// Removes a consumer's directory, and forgets the consumer once that is gone.
     fn remove_files(&self, name: &str) -> Result<(), Error> {
         let Some(removed) = self.get(name) else { return Ok(()) };
+        // Readers of the files wait for this lock, so that none takes the removal for damage.
+        let mut slots = lock(&removed.saving);
         let outcome = self.fence.guard(|| remove_directory(&removed.directory));
         // The disk may have failed after the rename. A consumer without its files would count as damaged.
         if outcome.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists) {
+            // Whoever still has this consumer finds no saved state from now on.
+            *slots = None;
             self.forget(&removed);
         }
         outcome

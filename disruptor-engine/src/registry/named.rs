@@ -40,7 +40,7 @@ pub(crate) struct Named {
     /// The number of times that the state was saved since the stream was opened.
     saves: AtomicU64,
     /// Held while a state is saved, because several threads may save the same note concurrently. Only a
-    /// group and its changes have slots.
+    /// group and its changes have slots, until they are removed.
     pub(super) saving: Mutex<Option<Slots>>,
     pub(crate) is_reading: AtomicBool,
     pub(super) stored: Mutex<Record>,

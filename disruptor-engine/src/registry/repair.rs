@@ -53,7 +53,9 @@ impl Consumers {
     pub(crate) fn scrub(&self, name: &str) -> Result<u64, Error> {
         let Some(named) = self.get(name) else { return Ok(0) };
         let checked = self.scrub_named(&named);
-        // The files of a consumer that was removed meanwhile look damaged.
+        // The files of a consumer that was removed meanwhile look damaged. The lock waits for a removal that
+        // is in progress.
+        let _changing = self.lock_changes();
         if self.has(&named) { checked } else { Ok(0) }
     }
 

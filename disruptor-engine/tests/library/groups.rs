@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
+use disruptor_engine::backup;
 use disruptor_engine::replica::{Batch, Mirror, Replica, Source, cut};
 use disruptor_engine::{
     Group, GroupError, GroupOptions, Message, Options, PullChoice, Pulled, Retention, Sequence, Start, Stream,
@@ -572,4 +573,15 @@ fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_k
         assert_eq!(seen.lock().expect("no panic").finished.len(), EVENTS);
         assert_eq!((group.info().counts.acknowledged, group.info().position), (EVENTS as u64, EVENTS as i64));
     });
+}
+
+#[test]
+fn a_group_that_is_removed_during_a_backup_is_no_damage() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (stream, _group) = open(scratch.path(), "--", &patient());
+    let state = backup::State::of(&stream).expect("begun");
+    stream.remove_group("work").expect("removed");
+    let errors: Vec<_> = state.filter_map(Result::err).collect();
+    assert!(errors.is_empty(), "{errors:?}");
+    assert!(stream.damage().is_none());
 }
