@@ -75,8 +75,8 @@ pub(crate) fn skip_obstacle<D: Declaration>(
     Ok(None)
 }
 
-/// Records skips of inputs that the service hasn't tried. A skip is permanent, so it is refused if the stored
-/// data shows that the input was handled.
+/// Records the configured skips of inputs that the service hasn't tried. A skip is permanent, so it is
+/// refused if the stored data shows that the input was handled.
 pub(super) fn force_skips<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -96,6 +96,7 @@ pub(super) fn force_skips<D: Declaration>(
         }
         decisions.force_skip(sequence);
         decisions.save(log)?;
+        lock(&shared.current).has_unreplicated_notes = true;
     }
     Ok(decisions)
 }

@@ -59,7 +59,8 @@ pub(crate) struct Current {
     /// The end of the last snapshot from which this standby has started again, to get the states of its
     /// leader.
     pub(crate) adopted_snapshot: Sequence,
-    /// True if a stop has ended the last [wait for the standbys](Shared::wait_for_standbys).
+    /// True if a stop has ended the last [wait for the standbys](Shared::wait_for_standbys), or if a skip was
+    /// forced since that wait.
     pub(crate) has_unreplicated_notes: bool,
     /// The number of the last recovery for whose failure this replica has recorded and replicated a decision.
     pub(crate) decided_recovery: u64,

@@ -34,6 +34,13 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
         begin_recovery(shared);
         let loaded = Decisions::load(&streams.log);
         let forced = loaded.clone().and_then(|it| checks::force_skips(shared, streams, it));
+        // A leader's replay already runs effects and writes outputs, so the standbys need its skips first. A
+        // standby that begins to lead during its run waits before it goes live.
+        let must_wait = shared.signals.leads.get() && lock(&shared.current).has_unreplicated_notes;
+        if must_wait && !shared.wait_for_standbys(&streams.log) {
+            shared.gate.interrupt(&"the service stopped", None);
+            return;
+        }
         // Keep what this run starts with, so that after a failure, `failed::wait` notices what has changed.
         let attempt = Attempt { judged, decisions: forced.clone().or(loaded) };
         let ended = match forced.and_then(|decisions| recover::start(shared, streams, decisions, None)) {

@@ -77,6 +77,29 @@ fn a_forced_skip_needs_no_failure_but_never_applies_to_a_handled_or_future_call(
 }
 
 #[test]
+fn a_leader_starts_no_run_with_a_forced_skip_before_that_is_replicated() {
+    let scratch = poisoned();
+    let [log, outputs] =
+        ["log", "outputs"].map(|name| options().open(scratch.path().join(name)).expect("opened"));
+    let notes = Source::new(&log, "notes").expect("a source").watch_notes();
+    let bank = bank().force_skip(1).detached();
+    bank.lead();
+    bank.attach(log.clone(), outputs.clone()).expect("attached");
+    until("the skip is saved", || log.note_version("decisions") > 0);
+    bank.detach();
+    // The status has the skips of the last run that has started.
+    assert!(bank.status().skips.is_empty());
+
+    bank.lead();
+    bank.attach(log.clone(), outputs).expect("attached");
+    until("the service is live", || {
+        notes.confirm(notes.saved());
+        bank.status().phase == Phase::Live
+    });
+    assert_eq!(bank.status().skips.len(), 1);
+}
+
+#[test]
 fn a_fix_that_changes_answered_calls_is_detected_without_waiting_for_hashes() {
     let fixed = || bank_of(Build { is_fixed: true, favours: Some(1), ..Build::default() });
     let scratch = poisoned();
