@@ -25,7 +25,8 @@ pub(super) fn run_again(seed: u64) -> String {
     assert!(printed.contains(" 1 passed;"), "there is no test `{test}`");
     // The last line has the real time that the test took.
     let (trace, _) = printed.rsplit_once("test result:").expect("the test has ended");
-    trace.to_owned()
+    // The harness prints this notice after a minute of real time, possibly in the middle of a line.
+    trace.replace(&format!("test {test} has been running for over 60 seconds\n"), "")
 }
 
 /// Replaces the C library's function, which the standard library links weakly for this purpose.
