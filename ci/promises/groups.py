@@ -54,9 +54,9 @@ def read(server: Server, seen: Responses) -> None:
 def resume(server: Server, seen: Responses) -> None:
     """Continue the work of the groups, and append conditionally."""
     server.await_events("accounts", 0)
-    seen.note(server, "GET /accounts/dead")
+    seen.note_dead(server, "accounts")
     for group in ("billing", "audit"):
-        seen.note(server, f"POST /accounts/groups/{group}/pull?max=100&wait=60", omit="lease")
+        seen.note_pull(server, f"/accounts/groups/{group}")
     seen.note(server, "GET /accounts/groups")
     last = KEYS * (EVENTS_PER_KEY - 1)
     seen.note(server, f"POST /accounts/events?key=account-0&expect={last}", '{"amount": 0}', key="next")

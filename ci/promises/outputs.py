@@ -91,18 +91,18 @@ def observe(programs: Programs, directory: Path, seen: Responses) -> None:
     """Resume the stage and the group, and read the diverged server's outputs, which it must replace."""
     with raft.running(programs, directory) as servers:
         first = servers[AGREEING[0]]
-        # Only the release's leader has the dead letter.
         first.call("POST", PROMOTE)
         first.call("POST", f"{MAILROOM}/query", "null")
         # The groups are the last thing that a server copies from the notes.
         first.get_when(f"{OUTPUTS}/groups", lambda it: it["groups"])
-        seen.note(first, "POST /mailroom-outputs/groups/readers/pull?max=100&wait=60", omit="lease")
+        seen.note_pull(first, "/mailroom-outputs/groups/readers")
         seen.note(first, "GET /mailroom-outputs/groups")
         seen.note(first, "GET /mailroom-outputs")
         first.call("POST", f"{OUTPUTS}/start")
         first.await_events("mailroom-outputs", len(TEXTS))
         seen.note(first, "GET /mailroom-outputs/events?bare=true&after=large")
-        seen.note(first, "GET /mailroom-outputs/dead")
+        # Only the release's leader has the dead letter, and it may have lost the lead since its promotion.
+        seen.note_dead(first, "mailroom-outputs", prepare=partial(first.call, "POST", PROMOTE))
         last = servers[DIVERGING]
         last.get_when(STATUS, lambda it: it["phase"] == "standby")
         mailroom.await_outputs(last, len(TEXTS))

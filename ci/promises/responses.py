@@ -1,13 +1,17 @@
 """Collects what a program says about stored data, and compares it with what the release said."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from server import API, Server
+from server import API, Server, testkit
 
 # Diagrams for humans: only their types are compared.
 VOLATILE_FIELDS = {"text", "mermaid", "dot"}
+
+
+class LostPullError(AssertionError):
+    """A group's events are leased, but the response with them hasn't arrived."""
 
 
 class Responses(dict[str, Any]):
@@ -18,8 +22,34 @@ class Responses(dict[str, Any]):
     ) -> list[Any]:
         """Send `METHOD PATH`, and keep the lines of the response. `omit` lists fields that vary by run."""
         method, path = request.split()
-        lines = server.call(method, API + path, body, key).splitlines()
-        values = [json.loads(line) for line in lines]
+        return self.keep_lines(method, path, server.call(method, API + path, body, key), omit)
+
+    def note_pull(self, server: Server, group: str, omit: str = "") -> None:
+        """Pull all events from the group with this path, and keep them."""
+        (pulled,) = self.note(server, f"POST {group}/pull?max=100&wait=60", omit=f"lease {omit}")
+        # A leader that is deposed during a pull responds with 503, but its successor may have the leases.
+        # The repeated pull then gets nothing until `ack_wait` ends.
+        if not pulled["events"] and json.loads(server.call("GET", API + group))["pending"] > 0:
+            message = f"the pull from {group} is empty, because its events are leased"
+            raise LostPullError(message)
+
+    def note_dead(
+        self, server: Server, pipeline: str, omit: str = "", prepare: Callable[[], object] | None = None
+    ) -> None:
+        """Wait until a pipeline lists dead letters, and keep them. `prepare` runs before each request."""
+        path = f"/{pipeline}/dead"
+
+        def read() -> str:
+            if prepare:
+                prepare()
+            # While there is no leader, a standby responds from its own copy, which may lag.
+            return server.call("GET", API + path)
+
+        self.keep_lines("GET", path, testkit.until(f"`{pipeline}` lists a dead letter", read), omit)
+
+    def keep_lines(self, method: str, path: str, text: str, omit: str) -> list[Any]:
+        """Keep the lines of a response, and return their values."""
+        values = [json.loads(line) for line in text.splitlines()]
         self[f"{len(self):02} {method} {API}{path}"] = without(values, set(omit.split()))
         return values
 

@@ -4,6 +4,7 @@ import os
 import tarfile
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import backup
@@ -18,7 +19,7 @@ import raft
 import retries
 import service
 import sessions
-from responses import Responses
+from responses import LostPullError, Responses
 from server import SOON_SECONDS, Programs
 
 # Each module has `write`, which the release runs once, and `observe`, which every later version runs.
@@ -44,9 +45,18 @@ OLDER_KINDS = {
 }
 # A server's reserve of disk space is random, so it would make each archive large. It may have any size.
 KEPT_RESERVE_BYTES = 16
+MAX_OBSERVATIONS = 3
 
 
 def observe(programs: Programs, release: Path, kind: str) -> Responses:
+    """Observe an archive. Start over if a change of leader has lost the response to a pull."""
+    for _ in range(MAX_OBSERVATIONS - 1):
+        with suppress(LostPullError):
+            return observe_once(programs, release, kind)
+    return observe_once(programs, release, kind)
+
+
+def observe_once(programs: Programs, release: Path, kind: str) -> Responses:
     """Unpack an archive, and return what the programs say about its data."""
     seen = Responses()
     with tempfile.TemporaryDirectory() as directory:
