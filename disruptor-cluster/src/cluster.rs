@@ -309,7 +309,7 @@ impl Cluster {
         if let Backend::Raft(raft) = &self.0 { raft.scrub_list() } else { None }
     }
 
-    /// Checks that the other nodes could go on if this one [left](Self::leave).
+    /// Checks that the other nodes could continue if this one [left](Self::leave).
     ///
     /// # Errors
     /// On Raft, returns [`Error::Unavailable`] if too few of the other voters have working replicas.

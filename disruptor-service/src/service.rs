@@ -376,8 +376,8 @@ impl<D: Declaration> Service<D> {
         })
     }
 
-    /// Lets a [halted](crate::ChannelState::Halted) channel go on with the messages that its receiver hasn't
-    /// applied. What either end has lost stays lost.
+    /// Lets a [halted](crate::ChannelState::Halted) channel continue with the messages that its receiver
+    /// hasn't applied. What either end has lost stays lost.
     ///
     /// # Errors
     /// Returns an [`Error`] unless the channel has halted, and both ends are live.

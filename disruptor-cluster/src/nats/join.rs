@@ -45,7 +45,7 @@ struct Page {
 }
 
 impl StreamCopy<'_> {
-    /// Returns the error for a catch-up that can't go on now. The standby retries after a later heartbeat.
+    /// Returns the error for a catch-up that can't continue now. The standby retries after a later heartbeat.
     fn gap(&self) -> Error {
         Error::Gap { next: self.checkpoint.next }
     }

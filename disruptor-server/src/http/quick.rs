@@ -116,7 +116,7 @@ struct FastPath<'a, S> {
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
-    /// Starts requests and sends responses, until neither can go on.
+    /// Starts requests and sends responses, until neither can continue.
     fn advance(&mut self, gather: &mut Gather, context: &mut Context<'_>) -> Poll<Ending> {
         loop {
             self.start_requests(gather, context);

@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A step counts as at least this much, because opening files takes time, too.
 const MIN_STEP_BYTES: u64 = 16 << 10;
 
-/// A pass goes on after a handover if the replica is open again within this time.
+/// A pass continues after a handover if the replica is open again within this time.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const REOPEN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 

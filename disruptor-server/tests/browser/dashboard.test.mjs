@@ -188,7 +188,7 @@ describe("dashboard", { concurrency: 4 }, () => {
       assert.match(summary, /notify.*422.*<b>no<\/b> quantity/);
 
       target.status = 200;
-      // By keyboard: the focus is on the heading, and goes on with the next letter.
+      // By keyboard: the focus is on the heading, and moves to the next letter.
       await tab.tabTo("Event 3");
       await tab.press("Enter", "Tab");
       await tab.page.keyboard.down("Control");

@@ -467,7 +467,7 @@ fn a_leader_without_a_majority_tells_no_reader_that_the_pipeline_was_replaced() 
         let resume =
             |trio: &Trio| trio.request(0, &format!("GET {SERVICE}/events"), &["Last-Event-ID: 99"], "");
         until("the leader knows that there is no such event", || resume(&trio).status == 410);
-        // The leader can't tell whether the others have stopped, or have gone on without it.
+        // The leader can't tell whether the others have stopped, or have continued without it.
         if trio.is_raft() {
             trio.stop(1);
             trio.stop(2);

@@ -169,7 +169,7 @@ impl Identities {
     /// through the socket, so this may wait.
     ///
     /// # Panics
-    /// Panics if the identity will never arrive, so that no handler goes on with a wrong caller.
+    /// Panics if the identity will never arrive, so that no handler continues with a wrong caller.
     pub(crate) fn read<T>(&self, index: u64, read: impl FnOnce(&Identity) -> T) -> T {
         let mut recent = lock(&self.recent);
         loop {

@@ -111,8 +111,8 @@ impl Outbox {
         batch
     }
 
-    /// Returns the position from which a halted channel goes on. A sender that was restored from a backup may
-    /// still hold messages that the receiver has applied, and the position skips those.
+    /// Returns the position from which a halted channel continues. A sender that was restored from a backup
+    /// may still hold messages that the receiver has applied, and the position skips those.
     ///
     /// A message counts as applied if it is no newer than the receiver's last message, because the messages
     /// that were sent after the restore are newer. The messages' numbers only break ties between times,

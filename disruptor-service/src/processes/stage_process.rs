@@ -224,7 +224,7 @@ fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: 
         Ok((Down::Identity(identity), _)) => _ = ports.identities.push(identity),
         Ok((Down::Ask { id, worker, name }, query)) => queue(config, uplink, ports, id, worker, &name, query),
         Ok((Down::Refused { .. } | Down::Saved { .. } | Down::Start(_), _)) | Err(_) => {
-            // A stuck effect must not go on with its batch, because the next run repeats that.
+            // A stuck effect must not continue with its batch, because the next run repeats that.
             ports.has_ended.set(true);
             return false;
         }

@@ -1,5 +1,5 @@
-//! Runs queries on a worker's state between two of its batches. Queries take no slots of the ring, so they go
-//! on while an effect holds the ring up.
+//! Runs queries on a worker's state between two of its batches. Queries take no slots of the ring, so they
+//! continue while an effect holds the ring up.
 
 use std::any::Any;
 use std::sync::Mutex;

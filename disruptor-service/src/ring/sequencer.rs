@@ -51,7 +51,7 @@ pub(crate) struct Sequencer<D: Declaration> {
 }
 
 impl<D: Declaration> Sequencer<D> {
-    /// Creates a sequencer that goes on at `cursor`. `continued` is what [`continued`](Self::continued)
+    /// Creates a sequencer that continues at `cursor`. `continued` is what [`continued`](Self::continued)
     /// returned at that cursor, and `skipped` has the sequences of the skipped inputs, in ascending order.
     pub(crate) fn new(
         cursor: Cursor,

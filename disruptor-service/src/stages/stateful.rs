@@ -257,7 +257,7 @@ impl<S: State> Stateful<S> {
                      `context.schedule`",
                     type_name::<S>()
                 );
-                // A service that is older than this check has been running with such timers, so it goes on.
+                // A service that is older than this check has been running with such timers, so it continues.
                 if !header.has(Header::ALL_STRICT) {
                     if header.has(Header::STRICT) {
                         self.ports.warn(Warning { stage: Some(name.to_owned()), reason, count: 1 });

@@ -60,9 +60,9 @@ impl Decisions {
         sequences
     }
 
-    /// Records the decision, by the operator or by the service itself, to go on after a failure. If that is a
-    /// divergence, or has no sequence, the hashes that were logged before `end`, the end of the log, are no
-    /// longer compared. Otherwise the input, timer or effect that has failed is skipped.
+    /// Records the decision, by the operator or by the service itself, to continue after a failure. If that
+    /// is a divergence, or has no sequence, the hashes that were logged before `end`, the end of the log, are
+    /// no longer compared. Otherwise the input, timer or effect that has failed is skipped.
     pub(crate) fn allow(&mut self, failure: &Failure, manifest: Option<&Manifest>, end: Sequence) {
         let Failure { kind, sequence, reason, .. } = failure.clone();
         let stages = || manifest.into_iter().flat_map(|manifest| &manifest.stages);

@@ -14,7 +14,7 @@ use crate::replication::consumers::Letters;
 
 impl Leading<'_> {
     /// Responds to a standby's request. If reading for the response finds damage, this reports the damage to
-    /// the stream, and the leader goes on until it has handed over.
+    /// the stream, and the leader continues until it has handed over.
     ///
     /// If no replica could take over, the error is returned instead, but at most once a minute. That closes
     /// the stream for a repair, in which the replica that asks may be able to fill the gap.

@@ -496,7 +496,7 @@ impl Standby<'_> {
         // After a former leader restarts, the log still names it as the leader. Don't report that while this
         // node is a standby.
         let leader = checkpoint.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
-        // The log also goes on naming a leader that is gone, until another one is elected.
+        // The log also keeps naming a leader that is gone, until another one is elected.
         let leader = if self.is_leader_gone() { None } else { leader };
         let has_leader = leader.is_some() && self.exited_leader().is_none();
         self.node.publish_status(is_served && has_leader && problem.is_none(), |status| {

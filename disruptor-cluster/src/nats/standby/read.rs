@@ -136,7 +136,7 @@ impl Standby<'_> {
     }
 
     /// Takes one step of catching up with the leader. Returns `Some` if the stream must be truncated or reset
-    /// before the catch-up can go on.
+    /// before the catch-up can continue.
     async fn join(&mut self) -> Result<Option<Next>, Error> {
         self.is_unsaved = true;
         match self.copy.join(&self.node.rpc, self.node.own_name()).await {

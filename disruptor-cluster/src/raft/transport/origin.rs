@@ -1,7 +1,7 @@
 //! Brings a replica up to date from the leader's stream, when the leader's log no longer has its entries.
 //!
 //! Every stream has only committed events, so a replica keeps its events, and fetches those after them. The
-//! leader goes on meanwhile. What it returns is at least as new as the snapshot, and the entries after the
+//! leader continues meanwhile. What it returns is at least as new as the snapshot, and the entries after the
 //! snapshot make the two replicas equal.
 //!
 //! The order of the copy matters:

@@ -11,7 +11,7 @@
 //! - A stream's first sequence is fixed when it is created. If the best source begins elsewhere, the stream
 //!   is created again, which is allowed only while it is empty.
 //! - A voter that is silent may have the only copy, so the replica waits for it. Only a leader that can
-//!   compute all outputs itself goes on.
+//!   compute all outputs itself continues.
 //! - A source that fails is forgotten, and the next step asks all voters again.
 //!
 //! A request is [`wire::BACKFILL`] and a [`Request`], and a response is that byte and a [`Response`], both

@@ -146,7 +146,7 @@ impl Reading {
         self.consumer.next_sequence()
     }
 
-    /// Whether reading goes on with new events, instead of ending with the last one.
+    /// Whether reading continues with new events, instead of ending with the last one.
     pub(super) fn follows(&self) -> bool {
         self.until.is_none()
     }

@@ -154,7 +154,7 @@ pub(in crate::http) async fn upgrade_service(
 
 /// Resume a halted channel of a service
 ///
-/// The channel goes on with the messages that its receiver hasn't applied. What either end has lost stays lost.
+/// The channel continues with the messages that its receiver hasn't applied. What either end has lost stays lost.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/service/resume-channel",

@@ -64,7 +64,7 @@ impl Search {
 
 /// Drops a file's pages from the page cache, except those that have yet to be written.
 ///
-/// Linux reports a failed write-back only once, and goes on serving the pages that it couldn't write. Their
+/// Linux reports a failed write-back only once, and keeps serving the pages that it couldn't write. Their
 /// lines would pass for durable ones. Once the pages are evicted, the lines are missing as after a power
 /// failure, and the stage writes them again.
 pub(super) fn evict(file: &File) {

@@ -40,7 +40,7 @@ pub(crate) fn start<D: Declaration>(shared: &Arc<Shared<D>>, ports: &Arc<Ports>)
     Ok(())
 }
 
-/// Lets a halted channel go on with the messages that the receiver hasn't applied.
+/// Lets a halted channel continue with the messages that the receiver hasn't applied.
 pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result<(), Error> {
     let rejected = |reason| Error::Rejected { reason };
     let ports = Writer::new(shared)?.ports;
@@ -160,8 +160,8 @@ impl<D: Declaration> Courier<'_, D> {
         read(&lock(&self.ports.channels.outboxes)[self.target])
     }
 
-    /// Fails unless the receiver's position is a place in this channel's outbox, from which delivery can go
-    /// on.
+    /// Fails unless the receiver's position is a place in this channel's outbox, from which delivery can
+    /// continue.
     fn find(&self, receiver: Position) -> Result<(), Mismatch> {
         self.outbox(|outbox| outbox.find(receiver)).map(drop)
     }

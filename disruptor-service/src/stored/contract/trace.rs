@@ -233,7 +233,7 @@ impl Parts<'_> {
     }
 
     /// Returns the probe for the part with this index. If the path leads into that part, the probe follows
-    /// the rest of the path. Otherwise it only makes a minimal value, so that the visitor can go on.
+    /// the rest of the path. Otherwise it only makes a minimal value, so that the visitor can continue.
     fn part(&self, index: usize) -> Probe<'_> {
         let path = if self.target == Some(index) { self.inner.path } else { None };
         Probe { path, outer: self.inner.outer.clone() }

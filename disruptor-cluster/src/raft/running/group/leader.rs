@@ -30,7 +30,8 @@ use crate::raft::storage::machine::Shared;
 use crate::raft::storage::store::Repair;
 use crate::replication::{Readiness, Role, Status, Task};
 
-/// How long a leader that isn't ready goes on, and how long it tries to finish its events when it hands over.
+/// How long a leader that isn't ready continues, and how long it tries to finish its events when it hands
+/// over.
 const UNFIT_TIME: Duration = Duration::from_secs(1);
 
 /// How long the next leader has for its election.
@@ -314,7 +315,7 @@ impl Group {
         Ok(if leadership.has_served() { Some(REOPEN) } else { None })
     }
 
-    /// Gathers the facts for a turn. Fails if the leadership can't go on.
+    /// Gathers the facts for a turn. Fails if the leadership can't continue.
     async fn begin_turn(&mut self, run: &mut Run<'_>, leadership: &mut Leadership) -> io::Result<Turn> {
         let replica = &leadership.replica;
         let now = Instant::now();

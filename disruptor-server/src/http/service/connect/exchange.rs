@@ -165,8 +165,8 @@ impl<'a> Exchange<'a> {
         has_outcomes || self.refused.is_some() || (self.expects_outcomes && has_running_requests)
     }
 
-    /// Receives and sends until neither can go on, and then runs the checks that are due. An error ends the
-    /// connection at once, without waiting for outcomes.
+    /// Receives and sends until neither can continue, and then runs the checks that are due. An error ends
+    /// the connection at once, without waiting for outcomes.
     fn advance(&mut self, context: &mut Context<'_>) -> Result<(), End> {
         if self.peer.app.is_stopping() {
             self.finish(End::stopping());
