@@ -65,6 +65,16 @@ impl Inner {
             self.since = now;
             changed = true;
         }
+        changed |= self.observe_others(now);
+        if changed {
+            self.revision += 1;
+        }
+        changed
+    }
+
+    /// Brings `seen` up to date with the other nodes, and returns whether that has changed it.
+    fn observe_others(&mut self, now: SystemTime) -> bool {
+        let mut changed = false;
         let mut count = 0;
         for (node, state) in self.node.others() {
             count += 1;
@@ -74,13 +84,11 @@ impl Inner {
                 changed = true;
             }
         }
-        if count < self.seen.len() {
+        let has_forgotten_nodes = count < self.seen.len();
+        if has_forgotten_nodes {
             let known: Vec<u64> = self.node.others().map(|(node, _)| node.key).collect();
             self.seen.retain(|key, _| known.contains(key));
             changed = true;
-        }
-        if changed {
-            self.revision += 1;
         }
         changed
     }
@@ -158,7 +166,8 @@ impl Shared {
         self.changed.wait_timeout(inner, time).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Runs an action on the node at the current time, and sends its outgoing packets.
+    /// Runs an action on the node at the current time, wakes the threads that wait for a change, and sends
+    /// the outgoing packets.
     pub(super) fn act<T>(&self, action: impl FnOnce(&mut Inner, Duration) -> T) -> T {
         let mut inner = self.lock();
         let now = inner.clock.advance(Instant::now());
@@ -169,10 +178,18 @@ impl Shared {
         if wake {
             self.changed.notify_all();
         }
+        if !datagrams.is_empty() {
+            self.send_datagrams(&datagrams);
+        }
+        result
+    }
+
+    /// Sends the datagrams, and then takes the lock to count them.
+    fn send_datagrams(&self, datagrams: &[(SocketAddr, Vec<u8>)]) {
         let mut sent = 0;
         let mut bytes = 0;
         let mut unsent = 0;
-        for (address, datagram) in &datagrams {
+        for (address, datagram) in datagrams {
             // SWIM retransmits important messages, so send errors such as a full buffer or a missing route
             // are only counted.
             match self.socket.send_to(datagram, address) {
@@ -183,13 +200,10 @@ impl Shared {
                 Err(_) => unsent += 1,
             }
         }
-        if !datagrams.is_empty() {
-            let traffic = &mut self.lock().traffic;
-            traffic.sent += sent;
-            traffic.sent_bytes += bytes;
-            traffic.unsent += unsent;
-        }
-        result
+        let traffic = &mut self.lock().traffic;
+        traffic.sent += sent;
+        traffic.sent_bytes += bytes;
+        traffic.unsent += unsent;
     }
 
     /// Receives packets and runs the node's timers until it is stopped.
@@ -241,28 +255,30 @@ pub(super) fn resolve(seed: &str) -> Result<Vec<SocketAddr>, Error> {
 pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: Duration) {
     let mut addresses = Vec::new();
     loop {
-        let found: Vec<_> = seeds.iter().map(|seed| resolve(seed)).collect();
-        let Some(shared) = shared.upgrade() else { return };
-        let mut inner = shared.lock();
-        let before = std::mem::take(&mut addresses);
+        let mut found = Vec::new();
         let mut problem = None;
-        for result in found {
-            match result {
-                Ok(found) => addresses.extend(found),
+        for seed in seeds {
+            match resolve(seed) {
+                Ok(resolved) => found.extend(resolved),
                 Err(error) => problem = Some(error),
             }
         }
-        if addresses.is_empty() {
-            // The name server may be down, so keep the addresses that were found before.
-            addresses = before;
+        // If nothing is found, the name server may be down, so keep the addresses that were found before.
+        if !found.is_empty() {
+            addresses = found;
         }
+        let Some(shared) = shared.upgrade() else { return };
+        let mut inner = shared.lock();
         inner.node.set_seeds(addresses.clone(), problem);
         let begin = Instant::now();
-        while !inner.stopped && (begin.elapsed() < interval || !inner.node.is_searching()) {
+        loop {
+            if inner.stopped {
+                return;
+            }
+            if begin.elapsed() >= interval && inner.node.is_searching() {
+                break;
+            }
             inner = shared.wait(inner, interval);
-        }
-        if inner.stopped {
-            return;
         }
     }
 }

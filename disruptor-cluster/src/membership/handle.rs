@@ -89,12 +89,12 @@ impl Membership {
     }
 
     /// Joins the cluster through `seed`, given as `host:port`, and copies its list of nodes. A node that has
-    /// left can join again.
+    /// left can join again. All addresses of `seed` are tried at once, and one success is enough.
     pub fn join(&self, seed: &str, timeout: Duration) -> Result<(), Error> {
         let begin = Instant::now();
         let addresses = driver::resolve(seed)?;
-        let protected = self.shared.lock().seal.encrypts();
-        if let Some(&address) = addresses.iter().find(|address| !protected && !address.ip().is_loopback()) {
+        let has_secret = self.shared.lock().seal.encrypts();
+        if !has_secret && let Some(&address) = addresses.iter().find(|address| !address.ip().is_loopback()) {
             return Err(Error::Unprotected { address });
         }
         let mut attempts: Vec<u64> = self
@@ -103,22 +103,22 @@ impl Membership {
         let mut inner = self.shared.lock();
         let result = loop {
             let mut refusal = None;
-            let mut joined = false;
-            attempts.retain(|attempt| match inner.node.take_result(*attempt) {
-                None => true,
-                Some(Ok(())) => {
-                    joined = true;
-                    false
+            let mut has_joined = false;
+            attempts.retain(|attempt| {
+                let Some(outcome) = inner.node.take_result(*attempt) else { return true };
+                match outcome {
+                    Ok(()) => has_joined = true,
+                    Err(error) => refusal = Some(error),
                 }
-                Some(Err(error)) => {
-                    refusal = Some(error);
-                    false
-                }
+                false
             });
-            match refusal {
-                _ if joined => break Ok(()),
-                Some(error) if attempts.is_empty() => break Err(error),
-                _ => {}
+            if has_joined {
+                break Ok(());
+            }
+            if attempts.is_empty()
+                && let Some(error) = refusal
+            {
+                break Err(error);
             }
             let waited = begin.elapsed();
             let Some(left) = timeout.checked_sub(waited).filter(|left| !left.is_zero()) else {

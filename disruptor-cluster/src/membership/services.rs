@@ -139,28 +139,19 @@ impl Services {
             put_record(&mut record, self.about.http.as_deref().unwrap_or_default().as_bytes());
             put_record(&mut records, &record);
         }
-        let mut until = since.max(1);
-        let mut whole = true;
+        // Change 1 is the node's details, which the copy has already or gets with this part.
+        let mut last_written = since.max(1);
+        let mut is_full = false;
         for (&change, name) in self.changes.range(since + 1..) {
-            let pipeline = &self.pipelines[name];
-            let mut record = vec![PIPELINE, if pipeline.role == Role::Leader { LEADER } else { STANDBY }];
-            record.extend(pipeline.epoch.to_be_bytes());
-            record.extend(pipeline.lag.to_be_bytes());
-            put_record(&mut record, name.as_bytes());
-            // Appended at the end, where older releases ignore it.
-            if pipeline.is_movable {
-                record.push(MOVABLE);
-            }
-            if PART_HEAD_BYTES + records.len() + 1 + record.len() > room {
-                whole = false;
+            let record = pipeline_record(&self.pipelines[name]);
+            is_full = PART_HEAD_BYTES + records.len() + 1 + record.len() > room;
+            if is_full {
                 break;
             }
             put_record(&mut records, &record);
-            until = change;
+            last_written = change;
         }
-        if whole {
-            until = self.last;
-        }
+        let until = if is_full { last_written } else { self.last };
         let mut part = Vec::with_capacity(PART_HEAD_BYTES + records.len());
         for number in [since, self.removed, until, self.last] {
             part.extend(number.to_be_bytes());
@@ -168,6 +159,28 @@ impl Services {
         part.extend(records);
         part
     }
+}
+
+fn pipeline_record(pipeline: &Pipeline) -> Vec<u8> {
+    let mut record = vec![PIPELINE, if pipeline.role == Role::Leader { LEADER } else { STANDBY }];
+    record.extend(pipeline.epoch.to_be_bytes());
+    record.extend(pipeline.lag.to_be_bytes());
+    put_record(&mut record, pipeline.name.as_bytes());
+    // The flags come last, where older releases ignore them.
+    if pipeline.is_movable {
+        record.push(MOVABLE);
+    }
+    record
+}
+
+/// Decodes what follows the first byte of a `pipeline_record`.
+fn read_pipeline(mut record: &[u8]) -> Result<Pipeline, Refused> {
+    let role = if record.try_get_u8()? == LEADER { Role::Leader } else { Role::Standby };
+    let epoch = record.try_get_u64()?;
+    let lag = record.try_get_u64()?;
+    let name = take_text(&mut record)?.to_owned();
+    let is_movable = record.first().is_some_and(|flags| flags & MOVABLE != 0);
+    Ok(Pipeline { name, role, epoch, lag, is_movable })
 }
 
 /// The copy of another node's list.
@@ -195,8 +208,8 @@ impl Copied {
         Ask { have: self.have, removed: self.removed }
     }
 
-    /// Applies a chunk of changes. Returns whether the copy is now up to date, or `None` if the chunk is out
-    /// of sequence.
+    /// Applies a part that `Services::part` has encoded. Returns whether the copy is now up to date, or
+    /// `None` if the part is out of sequence.
     pub(super) fn apply(&mut self, mut part: &[u8]) -> Result<Option<bool>, Refused> {
         let part = &mut part;
         let since = part.try_get_u64()?;
@@ -221,12 +234,8 @@ impl Copied {
                     self.about = Arc::new(About { http, version });
                 }
                 PIPELINE => {
-                    let role = if record.try_get_u8()? == LEADER { Role::Leader } else { Role::Standby };
-                    let epoch = record.try_get_u64()?;
-                    let lag = record.try_get_u64()?;
-                    let name = take_text(&mut record)?.to_owned();
-                    let is_movable = record.first().is_some_and(|flags| flags & MOVABLE != 0);
-                    list.insert(name.clone(), Pipeline { name, role, epoch, lag, is_movable });
+                    let pipeline = read_pipeline(record)?;
+                    list.insert(pipeline.name.clone(), pipeline);
                 }
                 // Ignore record types from later releases.
                 _ => {}
@@ -234,11 +243,11 @@ impl Copied {
         }
         self.have = until;
         self.removed = removed;
-        let whole = until >= last;
-        if whole && let Some(list) = self.coming.take() {
+        let is_up_to_date = until >= last;
+        if is_up_to_date && let Some(list) = self.coming.take() {
             self.pipelines = Arc::new(list);
         }
-        Ok(Some(whole))
+        Ok(Some(is_up_to_date))
     }
 }
 

@@ -100,14 +100,7 @@ impl<'a> StreamCopy<'a> {
             Record::Leader(leader) => leader.instance == self.checkpoint.instance,
             _ => self.checkpoint.is_leader(),
         };
-        // The log can have gaps. The leader skips events that retention removed before they were sent, and
-        // this replica may have missed a chunk of a large record.
-        let available = if is_own { self.replica.next_sequence() } else { self.checkpoint.next };
-        let has_gap = record.needs() > available;
-        // After a restart, this replica lacks the first chunks of a note. It must not confirm that note.
-        let lacks_chunk = matches!(record, Record::State(part)
-            if !is_own && is_awaited(&part.consumer) && part.offset > 0 && !continues(&self.parts, part));
-        if has_gap || lacks_chunk || !self.checkpoint.is_continued_by(stamp) {
+        if !self.follows_on(record, stamp, is_own) {
             return Ok(Taken::Foreign);
         }
         let taken = match record {
@@ -124,25 +117,54 @@ impl<'a> StreamCopy<'a> {
         Ok(taken)
     }
 
+    /// Whether this record continues what this replica has, with nothing missing in between. `is_own` says
+    /// that this replica wrote the record.
+    fn follows_on(&self, record: &Record, stamp: &Stamp, is_own: bool) -> bool {
+        // The log can have gaps. The leader skips events that retention removed before they were sent, and
+        // this replica may have missed a chunk of a large record.
+        let events_end = if is_own { self.replica.next_sequence() } else { self.checkpoint.next };
+        if record.needs() > events_end {
+            return false;
+        }
+        // After a restart, this replica lacks the first chunks of a note. It must not confirm that note.
+        if !is_own
+            && let Record::State(part) = record
+            && is_awaited(&part.consumer)
+            && part.offset > 0
+            && !continues(&self.parts, part)
+        {
+            return false;
+        }
+        self.checkpoint.is_continued_by(stamp)
+    }
+
     /// Decides whether this replica can follow the leader of a new epoch. Returns `Foreign` if it can't do so
     /// through the log, and `After` if it must first truncate events that this leader lacks. `is_own` says
     /// that this replica wrote the record.
     fn check_leader(&self, leader: &Leader, stamp: &Stamp, is_own: bool) -> Taken {
-        let is_same_leader = self.checkpoint.leader.as_ref().is_some_and(|it| it.instance == leader.instance);
-        let end = match stamp.term() {
-            Some(term) if term.id == self.checkpoint.term_id() => return Taken::Yes,
-            Some(term) if term.is_rebuild || self.is_quorum && !self.is_admitted_by(&term) => {
+        let leader_end = if let Some(term) = stamp.term() {
+            let is_accepted = term.id == self.checkpoint.term_id();
+            if is_accepted {
+                return Taken::Yes;
+            }
+            let may_accept = !self.is_quorum || self.is_admitted_by(&term);
+            if term.is_rebuild || !may_accept {
                 return Taken::Foreign;
             }
-            Some(term) => term.basis.end,
+            term.basis.end
+        } else {
             // A leader of an earlier version sends no term.
-            None if is_own || is_same_leader => return Taken::Yes,
-            None => leader.next,
+            let is_same_leader =
+                self.checkpoint.leader.as_ref().is_some_and(|it| it.instance == leader.instance);
+            if is_own || is_same_leader {
+                return Taken::Yes;
+            }
+            leader.next
         };
         // Never truncate acknowledged events. This replica may be rereading an old leader record, and have
         // acknowledged events from later in the log.
-        let end = end.max(self.promised());
-        if self.replica.next_sequence() > end { Taken::After(Next::Cut(end)) } else { Taken::Yes }
+        let kept_end = leader_end.max(self.promised());
+        if self.replica.next_sequence() > kept_end { Taken::After(Next::Cut(kept_end)) } else { Taken::Yes }
     }
 
     /// Compares the events that this replica already has with the given ones, and appends the rest. If an

@@ -108,54 +108,73 @@ impl Candidate {
     /// Whether the poll can end early: every voter has responded or exited, or a majority already lets the
     /// candidate stand.
     fn is_decided(&self, responses: &[Standing]) -> bool {
-        let is_settled = |node: &String| {
+        // A replica that is empty or detached from the log may have an outdated list of voters, so it can't
+        // end the poll early.
+        if !self.own.is_attached || self.own.is_blank() {
+            return false;
+        }
+        let has_responded_or_exited = |node: &String| {
             *node == self.own.node
                 || self.exited.as_ref() == Some(node)
                 || responses.iter().any(|it| it.node == *node)
         };
-        // A replica that is empty or detached from the log may have an outdated list of voters, so it can't
-        // end the poll early.
-        let is_informed = self.own.is_attached && !self.own.is_blank();
-        is_informed
-            && (self.voters.names.iter().all(is_settled)
-                || self.has_quorum() && self.judge(responses) == Verdict::Stand)
+        if self.voters.names.iter().all(has_responded_or_exited) {
+            return true;
+        }
+        self.has_quorum() && self.judge(responses) == Verdict::Stand
     }
 
     /// Decides from the responses to a poll whether the candidate may stand for election.
     pub(super) fn judge(&self, responses: &[Standing]) -> Verdict {
         let own = &self.own;
-        let is_better = |it: &Standing| self.compare(it).then(it.is_attached.cmp(&own.is_attached)).is_gt();
-        let has_better = responses.iter().any(|it| it.can_lead && is_better(it));
         let is_overruled = responses.iter().any(|it| it.ballot.generation > own.ballot.generation);
         let would_begin_second_history = own.is_blank() && responses.iter().any(|it| it.end() > 0);
-        if is_overruled || has_better && self.is_patient || would_begin_second_history {
+        if is_overruled || would_begin_second_history {
             return Verdict::Defer;
         }
-        // How many voters must confirm that the candidate has everything that they have acknowledged.
-        let needed = match (self.has_quorum(), own.is_attached) {
-            (true, _) => majority(self.voters.len()),
-            // A candidate that becomes the third voter needs one of the others to establish its term.
-            (false, true) if self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS => 1,
-            // Without a quorum, the log alone decides, provided that it continues the candidate's history.
-            (false, true) => 0,
-            (false, false) => self.voters.len(),
-        };
+        // Of two replicas that are equally far, one that is attached to the log is the better.
+        let is_better = |it: &Standing| self.compare(it).then(it.is_attached.cmp(&own.is_attached)).is_gt();
+        let has_better_rival = responses.iter().any(|it| it.can_lead && is_better(it));
+        if has_better_rival && self.is_patient {
+            return Verdict::Defer;
+        }
         let missing = self.missing(responses);
-        // A replica with a new name may be a stale clone of a voter that is down. Its vote therefore counts
-        // only if the log continues the candidate's history, or no voter is missing.
-        let is_doubtful = |voter: &&String| {
-            !own.is_attached
-                && !missing.is_empty()
-                && self.holder(voter, responses).is_some_and(|it| it.node != **voter)
-        };
-        let votes = self.voters.names.iter().filter(|voter| !missing.contains(voter) && !is_doubtful(voter));
-        if votes.count() >= needed {
+        if self.count_votes(responses, &missing) >= self.needed_votes(responses) {
             Verdict::Stand
-        } else if has_better {
+        } else if has_better_rival {
             Verdict::Defer
         } else {
             Verdict::Missing(missing)
         }
+    }
+
+    /// Returns how many voters must confirm that the candidate has everything that they have acknowledged.
+    fn needed_votes(&self, responses: &[Standing]) -> usize {
+        if self.has_quorum() {
+            return majority(self.voters.len());
+        }
+        // Without a quorum, the log alone decides, provided that it continues the candidate's history. If it
+        // doesn't, all voters must confirm.
+        if !self.own.is_attached {
+            return self.voters.len();
+        }
+        // A candidate that becomes the third voter needs one of the others to establish its term.
+        if self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS {
+            return 1;
+        }
+        0
+    }
+
+    /// Counts the votes for the candidate. The `missing` voters give none.
+    fn count_votes(&self, responses: &[Standing], missing: &[String]) -> usize {
+        let votes = self.voters.names.iter().filter(|voter| !missing.contains(voter));
+        // A replica with a new name may be a stale clone of a voter that is down. Its vote therefore counts
+        // only if the log continues the candidate's history, or no voter is missing.
+        if self.own.is_attached || missing.is_empty() {
+            return votes.count();
+        }
+        let is_renamed = |voter: &str| self.holder(voter, responses).is_some_and(|it| it.node != voter);
+        votes.filter(|voter| !is_renamed(voter.as_str())).count()
     }
 
     /// Returns `Greater` if the other replica is ahead of the candidate. Their histories decide, and then
@@ -195,37 +214,46 @@ impl Candidate {
     /// without the replicas in this poll. The candidate must then not rebuild the log from its replica.
     /// `is_unread` says that the record comes after the candidate's last record.
     pub(super) fn is_outrun(&self, responses: &[Standing], last: &Stamp, is_unread: bool) -> bool {
-        match last.generation.cmp(&self.own.ballot.generation) {
-            // An operator has resolved the stream in favor of another replica, so this replica's list of
-            // voters is obsolete.
-            Ordering::Greater => true,
-            Ordering::Less => false,
-            Ordering::Equal if last.commit.is_some_and(|commit| commit.next > self.own.end()) => true,
-            // With fewer than three voters, the others may have continued without a majority.
-            Ordering::Equal if self.voters.len() < MIN_QUORUM_VOTERS => is_unread,
-            // A voter whose disk was restored from a backup no longer has records that it has confirmed. So
-            // the unread records are known to be unacknowledged only if no voter is missing.
-            Ordering::Equal => {
-                is_unread
-                    && last.commit.is_some_and(|it| it.has_majority)
-                    && !self.missing(responses).is_empty()
-            }
+        // A later generation means that an operator has resolved the stream in favor of another replica, so
+        // this replica's list of voters is obsolete.
+        if last.generation != self.own.ballot.generation {
+            return last.generation > self.own.ballot.generation;
         }
+        let lacks_acknowledged_events = last.commit.is_some_and(|commit| commit.next > self.own.end());
+        if lacks_acknowledged_events {
+            return true;
+        }
+        if !is_unread {
+            return false;
+        }
+        // With fewer than three voters, the others may have continued without a majority.
+        if self.voters.len() < MIN_QUORUM_VOTERS {
+            return true;
+        }
+        // A voter whose disk was restored from a backup no longer has records that it has confirmed. So the
+        // unread records are known to be unacknowledged only if no voter is missing.
+        let may_be_acknowledged = last.commit.is_some_and(|commit| commit.has_majority);
+        may_be_acknowledged && !self.missing(responses).is_empty()
     }
 
     /// Returns the voters of the new term, under their current names. With fewer than three voters, no quorum
-    /// is required, and voters that didn't respond to the poll are dropped.
+    /// is required: voters that didn't respond to the poll or are detached from the log are dropped, and the
+    /// candidate is added.
     pub(super) fn next_voters(&self, responses: &[Standing]) -> Roster {
-        let is_few = self.voters.len() < MIN_QUORUM_VOTERS;
-        let present = |voter: &str| self.holder(voter, responses).filter(|it| it.is_attached || !is_few);
-        let absent = self.voters.names.iter().filter(|voter| is_few && present(voter).is_none());
-        let mut kept = self.voters.clone();
-        for voter in absent {
-            kept = kept.without(voter);
+        if self.voters.len() >= MIN_QUORUM_VOTERS {
+            let next = self.voters.renamed(|voter| Some(&self.holder(voter, responses)?.node));
+            assert!(next.len() == self.voters.len(), "an election must not change the majority");
+            return next;
         }
-        let next = kept.renamed(|voter| Some(&present(voter)?.node));
-        assert!(is_few || next.len() == self.voters.len(), "an election must not change the majority");
-        if is_few { next.with(&self.own.node, self.own.instance) } else { next }
+        let attached_holder = |voter: &str| self.holder(voter, responses).filter(|it| it.is_attached);
+        let mut kept = self.voters.clone();
+        for voter in &self.voters.names {
+            if attached_holder(voter).is_none() {
+                kept = kept.without(voter);
+            }
+        }
+        let next = kept.renamed(|voter| Some(&attached_holder(voter)?.node));
+        next.with(&self.own.node, self.own.instance)
     }
 }
 

@@ -37,13 +37,15 @@ impl Node {
     /// be fetched again, so that a pending truncation or reset is obsolete. A repair that isn't possible yet
     /// is logged, and returns false.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
-        let damaged_checkpoint = NatsCheckpoint::find_damaged(self.directory());
-        let damage = if damaged_checkpoint.is_none() { self.healing.damage() } else { None };
-        let Some(path) = damaged_checkpoint.or(damage.as_ref().map(|it| it.path.clone())) else {
+        let (path, stream_damage) = if let Some(path) = NatsCheckpoint::find_damaged(self.directory()) {
+            (path, None)
+        } else if let Some(damage) = self.healing.damage() {
+            (damage.path.clone(), Some(damage))
+        } else {
             return Ok(false);
         };
         self.healing.attempted = Some(Instant::now());
-        let cure = match self.find_cure(damage.as_ref()).await {
+        let cure = match self.find_cure(stream_damage.as_ref()).await {
             Ok(cure) => cure,
             Err(error) => {
                 self.log_failed_repair(format!("{} can't be repaired yet: {error}", path.display()));
@@ -58,7 +60,7 @@ impl Node {
                 "keeps its events, and fetches the rest again"
             }
             Cure::Refetch => {
-                if damage.is_some() {
+                if stream_damage.is_some() {
                     self.reset(0)?;
                 } else {
                     self.set_aside("its checkpoint is damaged")?;
@@ -151,24 +153,10 @@ impl Node {
         };
         let lost = gap.events();
         let term = leader.map_or(0, |it| it.term);
-        let after = repair::salvage_events(&journal, lost.end)?;
-        let Some(own) = after.get(lost.end) else { return Ok(false) };
         // Each event includes its time, so the event after the gap shows whether the history is the same.
-        let is_same_history = async |other: &Rpc| {
-            let theirs = fetch_events(other, term, lost.end..lost.end + 1).await?;
-            Some(theirs.get(lost.end) == Some(own))
-        };
-        let mut donors = Vec::new();
-        for other in salvage::find_others(&self.rpc, self.own_name()).await {
-            if is_same_history(&other).await == Some(true) {
-                donors.push(other);
-            }
-        }
-        // A leader of an earlier version responds only as the leader.
-        let leader_fits = if leader.is_some() { is_same_history(&self.rpc).await } else { None };
-        if leader_fits == Some(true) {
-            donors.push(self.rpc.clone());
-        }
+        let after_gap = repair::salvage_events(&journal, lost.end)?;
+        let Some(own_event) = after_gap.get(lost.end) else { return Ok(false) };
+        let (donors, leader_differs) = self.find_donors(leader, lost.end, own_event).await;
         let mut patch = repair::begin_patch(&journal, gap)?;
         while patch.next_sequence() < lost.end {
             let next = patch.next_sequence();
@@ -177,12 +165,43 @@ impl Node {
                 // another history. A replica that is silent may still send them later.
                 let has_expired =
                     fetch_events(&self.rpc, term, next..next).await.is_some_and(|it| it.first() > next);
-                return if has_expired || leader_fits == Some(false) { Ok(false) } else { Err(unsent(next)) };
+                return if has_expired || leader_differs { Ok(false) } else { Err(unsent(next)) };
             };
             repair::add_events(&mut patch, &batch, lost.end)?;
         }
         patch.finish().map_err(io::Error::other)?;
         Ok(true)
+    }
+
+    /// Returns the other replicas that have `own_event` at `sequence` too, and whether the leader has
+    /// responded without that event.
+    async fn find_donors(
+        &self,
+        leader: Option<TermBeat>,
+        sequence: Sequence,
+        own_event: &[u8],
+    ) -> (Vec<Rpc>, bool) {
+        let term = leader.map_or(0, |it| it.term);
+        let has_own_event = |theirs: &Batch| theirs.get(sequence) == Some(own_event);
+        let mut donors = Vec::new();
+        for other in salvage::find_others(&self.rpc, self.own_name()).await {
+            let theirs = fetch_events(&other, term, sequence..sequence + 1).await;
+            if theirs.as_ref().is_some_and(has_own_event) {
+                donors.push(other);
+            }
+        }
+        // A leader of an earlier version responds only as the leader.
+        let mut leader_differs = false;
+        if leader.is_some()
+            && let Some(theirs) = fetch_events(&self.rpc, term, sequence..sequence + 1).await
+        {
+            if has_own_event(&theirs) {
+                donors.push(self.rpc.clone());
+            } else {
+                leader_differs = true;
+            }
+        }
+        (donors, leader_differs)
     }
 }
 

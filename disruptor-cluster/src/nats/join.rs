@@ -54,22 +54,29 @@ impl StreamCopy<'_> {
     /// snapshot, then the remaining pages of dead letters, and finally apply the snapshot.
     pub(super) async fn join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let Some(mut snapshot) = self.snapshot.take() else { return self.begin_join(rpc, own_name).await };
-        let from = self.checkpoint.next;
-        if from == snapshot.next {
-            if let Some((from, term)) = snapshot.next_letter.zip(snapshot.term.as_mut()) {
-                for letter in &term.dead_letters {
-                    self.add_dead_letter(letter)?;
-                }
-                let page = download(rpc, &Ask::DeadLetters { term: term.term.id, from }).await;
-                let page: Letters =
-                    page.and_then(|it| postcard::from_bytes(&it).ok()).ok_or_else(|| self.gap())?;
-                snapshot.next_letter = page.has_more.then_some(from + page.stored.len() as Sequence);
-                term.dead_letters = page.stored;
-                self.snapshot = Some(snapshot);
-                return Ok(Step::More);
-            }
-            return self.finish_join(snapshot).map(|()| Step::Joined);
+        if self.checkpoint.next != snapshot.next {
+            return self.copy_events(rpc, snapshot).await;
         }
+        let Some((next_letter, theirs)) = snapshot.next_letter.zip(snapshot.term.as_mut()) else {
+            return self.finish_join(snapshot).map(|()| Step::Joined);
+        };
+        // The snapshot holds one page of dead letters at a time, so store that page before fetching the next.
+        for letter in &theirs.dead_letters {
+            self.add_dead_letter(letter)?;
+        }
+        let response = download(rpc, &Ask::DeadLetters { term: theirs.term.id, from: next_letter }).await;
+        let page: Letters =
+            response.and_then(|it| postcard::from_bytes(&it).ok()).ok_or_else(|| self.gap())?;
+        snapshot.next_letter = page.has_more.then_some(next_letter + page.stored.len() as Sequence);
+        theirs.dead_letters = page.stored;
+        self.snapshot = Some(snapshot);
+        Ok(Step::More)
+    }
+
+    /// Fetches and stores the next page of the events up to the snapshot. The snapshot is kept for the next
+    /// step only if the result is `More`.
+    async fn copy_events(&mut self, rpc: &Rpc, snapshot: Snapshot) -> Result<Step, Error> {
+        let from = self.checkpoint.next;
         let Page { first, lengths, bytes } = self.fetch(rpc, &snapshot, from..snapshot.next).await?;
         // The leader's retention has removed the events that would continue this replica.
         if first > from && first <= snapshot.next {
@@ -93,32 +100,34 @@ impl StreamCopy<'_> {
     async fn begin_join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let snapshot =
             Snapshot::fetch(rpc).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
-        let end = self.replica.next_sequence();
+        let own_end = self.replica.next_sequence();
         let term = snapshot.term.as_ref().map(|it| &it.term);
         let common = self.common_end(rpc, &snapshot).await?;
-        let was_local_stream = self.checkpoint.leader.is_none() && end > 0;
-        if common < end && was_local_stream {
+        let has_extra_events = common < own_end;
+        let was_local_stream = self.checkpoint.leader.is_none() && own_end > 0;
+        if has_extra_events && was_local_stream {
             return Ok(Step::After(Next::Reset(0)));
         }
         if common < self.promised() {
             // The histories have diverged. Only an operator's resolve lets this replica give up its events.
             let nodes = [own_name.to_owned(), snapshot.leader.map(|leader| leader.node).unwrap_or_default()];
             let divergence = Divergence { nodes, from: common, ballot: self.checkpoint.ballot() };
-            let is_resolved = term.is_some_and(|it| divergence.is_resolved_by(it.ballot));
-            let diverged = Step::Diverged(term.map_or(0, |term| term.id), divergence);
-            return Ok(if is_resolved { Step::After(Next::Reset(0)) } else { diverged });
+            if term.is_some_and(|it| divergence.is_resolved_by(it.ballot)) {
+                return Ok(Step::After(Next::Reset(0)));
+            }
+            return Ok(Step::Diverged(term.map_or(0, |term| term.id), divergence));
         }
         // With fewer than three voters, a former leader may have acknowledged events that no other replica
         // has. After a crash, it doesn't know which ones. Move its stream aside instead of truncating it.
         let may_be_acknowledged = self.is_quorum
             && self.checkpoint.is_leader()
             && self.checkpoint.voters().len() < MIN_QUORUM_VOTERS;
-        if common < end && may_be_acknowledged {
+        if has_extra_events && may_be_acknowledged {
             return Ok(Step::After(Next::Reset(0)));
         }
         self.checkpoint.next = common.min(snapshot.next);
         self.checkpoint.needs_snapshot = true;
-        if common < end {
+        if has_extra_events {
             return Ok(Step::After(Next::Cut(common)));
         }
         self.replica.add_timers(&snapshot.timers)?;
@@ -144,30 +153,45 @@ impl StreamCopy<'_> {
     /// Returns the sequence up to which this replica has the same events as the leader. Each event includes
     /// its publication time, so histories that have diverged never match again.
     async fn common_end(&mut self, rpc: &Rpc, snapshot: &Snapshot) -> Result<Sequence, Error> {
-        let theirs = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
-        let mut high = self.replica.next_sequence().min(theirs);
+        let leader_end = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
+        let mut high = self.replica.next_sequence().min(leader_end);
         let mut low = self.stream.first_sequence()?.min(high);
-        // This is a binary search that compares a few events below `end` at each step.
+        // This is a binary search that compares a few events below `probe_end` at each step.
         // Invariant: the events below `low` match, and the event at `high` differs or is missing.
-        let mut end = high;
-        let mut batch = Batch::default();
+        let mut probe_end = high;
         while low < high {
-            let mut from = low.max(end - PROBE_EVENTS);
-            let mut difference = None;
-            while from < end && difference.is_none() {
-                let Page { first, lengths, bytes } = self.fetch(rpc, snapshot, from..end).await?;
-                fill(&mut batch, first, &lengths, &bytes, first);
-                difference = self.first_difference(&batch)?;
-                // Events that the leader's retention has removed can't be compared.
-                from = if lengths.is_empty() { end } else { batch.end() };
+            let probe_start = low.max(probe_end - PROBE_EVENTS);
+            match self.compare_events(rpc, snapshot, probe_start..probe_end).await? {
+                Some(difference) => high = difference,
+                None => low = probe_end,
             }
-            match difference {
-                Some(sequence) => high = sequence,
-                None => low = end,
-            }
-            end = low + (high - low + 1) / 2;
+            probe_end = low + (high - low + 1) / 2;
         }
         Ok(high)
+    }
+
+    /// Fetches the leader's events in this range, and returns the first that differs from this replica's.
+    async fn compare_events(
+        &mut self,
+        rpc: &Rpc,
+        snapshot: &Snapshot,
+        events: Range<Sequence>,
+    ) -> Result<Option<Sequence>, Error> {
+        let mut batch = Batch::default();
+        let mut from = events.start;
+        while from < events.end {
+            let Page { first, lengths, bytes } = self.fetch(rpc, snapshot, from..events.end).await?;
+            fill(&mut batch, first, &lengths, &bytes, first);
+            if let Some(difference) = self.first_difference(&batch)? {
+                return Ok(Some(difference));
+            }
+            // Events that the leader's retention has removed can't be compared.
+            if lengths.is_empty() {
+                break;
+            }
+            from = batch.end();
+        }
+        Ok(None)
     }
 
     /// Fetches one page of the leader's events in this range. The page may end before the range does, and

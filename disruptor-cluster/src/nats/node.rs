@@ -164,16 +164,23 @@ impl Node {
             divergence: checkpoint.divergence.clone(),
         };
         self.standing.send_replace(standing.clone());
+        self.publish_voters(checkpoint);
+        standing
+    }
+
+    /// Publishes the voters and the warnings to operators. A leader also logs a change of the voters.
+    fn publish_voters(&mut self, checkpoint: &NatsCheckpoint) {
         let mut voters = checkpoint.term.as_ref().map(|term| term.voters.clone()).unwrap_or_default();
         // The vote of this node's name may still belong to a disk that it has lost.
         if !voters.has(self.own_name(), Some(checkpoint.instance)) {
             voters = voters.without(self.own_name());
         }
-        let shrunk = (checkpoint.has_shrunk() && self.is_quorum()).then_some(
+        let few_replicas_warning = (checkpoint.has_shrunk() && self.is_quorum()).then_some(
             "fewer than three replicas are left, so a power failure can lose acknowledged events; add a \
              server",
         );
-        let warnings: Vec<_> = shrunk.into_iter().chain(self.warnings.iter().map(String::as_str)).collect();
+        let warnings: Vec<_> =
+            few_replicas_warning.into_iter().chain(self.warnings.iter().map(String::as_str)).collect();
         let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
         if checkpoint.is_leader()
             && voters.len() > 0
@@ -185,7 +192,6 @@ impl Node {
             details.voters = voters.names;
             details.warning = warning;
         });
-        standing
     }
 
     /// Returns the host's readiness. A damaged replica is never ready.

@@ -72,14 +72,20 @@ impl Recent {
         // Follow the links backwards, which skips the records that JetStream has rejected.
         let mut wanted = to;
         for record in cache.records.drain(..=last).rev() {
-            if let Some(link) = record.stamp.link.filter(|link| link.own == wanted && wanted != from) {
+            if wanted == from {
+                break;
+            }
+            if let Some(link) = record.stamp.link
+                && link.own == wanted
+            {
                 wanted = link.previous;
                 chain.push(record);
             }
         }
         cache.fit();
         chain.reverse();
-        (wanted == from && chain.len() as u64 == count).then_some(chain)
+        let is_complete = wanted == from && chain.len() as u64 == count;
+        is_complete.then_some(chain)
     }
 }
 

@@ -166,6 +166,13 @@ impl Copies {
 impl Node {
     /// Announces this node's latest change, and requests the changes of other nodes.
     pub(super) fn copy_round(&mut self) {
+        self.announce_change();
+        self.schedule_requests();
+        self.send_due_requests();
+    }
+
+    /// Broadcasts the number of this node's latest change, unless it has done so already.
+    fn announce_change(&mut self) {
         let last = self.services.last();
         if self.copies.spread < last {
             self.copies.spread = last;
@@ -175,24 +182,33 @@ impl Node {
             // This can't fail, because the broadcast fits into any packet.
             let _ = self.swim.add_broadcast(&item);
         }
-        // Schedule a request to each node that has announced a new change since the last round.
+    }
+
+    /// Schedules a request to each node that has announced a new change since the last round.
+    fn schedule_requests(&mut self) {
         for session in self.copies.news.with(|latest| std::mem::take(&mut latest.grown)) {
             if session != self.identity().session {
                 let request = self.copies.open.entry(session).or_insert(Open { next: self.now, tries: 0 });
                 request.tries = 0;
             }
         }
+    }
+
+    /// Sends as many of the due requests as one round allows.
+    fn send_due_requests(&mut self) {
         self.copies.left = MAX_PARTS_PER_ROUND;
         let due = self.copies.open.iter().filter(|(_, open)| open.next <= self.now);
         let due: Vec<u64> = due.map(|(session, _)| *session).take(MAX_PARTS_PER_ROUND).collect();
         for session in due {
             let member = self.swim.iter_members().find(|member| member.id().session == session);
-            match member.map(|member| member.id().address) {
-                Some(address) if self.copies.open[&session].tries < MAX_ATTEMPTS => {
-                    self.ask_services(session, address);
-                }
+            let address = member.map(|member| member.id().address);
+            if let Some(address) = address
+                && self.copies.open[&session].tries < MAX_ATTEMPTS
+            {
+                self.ask_services(session, address);
+            } else {
                 // The peer is down or isn't responding.
-                _ => drop(self.copies.open.remove(&session)),
+                self.copies.open.remove(&session);
             }
         }
     }

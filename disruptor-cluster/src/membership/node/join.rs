@@ -137,35 +137,52 @@ impl Node {
         let interval = self.settings.probe_interval;
         if self.is_searching() && self.next_search <= self.now {
             self.next_search = self.now + interval;
-            let mut addresses = self.seeds.clone();
-            addresses
-                .extend((0..3).filter_map(|_| self.any_other(|member| member.state() != foca::State::Down)));
-            self.greet(addresses);
+            self.search();
         }
         if self.next_heal <= self.now {
             self.next_heal = self.now + interval * HEAL_INTERVALS;
-            if self.standing == Standing::Member {
-                let down =
-                    |member: &Member<Identity>| member.state() == foca::State::Down && !member.id().left;
-                let address = self.any_other(down);
-                self.greet(address.into_iter().collect());
-            }
+            self.greet_one_down();
         }
         if self.next_sync <= self.now {
             self.next_sync = self.now + interval * SYNC_INTERVALS;
-            let mut known: HashSet<u64> = self.others().map(|(node, _)| node.session).collect();
-            known.insert(self.identity().session);
-            self.copies.forget_all_but(&known);
-            let members = self.swim.num_members();
-            if self.standing == Standing::Member && members > 0 {
-                let chosen = self.rng.random_range(0..members);
-                let seed = self.swim.iter_members().nth(chosen).map(|member| member.id().clone());
-                if let Some(seed) = seed {
-                    let until = Some(self.now + interval * HEAL_INTERVALS);
-                    self.attempt(seed.address, Step::Learn { seed, cursor: 0 }, until);
-                }
-            }
+            self.forget_unknown_copies();
+            self.sync_members();
         }
+    }
+
+    /// Greets the seeds, and up to three random nodes that aren't down.
+    fn search(&mut self) {
+        let mut addresses = self.seeds.clone();
+        addresses.extend((0..3).filter_map(|_| self.any_other(|member| member.state() != foca::State::Down)));
+        self.greet(addresses);
+    }
+
+    /// If this node is a member, greets a random node that is down and hasn't left.
+    fn greet_one_down(&mut self) {
+        if self.standing == Standing::Member {
+            let address = self.any_other(|member| member.state() == foca::State::Down && !member.id().left);
+            self.greet(address.into_iter().collect());
+        }
+    }
+
+    /// Drops the pipeline lists of the sessions that this node no longer knows.
+    fn forget_unknown_copies(&mut self) {
+        let mut known: HashSet<u64> = self.others().map(|(node, _)| node.session).collect();
+        known.insert(self.identity().session);
+        self.copies.forget_all_but(&known);
+    }
+
+    /// If this node is a member, begins to copy the member list of a random other member.
+    fn sync_members(&mut self) {
+        let count = self.swim.num_members();
+        if self.standing != Standing::Member || count == 0 {
+            return;
+        }
+        let chosen = self.rng.random_range(0..count);
+        let seed = self.swim.iter_members().nth(chosen).map(|member| member.id().clone());
+        let Some(seed) = seed else { return };
+        let until = Some(self.now + self.settings.probe_interval * HEAL_INTERVALS);
+        self.attempt(seed.address, Step::Learn { seed, cursor: 0 }, until);
     }
 
     /// Returns the address of a random node that satisfies `fits`.
@@ -268,28 +285,19 @@ impl Node {
     pub(super) fn take_welcome(&mut self, content: &[u8]) -> Result<(), Refused> {
         let welcome = Greeting::read(content)?;
         let Some(attempt) = self.attempts.get(&welcome.token) else { return Ok(()) };
-        let address = attempt.address;
         let own = self.identity();
-        let refusal = if welcome.node.key == own.key {
-            Some(Error::NameTaken { name: self.settings.name.clone(), address: welcome.node.address })
-        } else if !matches!(attempt.step, Step::Greet) {
-            return Ok(());
-        } else if !self.settings.formats.fit(&welcome.formats) {
-            let ours = self.settings.formats.reads.clone();
-            Some(Error::Format { address, theirs: welcome.formats.reads, ours })
-        } else if welcome.packet_size != self.settings.packet_size {
-            let ours = self.settings.packet_size;
-            Some(Error::PacketSize { address, theirs: welcome.packet_size, ours })
-        } else {
-            None
-        };
-        if let Some(error) = refusal {
-            // If neither node has any peers, the node that started first keeps the name.
-            let is_first = own.generation < welcome.node.generation && self.swim.num_members() == 0;
-            let keeps_name = self.standing == Standing::Member && (is_first || self.swim.num_members() > 0);
-            if matches!(error, Error::NameTaken { .. }) && !keeps_name {
+        if welcome.node.key == own.key {
+            if !self.keeps_name(&welcome.node) {
                 self.standing = Standing::Refused;
             }
+            let error = Error::NameTaken { name: self.settings.name.clone(), address: welcome.node.address };
+            self.end(welcome.token, Err(error));
+            return Ok(());
+        }
+        if !matches!(attempt.step, Step::Greet) {
+            return Ok(());
+        }
+        if let Err(error) = self.check_compatible(&welcome, attempt.address) {
             self.end(welcome.token, Err(error));
             return Ok(());
         }
@@ -312,12 +320,33 @@ impl Node {
         Ok(())
     }
 
+    /// Whether this node keeps its name, although a running node has the same one.
+    fn keeps_name(&self, namesake: &Identity) -> bool {
+        let has_peers = self.swim.num_members() > 0;
+        // If neither node has any peers, the node that started first keeps the name.
+        let started_first = self.identity().generation < namesake.generation;
+        self.standing == Standing::Member && (has_peers || started_first)
+    }
+
+    /// Checks that this node can exchange packets with the node at `address`, which has sent the welcome.
+    fn check_compatible(&self, welcome: &Greeting, address: SocketAddr) -> Result<(), Error> {
+        if !self.settings.formats.fit(&welcome.formats) {
+            let ours = self.settings.formats.reads.clone();
+            return Err(Error::Format { address, theirs: welcome.formats.reads.clone(), ours });
+        }
+        if welcome.packet_size != self.settings.packet_size {
+            let ours = self.settings.packet_size;
+            return Err(Error::PacketSize { address, theirs: welcome.packet_size, ours });
+        }
+        Ok(())
+    }
+
     /// Announces this node to the member `seed`, and begins to copy that member's list of nodes. `known` is
     /// the generation that the cluster has recorded for this node's name, if any. This node takes a new
     /// identity if its own isn't newer than that, or if it isn't a member now.
     fn enter(&mut self, token: u64, seed: Identity, known: Option<u64>) {
-        let known = known.filter(|known| *known >= self.identity().generation);
-        if known.is_some() || self.standing != Standing::Member {
+        let is_outdated = known.is_some_and(|generation| generation >= self.identity().generation);
+        if is_outdated || self.standing != Standing::Member {
             let identity = self.identity().after(known.unwrap_or(0));
             let _ = self.swim.change_identity(identity, &mut self.effects);
             self.standing = Standing::Member;
@@ -350,7 +379,7 @@ impl Node {
         members.sort_unstable_by_key(|member| member.id().key);
         let room = self.settings.packet_size - OVERHEAD_BYTES - PART_HEAD_BYTES;
         let mut list = Vec::new();
-        let mut next = 0;
+        let mut last_key: u64 = 0;
         for member in &members {
             let before = list.len();
             put_member(&mut list, member);
@@ -358,12 +387,11 @@ impl Node {
                 list.truncate(before);
                 break;
             }
-            next = member.id().key;
+            last_key = member.id().key;
         }
-        if members.last().is_none_or(|last| last.id().key == next) {
-            next = 0;
-        }
-        let part = [&token.to_be_bytes(), &next.to_be_bytes(), &list[..]].concat();
+        let is_last_part = members.last().is_none_or(|last| last.id().key == last_key);
+        let next_cursor = if is_last_part { 0 } else { last_key };
+        let part = [&token.to_be_bytes(), &next_cursor.to_be_bytes(), &list[..]].concat();
         self.send(Kind::Members, head.from, source, &part);
         Ok(())
     }

@@ -35,7 +35,7 @@ const READ: &str = "read the list of pipelines";
 
 impl Nats {
     /// Reads the list, and creates its bucket if that is missing. With `only`, the slots of other names may
-    /// be left out.
+    /// be left out. The last complete list is cached, and is returned again while its version is current.
     pub(crate) fn list(&self, only: Option<&str>) -> Result<List, Error> {
         self.block_on(async || {
             let stream = list_name(self.settings());
@@ -54,28 +54,34 @@ impl Nats {
             if let Some(last) = lock(&self.last_list).as_ref().filter(|last| last.version == list.version) {
                 return Ok(List { created_micros: list.created_micros, ..last.clone() });
             }
-            let mut names = Vec::new();
-            for key in self.keys().await? {
-                match key.strip_prefix(TOMBSTONE).and_then(|rest| rest.rsplit_once('/')) {
-                    Some((name, id)) => list.tombstones.extend(id.parse().map(|id| (name.to_owned(), id))),
-                    None if only.is_none_or(|name| name == key) => names.push(key),
-                    None => {}
-                }
-            }
-            let slots = stream::iter(names).map(|name| async { self.slot(&name).await.map(|it| (name, it)) });
-            list.slots = slots.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
-            for (name, slot) in &list.slots {
-                if let Content::Deleted(Some(id)) = slot.content {
-                    // Add the tombstone from the slot too, because the pipeline may have been deleted after
-                    // we listed the keys.
-                    list.tombstones.insert((name.clone(), id));
-                }
-            }
+            self.read_slots(&mut list, only).await?;
             if only.is_none() {
                 *lock(&self.last_list) = Some(list.clone());
             }
             Ok(list)
         })
+    }
+
+    /// Reads the slots and the tombstones into `list`. With `only`, it reads no slot of another name.
+    async fn read_slots(&self, list: &mut List, only: Option<&str>) -> Result<(), Error> {
+        let mut names = Vec::new();
+        for key in self.keys().await? {
+            if let Some((name, id)) = key.strip_prefix(TOMBSTONE).and_then(|rest| rest.rsplit_once('/')) {
+                list.tombstones.extend(id.parse().map(|id| (name.to_owned(), id)));
+            } else if only.is_none_or(|name| name == key) {
+                names.push(key);
+            }
+        }
+        let slots = stream::iter(names).map(|name| async { self.slot(&name).await.map(|it| (name, it)) });
+        list.slots = slots.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
+        for (name, slot) in &list.slots {
+            if let Content::Deleted(Some(id)) = slot.content {
+                // Add the tombstone from the slot too, because the pipeline may have been deleted after we
+                // listed the keys.
+                list.tombstones.insert((name.clone(), id));
+            }
+        }
+        Ok(())
     }
 
     /// Stores a listing. Returns false if its key has changed since `slot` was read.
@@ -95,10 +101,11 @@ impl Nats {
             self.write(ACTION, &tombstone_key(name, id), marker()).await?;
             loop {
                 let slot = self.slot(name).await?;
-                let message = marker().payload(json!({"id": id}).to_string().into());
-                if slot.listing().is_none_or(|listing| listing.id != id) {
+                let holds_name = slot.listing().is_some_and(|listing| listing.id == id);
+                if !holds_name {
                     break;
                 }
+                let message = marker().payload(json!({"id": id}).to_string().into());
                 // If a concurrent write changes the key first, the slot is read again.
                 if self.write(ACTION, name, message.expected_last_subject_sequence(slot.revision)).await? {
                     break;
@@ -170,9 +177,11 @@ impl Nats {
             self.announce().await;
             return Ok(true);
         };
+        if error.kind() == PublishErrorKind::WrongLastSequence {
+            return Ok(false);
+        }
         let refusal = std::error::Error::source(&error).and_then(|it| it.downcast_ref::<jetstream::Error>());
         match refusal {
-            _ if error.kind() == PublishErrorKind::WrongLastSequence => Ok(false),
             // A NATS cluster returns this code if a concurrent write to the key is still in flight.
             Some(it) if it.error_code() == ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT => Ok(false),
             Some(refusal) => Err(explain(action, refusal)),

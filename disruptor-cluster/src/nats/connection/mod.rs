@@ -278,18 +278,18 @@ async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, l
     let mut backoff = Backoff::new(2 * MIN_NEAREST_DELAY, MAX_NEAREST_DELAY);
     let mut pause = MIN_NEAREST_DELAY;
     loop {
-        let known = lock(&link).nearest.clone();
-        let present = client.server_info().server_name;
-        if known.as_ref() == Some(&present) {
+        let known_nearest = lock(&link).nearest.clone();
+        let current_server = client.server_info().server_name;
+        if known_nearest.as_ref() == Some(&current_server) {
             backoff.reset();
             pause = MIN_NEAREST_DELAY;
-        } else if let Ok(first) = login.clone().connect(address.clone()).await {
-            let name = first.server_info().server_name;
-            lock(&link).nearest = Some(name.clone());
-            if name != present
+        } else if let Ok(probe) = login.clone().connect(address.clone()).await {
+            let nearest = probe.server_info().server_name;
+            lock(&link).nearest = Some(nearest.clone());
+            if nearest != current_server
                 && client.connection_state() == State::Connected
                 // A server that has just started isn't ready immediately.
-                && jetstream::new(first).query_account().await.is_ok()
+                && jetstream::new(probe).query_account().await.is_ok()
                 && client.force_reconnect().await.is_ok()
             {
                 // Back off before the next check. If the first URL is a load balancer, it may lead to a

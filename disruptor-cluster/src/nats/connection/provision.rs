@@ -51,7 +51,7 @@ impl Nats {
             // Only raise the limit, or nodes with different settings would keep shrinking the log and losing
             // records.
             let config = &mut info["config"];
-            if config["max_bytes"].as_i64().is_some_and(|bytes| (0..self.keep_bytes()).contains(&bytes)) {
+            if has_limit_below(config, self.keep_bytes()) {
                 config["max_bytes"] = self.keep_bytes().into();
                 // Ignore errors. The log still works with its old limit, and `check_streams` warns about it.
                 let _ = self.update_stream("enlarge the log", &name, config).await;
@@ -117,15 +117,15 @@ impl Nats {
     async fn check_stream(&self, name: &str, bytes: i64) -> Option<String> {
         // A missing or unresponsive stream is reported by the code that uses it.
         let mut info: Value = self.stream_info("check a stream", name).await.ok()??;
-        let has = info["config"]["num_replicas"].as_u64()? as usize;
+        let configured = info["config"]["num_replicas"].as_u64()? as usize;
         let wanted = self.replicas();
         let config = &mut info["config"];
-        if has < wanted {
+        if configured < wanted {
             config["num_replicas"] = wanted.into();
             let Err(error) = self.update_stream("add replicas", name, config).await else { return None };
-            return Some(format!("NATS keeps {has} of {wanted} replicas; {error}"));
+            return Some(format!("NATS keeps {configured} of {wanted} replicas; {error}"));
         }
-        if config["max_bytes"].as_i64().is_some_and(|has| (0..bytes).contains(&has)) {
+        if has_limit_below(config, bytes) {
             config["max_bytes"] = bytes.into();
             let updated = self.update_stream("enlarge it to `keep`", name, config).await;
             return updated.err().map(|error| error.to_string());
@@ -217,6 +217,11 @@ impl Nats {
     fn keep_bytes(&self) -> i64 {
         i64::try_from(self.settings().keep).unwrap_or(i64::MAX)
     }
+}
+
+/// Whether a stream's settings limit its size to less than `bytes`. A negative size means no limit.
+fn has_limit_below(config: &Value, bytes: i64) -> bool {
+    config["max_bytes"].as_i64().is_some_and(|limit| (0..bytes).contains(&limit))
 }
 
 /// Whether this NATS replica is in contact with the stream's leader. NATS is slow to mark a killed server as

@@ -42,19 +42,17 @@ impl Leading<'_> {
         is_latest_term
     }
 
-    /// Commits the events that are in the log and on a majority of the voters. The leader starts serving once
-    /// all events from earlier leaders are committed.
+    /// Commits the events and notes that are ready, unless replicas have diverged or the term isn't
+    /// established yet. The leader starts serving once all events from earlier leaders are committed.
     pub(super) async fn commit(&mut self) -> Result<(), Error> {
         if self.must_store {
             self.store().await?;
         }
-        let voters = &self.term.voters;
-        let is_quorum = self.node.is_quorum();
         if self.checkpoint.divergence.is_some() {
             return Ok(());
         }
         if !self.checkpoint.is_ranked() {
-            if is_quorum && !self.voters.is_established(voters) {
+            if self.node.is_quorum() && !self.voters.is_established(&self.term.voters) {
                 return Ok(());
             }
             tracing::debug!(
@@ -66,47 +64,60 @@ impl Leading<'_> {
             self.store().await?;
             self.beat().await;
         }
-        let voters = &self.term.voters;
-        let synced = if is_quorum {
-            self.voters.synced(voters, self.checkpoint.next)
-        } else {
-            Some(self.checkpoint.next)
-        };
-        if let Some(synced) = synced {
-            self.has_majority = true;
-            self.source.confirm(if is_quorum { synced.max(self.stream.committed()) } else { synced })?;
-        }
+        self.commit_events()?;
         self.commit_notes();
         if !self.has_begun && self.end.is_none() && self.stream.committed() >= self.term.basis.end {
-            assert!(
-                self.checkpoint.is_ranked() && self.checkpoint.is_leader(),
-                "only an established term serves"
-            );
-            self.has_begun = true;
-            self.stream.lead();
-            self.node.host.lead();
-            self.publish_status();
-            self.node.end_resolving();
-            self.beat().await;
+            self.begin_serving().await;
         }
+        Ok(())
+    }
+
+    /// Makes the stream and the host lead, and announces that.
+    async fn begin_serving(&mut self) {
+        assert!(
+            self.checkpoint.is_ranked() && self.checkpoint.is_leader(),
+            "only an established term serves"
+        );
+        self.has_begun = true;
+        self.stream.lead();
+        self.node.host.lead();
+        self.publish_status();
+        self.node.end_resolving();
+        self.beat().await;
+    }
+
+    /// Commits the events that are in the log and, under `quorum`, on a majority of the voters.
+    fn commit_events(&mut self) -> Result<(), Error> {
+        let logged_end = self.checkpoint.next;
+        let committed_end = if self.node.is_quorum() {
+            let Some(synced_end) = self.voters.synced(&self.term.voters, logged_end) else { return Ok(()) };
+            synced_end.max(self.stream.committed())
+        } else {
+            logged_end
+        };
+        self.has_majority = true;
+        self.source.confirm(committed_end)?;
         Ok(())
     }
 
     /// Confirms the notes that have reached the log, which wakes the callers that saved them. Under `quorum`,
     /// a majority of the voters must have stored the notes first, so that no later leader lacks them.
     fn commit_notes(&mut self) {
-        let Some(LoggedNotes { count, record: number }) = self.logged_notes else { return };
-        let voters = &self.term.voters;
-        let is_quorum = self.node.is_quorum();
-        // With three or more voters, the leader counts towards that majority only once its checkpoint is
-        // stored. After a crash, an election sees only the stored checkpoint.
-        let own = if is_quorum && voters.len() >= MIN_QUORUM_VOTERS { self.stored_log } else { number };
-        if !is_quorum || self.voters.has_record(voters, own, number) {
-            self.notes.confirm(count);
-            self.logged_notes = None;
-        } else if own < number {
-            self.begin_storing();
+        let Some(LoggedNotes { count, record }) = self.logged_notes else { return };
+        if self.node.is_quorum() {
+            let voters = &self.term.voters;
+            // With three or more voters, the leader counts towards that majority only once its checkpoint is
+            // stored. After a crash, an election sees only the stored checkpoint.
+            let own_record = if voters.len() >= MIN_QUORUM_VOTERS { self.stored_log } else { record };
+            if !self.voters.has_record(voters, own_record, record) {
+                if own_record < record {
+                    self.begin_storing();
+                }
+                return;
+            }
         }
+        self.notes.confirm(count);
+        self.logged_notes = None;
     }
 
     /// Makes the stream refuse events while no majority could store them without using a voter's
@@ -163,51 +174,64 @@ impl Leading<'_> {
     /// Hands over leadership if this node's disk has failed or its host isn't ready, provided that another
     /// node can take over.
     pub(super) fn check_fitness(&mut self) {
-        let not_ready = self.node.readiness().reason();
-        if not_ready.is_none() {
-            self.was_ready = Instant::now();
+        let unreadiness = self.lasting_unreadiness();
+        if self.end.is_some() {
+            return;
         }
+        let reason = self.stream.unavailable().or_else(|| self.node.host.problem()).or(unreadiness);
+        let Some(reason) = reason else { return };
+        let Some(successor) = self.voters.successor(self.node.lease(), Instant::now()) else { return };
+        self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));
+        self.node.set_unfit();
+        // If the journal takes no events, as on a full disk, mark this node as using its reserve, so that it
+        // doesn't count as ready. Otherwise, replicas with full disks would keep handing over to each other.
+        self.node.room.uses_reserve |= self.stream.unavailable().is_some();
+        self.node.check_room();
+        self.begin_end(Some(successor), self.node.lease() * 4, Next::Open);
+    }
+
+    /// Returns why this node isn't ready, once that has lasted for a while. Updates `was_ready`.
+    fn lasting_unreadiness(&mut self) -> Option<String> {
+        let Some(reason) = self.node.readiness().reason() else {
+            self.was_ready = Instant::now();
+            return None;
+        };
         // Wait a little before handing over. The application may be about to fail on the standbys for the
         // same reason, and they need time to report that.
         let has_waited = self.was_ready.elapsed() >= self.node.lease() * 2 / 3;
-        let not_ready = if has_waited { not_ready } else { None };
-        if self.end.is_none()
-            && let Some(reason) = self.stream.unavailable().or_else(|| self.node.host.problem()).or(not_ready)
-            && let Some(successor) = self.voters.successor(self.node.lease(), Instant::now())
-        {
-            self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));
-            self.node.set_unfit();
-            // If the journal takes no events, as on a full disk, mark this node as using its reserve, so that
-            // it doesn't count as ready. Otherwise, replicas with full disks would keep handing over to each
-            // other.
-            self.node.room.uses_reserve |= self.stream.unavailable().is_some();
-            self.node.check_room();
-            self.begin_end(Some(successor), self.node.lease() * 4, Next::Open);
+        has_waited.then_some(reason)
+    }
+
+    /// Does the periodic work on the voters: it makes groups save their whole state while a replica runs an
+    /// earlier version, plans the next change of the voters, and samples the log's end for later plans.
+    pub(super) fn check_voters(&mut self) {
+        let now = Instant::now();
+        let has_earlier_version = self.voters.has_earlier_version(&self.term.voters, self.node.lease(), now);
+        self.notes.save_whole_groups(has_earlier_version);
+        self.plan_voter_change(now);
+        if now - self.recent.at >= self.node.lease() / 5 {
+            self.recent = Sample { at: now, next: self.checkpoint.next };
         }
     }
 
     /// Schedules adding or removing a voter, once a majority has stored the previous voter change.
-    pub(super) fn check_voters(&mut self) {
+    fn plan_voter_change(&mut self, now: Instant) {
         let voters = &self.term.voters;
-        let now = Instant::now();
-        self.notes.save_whole_groups(self.voters.has_earlier_version(voters, self.node.lease(), now));
         if self.voters_record.is_some_and(|number| self.voters.has_record(voters, self.stored_log, number)) {
             self.voters_record = None;
         }
         // With two voters, don't wait for a majority. That would need the ack of the other voter, which could
         // then never be removed after it fails.
-        let is_settled = voters.len() == 2 || self.voters_record.is_none();
+        let awaits_majority = self.voters_record.is_some() && voters.len() != 2;
+        if awaits_majority || self.end.is_some() || self.is_lost {
+            return;
+        }
+        let next = self.voters.change(voters, self.recent.next, self.node.lease(), now);
         // Normally the voters change only after a majority has accepted the term. With two voters, however,
         // the other voter may fail between the poll and accepting the term. This node could have won the
         // election alone, so it may also remove that voter and continue alone.
         let may_continue_alone = |next: &Roster| next.len() == 1 && !self.term.is_rebuild;
-        if is_settled && self.end.is_none() && !self.is_lost {
-            let next = self.voters.change(voters, self.recent.next, self.node.lease(), now);
-            self.next_voters = next.filter(|next| self.checkpoint.is_ranked() || may_continue_alone(next));
-        }
-        if now - self.recent.at >= self.node.lease() / 5 {
-            self.recent = Sample { at: now, next: self.checkpoint.next };
-        }
+        self.next_voters = next.filter(|next| self.checkpoint.is_ranked() || may_continue_alone(next));
     }
 
     pub(super) async fn beat(&mut self) {
@@ -233,22 +257,26 @@ impl Leading<'_> {
         }
     }
 
-    /// Publishes the status. A leader that can't acknowledge events reports itself as a standby, so that
-    /// clients fail fast.
+    /// Returns a warning if this leader serves, and some voters haven't kept up for a while.
+    fn lapse_warning(&self) -> Option<String> {
+        let lapsed = self.voters.lapsed(&self.term.voters, MAX_VOTER_LAPSE, Instant::now());
+        if !self.is_serving || lapsed.is_empty() {
+            return None;
+        }
+        let names = lapsed.join(", ");
+        Some(format!("the replicas on {names} don't keep up; check these servers and their disks"))
+    }
+
+    /// Updates `is_serving` and the node's warnings, and publishes the status. A leader that can't
+    /// acknowledge events reports itself as a standby, so that clients fail fast.
     pub(super) fn publish_status(&mut self) {
         let obstacle = self.obstacle();
         self.is_serving = self.has_begun && obstacle.is_none() && !self.has_handed_over;
-        let too_large = self.backlog.problem().map(|problem| problem.to_string());
-        let lapsed = self.voters.lapsed(&self.term.voters, MAX_VOTER_LAPSE, Instant::now());
-        let lapsed = (self.is_serving && !lapsed.is_empty()).then(|| {
-            format!(
-                "the replicas on {} don't keep up; check these servers and their disks",
-                lapsed.join(", ")
-            )
-        });
-        let full = self.full_disks();
-        self.node.warnings = full.iter().chain(&too_large).cloned().chain(lapsed).collect();
-        let problem = obstacle.or_else(|| self.last_error.clone()).or(full).or(too_large);
+        let large_state = self.backlog.problem().map(|problem| problem.to_string());
+        let lapse = self.lapse_warning();
+        let full_disks = self.full_disks();
+        self.node.warnings = [full_disks.clone(), large_state.clone(), lapse].into_iter().flatten().collect();
+        let problem = obstacle.or_else(|| self.last_error.clone()).or(full_disks).or(large_state);
         let leader = if self.is_serving { self.checkpoint.leader.as_ref() } else { None };
         let next = if self.node.is_quorum() { self.stream.committed() } else { self.checkpoint.next };
         let is_attached = true;

@@ -235,15 +235,14 @@ impl Node {
         let mut leading = Leading::new(self, log, stream, source, checkpoint, notes);
         let result = leading.run().await;
         let stored = leading.store().await;
-        // When stopping, ignore a failure to store the checkpoint. Otherwise a full disk would prevent the
-        // node from stopping.
-        match leading.end {
-            Some(End { then: Next::Stop, .. }) => Ok(Next::Stop),
-            _ => match result? {
-                Next::Stop => Ok(Next::Stop),
-                next => stored.map(|()| next),
-            },
+        // When stopping, ignore errors, such as a failure to store the checkpoint. Otherwise a full disk
+        // would prevent the node from stopping.
+        if leading.after_end() == Next::Stop || matches!(result, Ok(Next::Stop)) {
+            return Ok(Next::Stop);
         }
+        let next = result?;
+        stored?;
+        Ok(next)
     }
 }
 
@@ -342,27 +341,31 @@ impl<'a> Leading<'a> {
             if self.hand_over().await {
                 return Ok(self.after_end());
             }
-            // Let the records in flight drain before moving the log's leadership to another NATS server, or
-            // starting a new epoch.
-            let has_parts = !self.event_parts.is_empty();
-            let must_drain =
-                !has_parts && (Instant::now() >= self.next_leader_check || self.next_voters.is_some());
-            if must_drain && self.flights.is_empty() && !self.is_lost {
-                self.use_quiet_moment(self.beat_interval()).await;
-                continue;
-            }
-            if !must_drain && !has_parts {
+            let may_send = if !self.event_parts.is_empty() {
+                // No other record may come between the chunks of a large record of events.
+                false
+            } else if Instant::now() >= self.next_leader_check || self.next_voters.is_some() {
+                // Let the records in flight drain before moving the log's leadership to another NATS server,
+                // or starting a new epoch.
+                if self.flights.is_empty() && !self.is_lost {
+                    self.use_quiet_moment(self.beat_interval()).await;
+                    continue;
+                }
+                false
+            } else {
                 self.send_backlog().await?;
-            }
-            let may_send = !must_drain
-                && !has_parts
-                && self.has_room()
-                && !self.has_all
-                && (self.event_flights() < MAX_PARTIAL_RECORDS || self.has_full_record());
+                self.may_send_events()
+            };
             if let Some(next) = self.handle_next(&mut inboxes, may_send).await? {
                 return Ok(next);
             }
         }
+    }
+
+    fn may_send_events(&self) -> bool {
+        self.has_room()
+            && !self.has_all
+            && (self.event_flights() < MAX_PARTIAL_RECORDS || self.has_full_record())
     }
 
     fn beat_interval(&self) -> Duration {
@@ -374,12 +377,13 @@ impl<'a> Leading<'a> {
     async fn handle_next(&mut self, inboxes: &mut Inboxes, may_send: bool) -> Result<Option<Next>, Error> {
         let has_news =
             self.ticked.log != self.checkpoint.log || self.ticked.committed != self.stream.committed();
-        let tick = self.ticked.at + if has_news { MIN_TICK_INTERVAL } else { self.beat_interval() };
+        let next_tick = self.ticked.at + if has_news { MIN_TICK_INTERVAL } else { self.beat_interval() };
         let has_parts = !self.event_parts.is_empty();
         let hands_over = self.end.is_some() && self.has_all;
         tokio::select! {
             response = first_response(&mut self.flights), if !self.is_lost => {
-                if self.handle_publish_ack(response) {
+                let is_handover_stored = self.handle_publish_ack(response);
+                if is_handover_stored {
                     // Announce the handover record with a last heartbeat, so that the next leader reads it
                     // immediately.
                     self.beat_at(self.sent).await;
@@ -390,8 +394,8 @@ impl<'a> Leading<'a> {
                     self.beat().await;
                 }
             }
-            more = self.source.wait(), if may_send => {
-                if more? {
+            has_events = self.source.wait(), if may_send => {
+                if has_events? {
                     self.send_events().await?;
                 } else {
                     self.has_all = true;
@@ -400,11 +404,12 @@ impl<'a> Leading<'a> {
             }
             () = std::future::ready(()), if has_parts && self.has_room() => self.send_event_part().await,
             Some(ack) = inboxes.acks.next() => {
-                if Ack::decode(&ack.payload).is_some_and(|ack| !self.handle_ack(ack)) {
+                let reveals_later_term = Ack::decode(&ack.payload).is_some_and(|ack| !self.handle_ack(ack));
+                if reveals_later_term {
                     return Ok(Some(self.after_end()));
                 }
             }
-            () = tokio::time::sleep_until(tick) => self.tick().await?,
+            () = tokio::time::sleep_until(next_tick) => self.tick().await?,
             () = self.notes.wait(self.gathered_notes), if self.backlog.is_empty() && !self.has_all => {
                 self.gather()?;
             }
@@ -476,19 +481,21 @@ impl<'a> Leading<'a> {
             let message = self.encoder.record(&record);
             self.send(message, Content::Consumers(record), None).await;
         }
-        let is_on_its_way = |flight: &Flight| matches!(flight.content, Content::Consumers(_));
+        let has_new_notes = self.sent_notes < self.gathered_notes;
         // Wait until the earlier `logged_notes` are confirmed. Replacing them with a higher count would
         // postpone their confirmation for as long as new notes arrive.
-        if self.sent_notes < self.gathered_notes
-            && self.logged_notes.is_none()
-            && self.backlog.is_empty()
-            && !self.flights.iter().any(is_on_its_way)
-        {
+        if has_new_notes && self.logged_notes.is_none() && self.is_backlog_in_log() {
             self.sent_notes = self.gathered_notes;
             self.logged_notes = Some(LoggedNotes { count: self.sent_notes, record: self.checkpoint.log });
             self.commit().await?;
         }
         Ok(())
+    }
+
+    /// Whether all records of the backlog have been sent, and none of them is still in flight.
+    fn is_backlog_in_log(&self) -> bool {
+        self.backlog.is_empty()
+            && !self.flights.iter().any(|flight| matches!(flight.content, Content::Consumers(_)))
     }
 
     fn max_message_bytes(&self) -> usize {
@@ -513,17 +520,18 @@ impl<'a> Leading<'a> {
 
     /// Sends the next events as one record. If they are too large for that, this only queues their chunks.
     async fn send_events(&mut self) -> Result<(), Error> {
-        let size = self.record_size();
-        self.source.read_whole(&mut self.batch, size)?;
+        let record_size = self.record_size();
+        self.source.read_whole(&mut self.batch, record_size)?;
         if self.batch.ends().is_empty() {
             return Ok(());
         }
         let message = self.encoder.events(&self.batch);
         let end = self.batch.end();
-        let is_large_append = self.batch.ends().len() > 1 && self.batch.size().min(message.len()) > size;
+        let exceeds_record_size = self.batch.size() > record_size && message.len() > record_size;
+        let is_large_append = self.batch.ends().len() > 1 && exceeds_record_size;
         // A single event may have been accepted before NATS lowered its message size limit.
         if is_large_append || message.len() + OVERHEAD_BYTES / 2 > self.max_message_bytes() {
-            self.event_parts = split_events(message.into(), end, size);
+            self.event_parts = split_events(message.into(), end, record_size);
         } else {
             self.send(message, Content::Events(end), None).await;
         }

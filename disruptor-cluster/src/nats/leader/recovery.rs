@@ -58,20 +58,31 @@ impl Leading<'_> {
             let record = stored.decode()?;
             let stamp = &stored.stamp;
             let begins_own_epoch = stamp.term().is_some_and(|it| it.id == self.term.id);
-            if stamp.epoch > Some(self.checkpoint.epoch()) && !begins_own_epoch {
+            let is_rival_epoch = stamp.epoch > Some(self.checkpoint.epoch()) && !begins_own_epoch;
+            if is_rival_epoch {
                 return Ok(false);
             }
-            match record {
-                _ if !self.checkpoint.counts(&record, stamp) => self.checkpoint.skip(),
-                Record::Handover { .. } => return Ok(false),
-                Record::Leader(_) if !begins_own_epoch => return Ok(false),
-                _ if !self.checkpoint.is_continued_by(stamp) => return Err(Error::Log),
-                _ => {
-                    self.advance_past(&record, stamp);
-                    self.flights.retain(|flight| flight.number != self.checkpoint.log);
-                }
+            if !self.checkpoint.counts(&record, stamp) {
+                self.checkpoint.skip();
+                continue;
             }
+            let names_rival = matches!(record, Record::Leader(_)) && !begins_own_epoch;
+            if names_rival || matches!(record, Record::Handover { .. }) {
+                return Ok(false);
+            }
+            if !self.checkpoint.is_continued_by(stamp) {
+                return Err(Error::Log);
+            }
+            self.advance_past(&record, stamp);
+            self.flights.retain(|flight| flight.number != self.checkpoint.log);
         }
+        self.prepare_resending();
+        Ok(true)
+    }
+
+    /// Gives up the records in flight, so that sending continues from the checkpoint. Their updates return to
+    /// the backlog, and their events will be read again.
+    fn prepare_resending(&mut self) {
         let size = self.record_size();
         for flight in self.flights.drain(..).rev() {
             if let Some(update) = flight.content.into_update() {
@@ -84,7 +95,6 @@ impl Leading<'_> {
         self.sent = self.checkpoint.mark();
         self.event_parts.clear();
         self.source.seek(self.checkpoint.next);
-        Ok(true)
     }
 
     /// Begins a new epoch, either to change the voters or to invalidate lost records that may still arrive.
@@ -103,6 +113,7 @@ impl Leading<'_> {
     pub(super) fn take_probe(&mut self, is_intact: Result<bool, Error>) {
         self.probe = None;
         match is_intact {
+            Ok(false) => self.is_lost = true,
             Ok(true) if self.flights.is_empty() && !self.is_lost => {
                 if self.is_isolated() {
                     self.voters.restart_timeouts(Instant::now());
@@ -110,7 +121,7 @@ impl Leading<'_> {
                 self.contact = Instant::now();
                 self.last_error = None;
             }
-            Ok(is_intact) => self.is_lost |= !is_intact,
+            Ok(true) => {}
             Err(error) => self.last_error = Some(error.to_string()),
         }
     }
