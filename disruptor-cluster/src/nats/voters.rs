@@ -138,10 +138,11 @@ impl Voters {
             Some(peer) => peer.ack.uses_reserve,
             None => is_leader_full && **node == self.own,
         };
-        let able =
-            voters.names.iter().filter(|it| !is_full(it) && !self.has_lapsed(voters, it, timeout, now));
-        let is_needed = able.count() < majority(voters.len());
-        voters.names.iter().filter(|node| is_needed && is_full(node)).cloned().collect()
+        let is_able = |node: &&String| !is_full(node) && !self.has_lapsed(voters, node, timeout, now);
+        if voters.names.iter().filter(is_able).count() >= majority(voters.len()) {
+            return Vec::new();
+        }
+        voters.names.iter().filter(is_full).cloned().collect()
     }
 
     /// Returns the last ack of each other replica that was heard within `timeout`.
@@ -182,18 +183,18 @@ impl Voters {
         let is_gone = |node: &&String| {
             is_leaving(node) || timeout.is_some_and(|timeout| self.has_lapsed(voters, node, timeout, now))
         };
-        let is_new = |ack: &&Ack| {
-            ack.term == self.term
-                && ack.next >= Some(recent)
-                && !ack.is_leaving
-                && !voters.records(&ack.node, ack.instance)
-        };
         if let Some(gone) = voters.names.iter().find(is_gone) {
             return Some(voters.clone().without(gone));
         }
         if !voters.records(&self.own, Some(self.instance)) {
             return Some(voters.clone().with(&self.own, Some(self.instance)));
         }
+        let is_new = |ack: &&Ack| {
+            ack.term == self.term
+                && ack.next >= Some(recent)
+                && !ack.is_leaving
+                && !voters.records(&ack.node, ack.instance)
+        };
         self.present(lease, now).filter(is_new).find_map(|ack| self.admit(voters, ack, lease, now))
     }
 
@@ -202,35 +203,35 @@ impl Voters {
     /// longer runs.
     fn admit(&self, voters: &Roster, ack: &Ack, lease: Duration, now: Instant) -> Option<Roster> {
         let node = ack.node.as_str();
-        let Appearance { at: appeared, log } = self.peers[node].appeared;
+        let Peer { appeared, heard, .. } = self.peers[node];
+        let with_node = || voters.clone().with(node, ack.instance);
+        // The replica already votes by its name, and only its instance has yet to be recorded.
+        if voters.has(node, ack.instance) {
+            return Some(with_node());
+        }
+        if ack.is_incomplete {
+            return None;
+        }
         // A replica that takes over another's vote must have every record that the other may have confirmed,
         // which is the whole log as it was when the new replica appeared. The delay keeps two running nodes
         // with one name from taking turns.
-        let may_inherit = ack.log >= log && now - appeared >= lease / 2;
-        let is_running = |voter: &str| {
-            voter == self.own || self.holder(voters, voter).is_some_and(|peer| peer.heard > appeared)
-        };
-        let was_replaced_by = |voter: &str| {
-            self.peers.get(voter).is_some_and(|successor| successor.appeared.at >= self.peers[node].heard)
-        };
+        let may_inherit = ack.log >= appeared.log && now - appeared.at >= lease / 2;
         // A replica with another voter's name inherits that vote, so that only one vote changes.
-        let former_name = if voters.has_name(node) { None } else { voters.former_name(node, ack.instance) };
-        let others = match former_name {
-            _ if voters.has(node, ack.instance) => voters.clone(),
-            _ if ack.is_incomplete => return None,
-            // The voter was renamed, and this is an old ack that it sent under its former name.
-            Some(voter) if was_replaced_by(voter) => return None,
-            // If the voter runs beside this replica, this is a clone, and gets a vote of its own.
-            Some(voter) if !is_running(voter) => {
-                if !may_inherit {
-                    return None;
-                }
-                voters.clone().without(voter)
-            }
-            _ if voters.has_name(node) && !may_inherit => return None,
-            _ => voters.clone(),
-        };
-        Some(others.with(node, ack.instance))
+        if voters.has_name(node) {
+            return may_inherit.then(with_node);
+        }
+        let Some(same_disk) = voters.former_name(node, ack.instance) else { return Some(with_node()) };
+        // The voter was renamed, and this is an old ack that it sent under its former name.
+        if self.peers.get(same_disk).is_some_and(|voter| voter.appeared.at >= heard) {
+            return None;
+        }
+        // If the voter runs beside this replica, this is a clone, and gets a vote of its own.
+        let is_clone = same_disk == self.own
+            || self.holder(voters, same_disk).is_some_and(|voter| voter.heard > appeared.at);
+        if is_clone {
+            return Some(with_node());
+        }
+        may_inherit.then(|| voters.clone().without(same_disk).with(node, ack.instance))
     }
 }
 

@@ -37,6 +37,9 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// A standby whose messages are later than this, and than the lease, doesn't know its lag.
 const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 
+const LATE_MESSAGES: &str = "messages from NATS arrive late, so this replica may be further behind than its \
+                             lag says; check this server's link to NATS";
+
 /// A standby's state.
 struct Standby<'a> {
     node: &'a mut Node,
@@ -296,32 +299,36 @@ impl Standby<'_> {
         // term has begun.
         self.owes_ack = true;
         let checkpoint = &self.copy.checkpoint;
-        let is_current = |it: TermBeat| it.term == checkpoint.term_id() || it.ballot > checkpoint.ballot();
-        if !term.map_or(beat.epoch >= checkpoint.epoch(), is_current) {
+        let may_follow = match term {
+            Some(it) => it.term == checkpoint.term_id() || it.ballot > checkpoint.ballot(),
+            // Earlier versions send no term.
+            None => beat.epoch >= checkpoint.epoch(),
+        };
+        if !may_follow {
             return;
         }
         // Don't try again to catch up from a leader whose acknowledged events are known to differ.
-        let has_diverged =
-            self.diverged.is_some_and(|diverged| diverged.term == term.map_or(0, |it| it.term));
+        let term_id = term.map_or(0, |it| it.term);
+        let has_diverged = self.diverged.is_some_and(|diverged| diverged.term == term_id);
         if !has_diverged {
             self.diverged = None;
             self.joins |= self.join_failed.is_none_or(|time| time.elapsed() >= RETRY_DELAY);
         }
         // A detached replica may still have to reject a new leader. That leader's heartbeats reset the
         // election timeout only once a majority, or this replica, has accepted its term.
-        if !self.is_detached || term.is_none_or(|it| it.is_established || it.term == checkpoint.term_id()) {
+        let is_accepted = |it: TermBeat| it.is_established || it.term == checkpoint.term_id();
+        if !self.is_detached || term.is_none_or(is_accepted) {
             self.takeover.wait_for_leader();
         }
         if beat.log >= self.announced.number {
             self.announced = Mark { number: beat.log, checksum: term.and_then(|it| it.checksum) };
         }
-        // If the heartbeat has a later epoch but a lower record number than this replica, the log may have
-        // been rebuilt.
-        self.must_check_log |=
-            !self.is_detached && beat.log < checkpoint.log && beat.epoch > checkpoint.epoch();
         self.beat = Some(Heard { at: Instant::now(), term });
         self.end = beat.next;
         if !self.is_detached {
+            // If the heartbeat has a later epoch but a lower record number than this replica, the log may
+            // have been rebuilt.
+            self.must_check_log |= beat.log < checkpoint.log && beat.epoch > checkpoint.epoch();
             self.problem = None;
         }
         self.ask_to_lead().await;
@@ -354,10 +361,8 @@ impl Standby<'_> {
         self.copy.sync()?;
         let is_established = self.term_beat().is_some_and(|beat| beat.is_established);
         let checkpoint = &mut *self.copy.checkpoint;
-        if is_established
-            && !self.is_detached
-            && checkpoint.term.as_ref().is_some_and(|it| checkpoint.next >= it.basis.end)
-        {
+        let has_basis = checkpoint.term.as_ref().is_some_and(|it| checkpoint.next >= it.basis.end);
+        if is_established && !self.is_detached && has_basis {
             checkpoint.set_ranked();
         }
         if self.must_store || promises(checkpoint) != self.stored {
@@ -404,30 +409,36 @@ impl Standby<'_> {
         }
     }
 
-    /// Lets readers see more of this replica's events. Under `quorum`, those are the events that are known to
-    /// be committed, which no failover can lose. Otherwise they are all events that were read from the log.
-    /// Does nothing while the log doesn't continue this replica's history.
+    /// Lets readers see more of this replica's events. Does nothing while the log doesn't continue this
+    /// replica's history.
     fn confirm(&mut self) -> Result<(), Error> {
+        if self.is_detached {
+            return Ok(());
+        }
+        let end = self.committed_end().max(self.copy.promised());
+        Ok(self.copy.source.confirm(end)?)
+    }
+
+    /// Returns the sequence after the events that readers may see. Under `quorum`, those are the events that
+    /// are known to be committed, which no failover can lose. Otherwise they are all events that were read
+    /// from the log.
+    fn committed_end(&self) -> Sequence {
         let checkpoint = &self.copy.checkpoint;
-        let committed = match &checkpoint.term {
-            _ if self.is_detached => return Ok(()),
-            Some(term) if self.copy.is_quorum => {
-                let votes = |node: &str, instance| term.voters.has(node, Some(instance));
-                let leader_votes = checkpoint.leader.as_ref().is_some_and(|it| votes(&it.node, it.instance));
-                // If this replica and the leader together form a majority, the events on this replica are
-                // already committed. There is no need to wait for the leader to announce that.
-                let is_majority = majority(term.voters.len()) <= 2
-                    && leader_votes
-                    && votes(self.node.own_name(), checkpoint.instance);
-                if is_majority && checkpoint.is_ranked() && !checkpoint.is_leader() {
-                    checkpoint.next
-                } else {
-                    self.term_beat().map_or(0, |beat| beat.committed).min(checkpoint.next)
-                }
-            }
-            _ => checkpoint.next,
+        let term = match &checkpoint.term {
+            Some(term) if self.copy.is_quorum => term,
+            _ => return checkpoint.next,
         };
-        Ok(self.copy.source.confirm(committed.max(self.copy.promised()))?)
+        // If this replica and the leader together form a majority, the events on this replica are already
+        // committed. There is no need to wait for the leader to announce that.
+        let votes = |node: &str, instance| term.voters.has(node, Some(instance));
+        let leader_votes = checkpoint.leader.as_ref().is_some_and(|it| votes(&it.node, it.instance));
+        let both_vote = leader_votes && votes(self.node.own_name(), checkpoint.instance);
+        let are_majority = both_vote && majority(term.voters.len()) <= 2;
+        if are_majority && checkpoint.is_ranked() && !checkpoint.is_leader() {
+            return checkpoint.next;
+        }
+        let announced = self.term_beat().map_or(0, |beat| beat.committed);
+        announced.min(checkpoint.next)
     }
 
     /// Asks the leader to hand over to this node, if a promotion was requested. The request is repeated with
@@ -459,39 +470,49 @@ impl Standby<'_> {
         Ok(())
     }
 
+    /// Returns the first of these problems: the host's, a divergence, the standby's own, and a vote that
+    /// still belongs to this node's former replica.
+    fn describe_problem(&self) -> Option<String> {
+        let checkpoint = &self.copy.checkpoint;
+        if let Some(reason) = self.node.host.problem() {
+            return Some(Error::Unfit { reason }.to_string());
+        }
+        if let Some(divergence) = &checkpoint.divergence {
+            return Some(divergence.error(&self.node.name).to_string());
+        }
+        if let Some(problem) = &self.problem {
+            return Some(problem.clone());
+        }
+        // A rolling restart must wait until this replica votes, or it could leave no majority.
+        let voters = &checkpoint.term.as_ref()?.voters;
+        let awaits_vote = self.copy.is_quorum && voters.is_lost(self.node.own_name(), checkpoint.instance);
+        awaits_vote.then(|| "this new replica isn't a voter yet".to_owned())
+    }
+
+    /// Returns when the last heartbeat arrived, if that was within a lease, and its leader serves in the term
+    /// that this replica has accepted. A leader of an earlier version sends no term, and counts as serving.
+    fn serving_leader_heard_at(&self) -> Option<Instant> {
+        let Heard { at, term } = self.beat?;
+        let is_recent = at.elapsed() <= self.node.lease();
+        let is_serving = term.is_none_or(|it| it.is_serving && it.term == self.copy.checkpoint.term_id());
+        (is_recent && is_serving).then_some(at)
+    }
+
     /// Publishes this standby's leader, lag and problem. It counts as available only if it has no problem,
     /// and has heard within a lease from a leader that serves.
-    ///
-    /// Of several problems, the first of these is shown: the host's, a divergence, the standby's own, a vote
-    /// that still belongs to this node's former replica, and late messages from NATS.
     fn publish_status(&mut self) {
         let checkpoint = &self.copy.checkpoint;
         let next =
             if self.copy.is_quorum { self.copy.promised().min(checkpoint.next) } else { checkpoint.next };
         let lag = (self.end - checkpoint.next).max(0) as u64;
-        let unfit = self.node.host.problem().map(|reason| Error::Unfit { reason }.to_string());
-        let diverged = || Some(checkpoint.divergence.as_ref()?.error(&self.node.name).to_string());
-        // A rolling restart must wait until this replica votes, or it could leave no majority.
-        let awaits_vote = self.copy.is_quorum
-            && checkpoint
-                .term
-                .as_ref()
-                .is_some_and(|it| it.voters.is_lost(self.node.own_name(), checkpoint.instance));
-        let awaits_vote = || awaits_vote.then(|| "this new replica isn't a voter yet".to_owned());
-        let problem = unfit.or_else(diverged).or_else(|| self.problem.clone()).or_else(awaits_vote);
-        let is_served = self.beat.is_some_and(|Heard { at, term }| {
-            at.elapsed() <= self.node.lease()
-                && term.is_none_or(|it| it.is_serving && it.term == checkpoint.term_id())
-        });
-        let is_late = is_served && self.node.cluster.echo.delay() > MAX_MESSAGE_DELAY.max(self.node.lease());
-        let late = "messages from NATS arrive late, so this replica may be further behind than its lag \
-                    says; check this server's link to NATS";
-        let problem = problem.or_else(|| is_late.then(|| late.to_owned()));
-        if is_served && let Some(heard) = self.beat {
-            self.node
-                .status_publisher
-                .details
-                .send_modify(|it| it.leader_heard_at = Some(heard.at.into_std()));
+        let mut problem = self.describe_problem();
+        let heard_at = self.serving_leader_heard_at();
+        if let Some(at) = heard_at {
+            let is_late = self.node.cluster.echo.delay() > MAX_MESSAGE_DELAY.max(self.node.lease());
+            if is_late && problem.is_none() {
+                problem = Some(LATE_MESSAGES.to_owned());
+            }
+            self.node.status_publisher.details.send_modify(|it| it.leader_heard_at = Some(at.into_std()));
         }
         // After a former leader restarts, the log still names it as the leader. Don't report that while this
         // node is a standby.
@@ -499,7 +520,8 @@ impl Standby<'_> {
         // The log also keeps naming a leader that is gone, until another one is elected.
         let leader = if self.is_leader_gone() { None } else { leader };
         let has_leader = leader.is_some() && self.exited_leader().is_none();
-        self.node.publish_status(is_served && has_leader && problem.is_none(), |status| {
+        let is_available = heard_at.is_some() && has_leader && problem.is_none();
+        self.node.publish_status(is_available, |status| {
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
             status.epoch = checkpoint.epoch();
             status.next = next;

@@ -36,18 +36,24 @@ impl Standby<'_> {
         if self.is_behind() {
             return Ok(None);
         }
-        let checkpoint = &self.copy.checkpoint;
-        let is_forked = self.announced.number == checkpoint.log
-            && self.announced.checksum.zip(checkpoint.checksum).is_some_and(|(theirs, own)| theirs != own);
-        let known_end = checkpoint.term.as_ref().map_or(0, |term| term.basis.end).max(checkpoint.next);
-        // A log that ends before the acknowledged events has lost records.
-        if is_forked || self.copy.promised() > known_end {
+        if self.contradicts_log() {
             return Err(Error::Log);
         }
         if self.recent.is_none() && self.copy.is_quorum {
             self.recent = Some(Recent::listen(self.log, self.copy.stream.memory()).await?);
         }
         Ok(self.takeover.has_won.then_some(Next::Lead))
+    }
+
+    /// Whether this replica, which has read every announced record, has another last record than the leader,
+    /// or has acknowledged events that the log lacks.
+    fn contradicts_log(&self) -> bool {
+        let checkpoint = &self.copy.checkpoint;
+        let is_forked = self.announced.number == checkpoint.log
+            && self.announced.checksum.zip(checkpoint.checksum).is_some_and(|(theirs, own)| theirs != own);
+        let known_end = checkpoint.term.as_ref().map_or(0, |term| term.basis.end).max(checkpoint.next);
+        // A log that ends before the acknowledged events has lost records.
+        is_forked || self.copy.promised() > known_end
     }
 
     /// Asks JetStream for the log's last record, so that `read_records` reads up to there. [`Error::Log`]
@@ -74,6 +80,15 @@ impl Standby<'_> {
         Ok(())
     }
 
+    /// Takes the `count` announced records that follow this replica's last one out of the cache of recent
+    /// records. Returns `None` if `count` is 0, or if the cache can't supply them all.
+    fn take_overheard(&self, count: u64) -> Option<Vec<Stored>> {
+        if count == 0 {
+            return None;
+        }
+        self.recent.as_ref()?.take(self.copy.checkpoint.checksum?, self.announced.checksum?, count)
+    }
+
     /// Applies the next records that the leader has announced. They come from the cache of recent records if
     /// it has them all, and otherwise from JetStream. Returns `Some` if a record requires the stream to be
     /// truncated first.
@@ -81,11 +96,10 @@ impl Standby<'_> {
         let log = self.log;
         let last = self.copy.checkpoint.log;
         let count = self.announced.number.saturating_sub(last);
-        let link = if count > 0 { self.copy.checkpoint.checksum.zip(self.announced.checksum) } else { None };
-        let overheard = link.and_then(|(from, to)| self.recent.as_ref()?.take(from, to, count));
-        let mut entries = if let Some(records) = overheard {
+        let mut entries = if let Some(records) = self.take_overheard(count) {
             stream::iter(records).map(|stored| Ok(Entry::Record(stored))).left_stream()
         } else {
+            // On a slow link, the leader's new records would delay the older ones that this replica needs.
             if count > RECORDS_PER_ROUND {
                 self.recent = None;
             }
@@ -136,7 +150,7 @@ impl Standby<'_> {
     }
 
     /// Takes one step of catching up with the leader. Returns `Some` if the stream must be truncated or reset
-    /// before the catch-up can continue.
+    /// before the catch-up can continue. Otherwise the election timeout restarts, unless the step has failed.
     async fn join(&mut self) -> Result<Option<Next>, Error> {
         self.is_unsaved = true;
         match self.copy.join(&self.node.rpc, self.node.own_name()).await {

@@ -144,16 +144,8 @@ impl Standby<'_> {
         let is_rebuild = is_forced || self.is_detached;
         let (after, last) =
             if is_rebuild { self.last_record().await? } else { (self.copy.checkpoint.log, None) };
+        let candidate = self.show_candidate(is_rebuild);
         let lease = self.node.lease();
-        let candidate = Candidate {
-            own: self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !is_rebuild),
-            voters: self.copy.checkpoint.voters(),
-            needs_snapshot: self.copy.checkpoint.needs_snapshot,
-            exited: self.exited_leader().map(str::to_owned),
-            is_quorum: self.copy.is_quorum,
-            is_patient: (is_rebuild || !self.takeover.is_due)
-                && self.takeover.heard.elapsed() < lease * PATIENT_LEASES,
-        };
         let timeout = if candidate.has_quorum() || is_rebuild { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.rpc, timeout).await;
         for response in &responses {
@@ -171,11 +163,25 @@ impl Standby<'_> {
         self.bid(term, after).await
     }
 
+    /// Publishes this replica's standing, and returns the replica as the candidate of a poll.
+    fn show_candidate(&mut self, is_rebuild: bool) -> Candidate {
+        let is_designated = self.takeover.is_due && !is_rebuild;
+        Candidate {
+            own: self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !is_rebuild),
+            voters: self.copy.checkpoint.voters(),
+            needs_snapshot: self.copy.checkpoint.needs_snapshot,
+            exited: self.exited_leader().map(str::to_owned),
+            is_quorum: self.copy.is_quorum,
+            is_patient: !is_designated && self.takeover.heard.elapsed() < self.node.lease() * PATIENT_LEASES,
+        }
+    }
+
     /// Returns whether this node may stand for election at all. If not, the next attempt is delayed.
     /// `is_forced` says that an operator has chosen this replica, which may then stand despite a divergence,
     /// or although it is empty.
     fn check_eligible(&mut self, is_forced: bool) -> bool {
-        if !self.node.can_lead() || self.copy.checkpoint.divergence.is_some() && !is_forced {
+        let is_barred_by_divergence = self.copy.checkpoint.divergence.is_some() && !is_forced;
+        if !self.node.can_lead() || is_barred_by_divergence {
             self.takeover.not_before = Instant::now() + RETRY_DELAY;
             // Check whether NATS is down. If it is, that is the error to report.
             self.must_check_log = true;
@@ -229,14 +235,15 @@ impl Standby<'_> {
         }
         let lease = self.node.lease();
         let nearest = self.node.cluster.nearest_server();
-        let leader = tokio::time::timeout(lease / 5, self.log.leader()).await;
-        let gives_way = nearest.is_some() && leader.is_ok_and(|leader| leader.ok().flatten() == nearest);
-        if gives_way {
-            let delay = if self.exited_leader().is_some() { HEAD_START.min(lease / 4) } else { lease / 4 };
-            self.takeover.has_given_way = true;
-            self.takeover.not_before = Instant::now() + delay;
+        let response = tokio::time::timeout(lease / 5, self.log.leader()).await;
+        let Ok(Ok(Some(log_leader))) = response else { return false };
+        if nearest != Some(log_leader) {
+            return false;
         }
-        gives_way
+        let delay = if self.exited_leader().is_some() { HEAD_START.min(lease / 4) } else { lease / 4 };
+        self.takeover.has_given_way = true;
+        self.takeover.not_before = Instant::now() + delay;
+        true
     }
 
     /// Returns the number of the log's last record, and its headers if the record still exists.
@@ -244,6 +251,21 @@ impl Standby<'_> {
         let last = self.log.last().await?;
         let entry = if last == 0 { Entry::Next } else { self.log.get_surely(last).await? };
         Ok((last, if let Entry::Record(stored) = entry { Some(stored.stamp) } else { None }))
+    }
+
+    /// Whether the log's record with these headers and this number comes after this replica's last record.
+    /// This node's own bid doesn't count, nor does a record of the current epoch if this node has led it.
+    fn is_unread(&self, stamp: &Stamp, number: u64) -> bool {
+        if stamp.term().is_some_and(|term| Some(term.id) == self.takeover.bid) {
+            return false;
+        }
+        let checkpoint = &self.copy.checkpoint;
+        let own_epoch = Some(checkpoint.epoch());
+        if stamp.epoch == own_epoch {
+            number > checkpoint.log && !checkpoint.is_leader()
+        } else {
+            stamp.epoch > own_epoch
+        }
     }
 
     /// Returns whether the poll's responses let this node stand for election. If not, this sets the problem
@@ -260,15 +282,9 @@ impl Standby<'_> {
     ) -> bool {
         let checkpoint = &self.copy.checkpoint;
         // Before a rebuild, check whether the log's last record shows progress that this replica has missed.
-        let is_outrun = last.is_some_and(|last| {
-            let is_own_bid = last.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
-            let is_further = after > checkpoint.log && !checkpoint.is_leader();
-            let own_epoch = Some(checkpoint.epoch());
-            let is_later = last.epoch > own_epoch || last.epoch == own_epoch && is_further;
-            let is_unread = !is_own_bid && is_later;
-            candidate.is_outrun(responses, last, is_unread)
-        });
+        let is_outrun = last.is_some_and(|it| candidate.is_outrun(responses, it, self.is_unread(it, after)));
         let problem = match candidate.judge(responses) {
+            // A replica that has diverged must not stand, and its status already says why.
             _ if checkpoint.divergence.is_some() => None,
             Verdict::Stand | Verdict::Missing(_) if is_outrun => Some(Error::Gap { next: checkpoint.next }),
             Verdict::Stand => return true,
@@ -338,11 +354,13 @@ impl Standby<'_> {
 /// generation, with the candidate as its only voter.
 fn next_term(candidate: &Candidate, responses: &[Standing], last: Option<&Stamp>, is_forced: bool) -> Term {
     let own = &candidate.own;
-    let known = || responses.iter().chain([own]);
-    let epochs = known().flat_map(|it| [it.epoch, it.ballot.generation]);
-    let logged = last.iter().flat_map(|it| [it.epoch.unwrap_or(0), it.generation]);
-    let diverged = known().filter_map(|it| it.divergence.as_ref()).map(|it| it.ballot.epoch);
-    let epoch = epochs.chain(logged).chain(diverged).max().unwrap_or(0) + 1;
+    let standings = || responses.iter().chain([own]);
+    // A generation is numbered with the epoch in which it began, so it counts as an epoch.
+    let of_replicas = standings().flat_map(|it| [it.epoch, it.ballot.generation]);
+    let of_log = last.iter().flat_map(|it| [it.epoch.unwrap_or(0), it.generation]);
+    let of_divergences = standings().filter_map(|it| it.divergence.as_ref()).map(|it| it.ballot.epoch);
+    let latest_epoch = of_replicas.chain(of_log).chain(of_divergences).max().unwrap_or(0);
+    let epoch = latest_epoch + 1;
     Term {
         ballot: Ballot { generation: if is_forced { epoch } else { own.ballot.generation }, epoch },
         id: random_id(),

@@ -32,13 +32,18 @@ pub(crate) fn decide<'a>(
     cluster: Option<u64>,
     is_overdue: bool,
 ) -> Step<'a> {
-    let belongs =
-        |it: &&Standing| it.history.is_some_and(|it| *key == Key::REGISTRY || Some(it.cluster) == cluster);
+    let is_of_cluster = |it: &&Standing| {
+        it.history.is_some_and(|theirs| *key == Key::REGISTRY || Some(theirs.cluster) == cluster)
+    };
     let leaders = || others.iter().filter(|it| it.is_leader);
-    let latest_leader = leaders().filter(belongs).max_by_key(|it| (it.history, it.vote));
+    let latest_leader = leaders().filter(is_of_cluster).max_by_key(|it| (it.history, it.vote));
     let Some(history) = own.history else {
         let has_log = others.iter().any(|it| it.history.is_some());
-        return latest_leader.map_or(if has_log { Step::Stuck } else { Step::Found }, Step::Follow);
+        return match latest_leader {
+            Some(leader) => Step::Follow(leader),
+            None if has_log => Step::Stuck,
+            None => Step::Found,
+        };
     };
     if others.iter().filter_map(|it| it.history).any(|theirs| theirs.supersedes(history)) {
         return Step::Forget;
@@ -51,30 +56,40 @@ pub(crate) fn decide<'a>(
         return Step::Forget;
     }
     // A founding member has no history until its first vote.
-    let eligible = || {
-        others.iter().chain([own]).filter(|it| !it.is_in_doubt && it.history.is_none_or(|it| it == history))
-    };
+    let shares_history = |it: &Standing| it.history.is_none_or(|theirs| theirs == history);
+    let eligible = || others.iter().chain([own]).filter(|it| !it.is_in_doubt && shares_history(it));
     if !members.is_majority(|id| eligible().any(|it| it.replica == id)) {
         return Step::Stuck;
     }
     // A replica that still follows a leader would refuse its vote.
     let free = || eligible().filter(|it| !it.is_following);
-    let best =
-        free().filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
-    let is_best = best.is_some_and(|best| best.replica == own.replica);
     // openraft counts a candidate's own vote, which a disk in doubt must not give.
     let may_vote = own.is_voter && !own.is_in_doubt;
     let can_win = may_vote && members.is_majority(|id| free().any(|it| it.replica == id));
+    if !can_win {
+        return Step::Wait;
+    }
+    if is_overdue {
+        return Step::Stand;
+    }
     // Don't stand against another candidate, such as the successor in a handover, because that would depose
-    // it. A replica that has won counts as a candidate until this replica knows of the victory, which the
-    // winner must sync first. So nobody waits for a former leader, whose victory is known.
-    let is_candidate = |it: &Standing| {
-        it.vote.leader == it.replica && (it.vote > own.vote || it.vote == own.vote && !it.vote.is_won)
-    };
-    // Look among the replicas that still follow, too: a successor that already stands may not have noticed
-    // yet that it follows nobody.
-    let has_candidate = eligible().any(|it| it.replica != own.replica && is_candidate(it));
-    if can_win && (is_best && !has_candidate || is_overdue) { Step::Stand } else { Step::Wait }
+    // it. Look among the replicas that still follow, too: a successor that already stands may not have
+    // noticed yet that it follows nobody.
+    if eligible().any(|it| it.replica != own.replica && is_candidate(it, own)) {
+        return Step::Wait;
+    }
+    let best =
+        free().filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
+    if best.is_some_and(|best| best.replica == own.replica) { Step::Stand } else { Step::Wait }
+}
+
+/// Whether `other` stands for election, as far as the replica `own` knows. A replica that has won counts as a
+/// candidate until `own` knows of the victory, which the winner must sync first. So nobody waits for a former
+/// leader, whose victory is known.
+fn is_candidate(other: &Standing, own: &Standing) -> bool {
+    let votes_for_itself = other.vote.leader == other.replica;
+    let is_undecided = other.vote == own.vote && !other.vote.is_won;
+    votes_for_itself && (other.vote > own.vote || is_undecided)
 }
 
 #[cfg(test)]

@@ -33,16 +33,21 @@ pub(crate) enum Need {
 pub(crate) fn decide(part: &Part, lost: Option<Lost>, checkpoint: &Checkpoint) -> Need {
     // The log has the events from this sequence on. Without an applied entry, the stream may have events that
     // no log has brought.
-    let logged = if checkpoint.applied.last.is_some() { Some(checkpoint.applied.next) } else { None };
+    let log_start = if checkpoint.applied.last.is_some() { Some(checkpoint.applied.next) } else { None };
     match (part, lost) {
         (Part::Consumer(name), _) => Need::Files(name.clone()),
         (Part::Timers, _) => Need::LastResort,
         (_, None) => Need::Nothing,
-        (Part::Events, Some(lost)) if logged.is_some_and(|logged| lost.events.start >= logged) => Need::Cut,
-        (Part::Events, Some(lost)) if lost.is_at_end => Need::Patch(logged.unwrap_or(lost.events.end)),
+        (Part::Events, Some(lost)) => match log_start {
+            // The log still has every event that a cut removes.
+            Some(log_start) if lost.events.start >= log_start => Need::Cut,
+            // No event follows the gap, so the journal must be filled up to where the log takes over.
+            Some(log_start) if lost.is_at_end => Need::Patch(log_start),
+            _ => Need::Patch(lost.events.end),
+        },
         // No later letter shows whether another replica has numbered its letters alike.
         (Part::DeadLetters, Some(lost)) if lost.is_at_end && !lost.events.is_empty() => Need::LastResort,
-        (_, Some(lost)) => Need::Patch(lost.events.end),
+        (Part::DeadLetters, Some(lost)) => Need::Patch(lost.events.end),
     }
 }
 

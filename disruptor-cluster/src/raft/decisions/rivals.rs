@@ -19,16 +19,10 @@ pub(crate) struct Rival {
 /// has more voters, or if both sides have the same number and fewer than three.
 pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
     let history = own.history?;
-    let rivals = others.iter().filter(|it| !it.is_in_doubt).filter_map(|it| Some((it, it.history?)));
-    // Another cluster is a rival even without a leader for this group, because it has other pipelines or
-    // none.
-    let is_rival = |(it, theirs): &(&Standing, History)| match theirs.cluster == history.cluster {
-        true => it.is_leader && theirs.generation == history.generation && *theirs != history,
-        false => it.has_applied,
-    };
-    let (rival, theirs) = rivals.filter(is_rival).max_by_key(|(it, _)| it.voters)?;
+    let rival =
+        others.iter().filter(|it| !it.is_in_doubt && is_rival(it, history)).max_by_key(|it| it.voters)?;
     let name = &rival.member.name;
-    let alert = if theirs.cluster != history.cluster {
+    let alert = if rival.history.is_some_and(|theirs| theirs.cluster != history.cluster) {
         format!(
             "`{name}` belongs to another cluster with the same name; stop the servers whose data you don't want, \
              and move their data directories away, or give one cluster another `server.cluster.name`"
@@ -44,6 +38,18 @@ pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Riv
     // A stray cluster of the same size must not be able to stop a healthy one.
     let are_both_too_small = own.voters < MIN_VOTERS && rival.voters == own.voters;
     Some(Rival { alert, prevails: rival.voters > own.voters || are_both_too_small })
+}
+
+/// Whether `other` has applied entries in another cluster than that of the history `own`, or leads another
+/// history of the same generation.
+fn is_rival(other: &Standing, own: History) -> bool {
+    let Some(theirs) = other.history else { return false };
+    // Another cluster is a rival even without a leader for this group, because it has other pipelines or
+    // none.
+    if theirs.cluster != own.cluster {
+        return other.has_applied;
+    }
+    other.is_leader && theirs.generation == own.generation && theirs != own
 }
 
 /// Whether `other` leads the same history with a later vote, while `own` still counts itself as the leader. A

@@ -67,8 +67,8 @@ impl Facts<'_> {
             // An earlier leader has left its change half done.
             return members.voters.last().cloned().map(ChangeMembers::ReplaceAllVoters);
         };
-        let new = self.staying().filter(|(id, it)| members.all.get(id) != Some(&it.member));
-        let new: BTreeMap<_, _> = new.map(|(id, it)| (id, it.member.clone())).collect();
+        let unrecorded = self.staying().filter(|(id, it)| members.all.get(id) != Some(&it.member));
+        let new: BTreeMap<_, _> = unrecorded.map(|(id, it)| (id, it.member.clone())).collect();
         if !new.is_empty() {
             return Some(ChangeMembers::SetNodes(new));
         }
@@ -82,16 +82,19 @@ impl Facts<'_> {
             let has_majority = 2 * wanted.iter().filter(|id| present.contains_key(id)).count() > wanted.len();
             return has_majority.then_some(ChangeMembers::ReplaceAllVoters(wanted));
         }
-        let is_useless = |id: &ReplicaId| match present.get(id) {
-            _ if voters.contains(id) => false,
-            Some(learner) => learner.leaves,
-            None => {
-                let is_replaced = self.staying().any(|(_, it)| it.member.is_same_server(&members.all[id]));
-                is_replaced || self.gone.contains(id)
-            }
-        };
-        let useless: BTreeSet<_> = members.all.keys().copied().filter(is_useless).collect();
+        let learners = members.all.keys().copied().filter(|id| !voters.contains(id));
+        let useless: BTreeSet<_> = learners.filter(|id| self.is_useless(*id)).collect();
         (!useless.is_empty()).then_some(ChangeMembers::RemoveNodes(useless))
+    }
+
+    /// Whether a learner leaves, or is absent and has either been replaced on its server or long been gone.
+    fn is_useless(&self, learner: ReplicaId) -> bool {
+        if let Some(present) = self.present.get(&learner) {
+            return present.leaves;
+        }
+        let server = &self.members.all[&learner];
+        let is_replaced = self.staying().any(|(_, it)| it.member.is_same_server(server));
+        is_replaced || self.gone.contains(&learner)
     }
 
     /// Adds at most one learner that has caught up to `voters`. The learner replaces any absent voter of the
@@ -106,7 +109,8 @@ impl Facts<'_> {
             let predecessors: Vec<_> = voters.iter().filter(is_predecessor).copied().collect();
             // No server may have two votes, or its loss would count twice.
             let has_vote = predecessors.iter().any(|it| self.present.contains_key(it));
-            if has_vote || awaits_removal && predecessors.is_empty() {
+            let is_new_server = predecessors.is_empty();
+            if has_vote || (is_new_server && awaits_removal) {
                 continue;
             }
             voters.retain(|it| !predecessors.contains(it));

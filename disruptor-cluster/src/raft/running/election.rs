@@ -107,8 +107,10 @@ impl<'a> Search<'a> {
             let step = self.choose(&own, &members, &others, election_time);
             tracing::debug!(node = own.member.name, group = replica.key.name, ?step, "no leader is known");
             let problem = match step {
+                // A replica whose disk may be a copy must stay out of Raft, whatever the step is.
                 _ if own.is_in_doubt => Some(IN_DOUBT.to_owned()),
                 Step::Follow(leader) => match Box::pin(replica.follow(leader)).await {
+                    // The replica has had a leader, and has lost it.
                     Ok(true) => return,
                     Ok(false) => None,
                     Err(error) => Some(error.to_string()),
@@ -128,17 +130,23 @@ impl<'a> Search<'a> {
                 Step::Stand | Step::Wait => None,
             };
             replica.set_following(Following::Nobody(problem));
-            // No leader is in sight, so let openraft grant votes again. A replica that reaches too few voters
-            // itself may still have the vote that another one needs.
-            if matches!(step, Step::Stand | Step::Wait | Step::Stuck) && replica.vote() == vote {
-                replica.end_lease().await;
-            }
-            let with_pre_vote = true;
-            if step == Step::Stand && replica.raft.trigger().elect(with_pre_vote).await.is_ok() {
-                self.await_election(&own, election_time).await;
-            } else {
-                self.await_news(vote).await;
-            }
+            self.stand_or_wait(step, &own, election_time).await;
+        }
+    }
+
+    /// Stands for election if that is the step, and waits until the next survey is due.
+    async fn stand_or_wait(&mut self, step: Step<'_>, own: &Standing, election_time: Duration) {
+        let replica = self.replica;
+        // No leader is in sight, so let openraft grant votes again. A replica that reaches too few voters
+        // itself may still have the vote that another one needs.
+        if matches!(step, Step::Stand | Step::Wait | Step::Stuck) && replica.vote() == own.vote {
+            replica.end_lease().await;
+        }
+        let with_pre_vote = true;
+        if step == Step::Stand && replica.raft.trigger().elect(with_pre_vote).await.is_ok() {
+            self.await_election(own, election_time).await;
+        } else {
+            self.await_news(own.vote).await;
         }
     }
 

@@ -20,44 +20,57 @@ impl Replica {
     /// that it had none, for example because the leader never replied, or turned out to be a former one.
     pub(super) async fn follow(&self, leader: &Standing) -> io::Result<bool> {
         let Ok(peer) = self.endpoint.peers.get(leader.member.disk) else { return Ok(false) };
-        if let Some(history) = leader.history
-            && self.history().is_none()
-        {
-            // Compare the events, even if they come from the same history. This replica may be a restored
-            // copy of the group's only voter, and have accepted other events since.
-            if self.machine.stream.committed() > 0
-                && !self.origin(peer.member.disk, leader.history).await?.continues(&self.machine).await?
-            {
-                tracing::debug!(group = self.key.name, "the leader's events don't continue this stream");
-                self.order(Order::Reopen(Repair::Restart(0)));
-                return std::future::pending().await;
-            }
-            self.machine.log.adopt(history);
+        self.join_history(&peer, leader).await?;
+        Ok(self.watch_leader(&peer, leader).await)
+    }
+
+    /// Adopts the leader's history if this replica has none. If the leader's events don't continue this
+    /// stream, the replica starts again with an empty one instead, and this call never returns.
+    async fn join_history(&self, peer: &Peer, leader: &Standing) -> io::Result<()> {
+        let Some(history) = leader.history else { return Ok(()) };
+        if self.history().is_some() {
+            return Ok(());
         }
+        // Compare the events, even if they come from the same history. This replica may be a restored copy of
+        // the group's only voter, and have accepted other events since.
+        if self.machine.stream.committed() > 0
+            && !self.origin(peer.member.disk, leader.history).await?.continues(&self.machine).await?
+        {
+            tracing::debug!(group = self.key.name, "the leader's events don't continue this stream");
+            self.order(Order::Reopen(Repair::Restart(0)));
+            return std::future::pending().await;
+        }
+        self.machine.log.adopt(history);
+        Ok(())
+    }
+
+    /// Keeps `following` up to date with the leader's views, until the leader is gone or replaced, or this
+    /// replica leads. Returns whether this replica had a current view at the end.
+    async fn watch_leader(&self, peer: &Peer, leader: &Standing) -> bool {
         let mut reports = self.report.subscribe();
-        let mut known = None;
+        let mut known_view = None;
         let is_replaced = || {
             let vote = self.vote();
             vote.is_won && vote > leader.vote
         };
-        let is_over = |has_replied| is_replaced() && has_replied || self.leading().is_some();
-        let mut tracking = std::pin::pin!(self.track_end(&peer));
+        let is_over = |has_replied| (is_replaced() && has_replied) || self.leading().is_some();
+        let mut tracking = std::pin::pin!(self.track_end(peer));
         loop {
             let report = reports.borrow_and_update().clone();
             let reply = tokio::select! {
                 biased;
-                reply = self.call(&peer, Call::Watch(report, known)) => reply,
-                () = self.wait_until(|| is_over(known.is_some())) => break,
+                reply = self.call(peer, Call::Watch(report, known_view)) => reply,
+                () = self.wait_until(|| is_over(known_view.is_some())) => break,
                 _ = reports.changed() => continue,
                 never = &mut tracking => match never {},
-                () = self.wait_for_overdue_commit(), if known.is_some() => {
-                    // The leader greets a new follower with its commit.
-                    known = None;
+                () = self.wait_for_overdue_commit(), if known_view.is_some() => {
+                    // Watch as a new follower would, because the leader then sends its commit again.
+                    known_view = None;
                     continue;
                 }
             };
             let Ok(Reply::View(view, end)) = reply else { break };
-            known = Some(view);
+            known_view = Some(view);
             self.set_following(Following::Leader {
                 member: peer.member.clone(),
                 term: leader.vote.term,
@@ -67,15 +80,15 @@ impl Replica {
             });
             // A former leader may not know yet that it is one.
             if is_replaced() {
-                known = None;
+                known_view = None;
                 break;
             }
         }
-        if known.is_some() && self.vote().leader == leader.replica {
+        if known_view.is_some() && self.vote().leader == leader.replica {
             self.end_lease().await;
         }
         self.set_following(Following::Nobody(None));
-        Ok(known.is_some())
+        known_view.is_some()
     }
 
     pub(super) fn set_following(&self, following: Following) {

@@ -3,6 +3,7 @@
 //! The list of pipelines is founded when all peers respond and none has a log. Any other group is founded by
 //! an entry in that list, so replicas that have lost their logs can't begin a second history.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::replica::{Order, Replica};
 use crate::raft::decisions::founding::{Census, PATIENCE, Step, decide};
 use crate::raft::formats::edit::Founding;
 use crate::raft::formats::message::Standing;
-use crate::raft::formats::types::{History, Key};
+use crate::raft::formats::types::{History, Key, Member, ReplicaId};
 use crate::raft::storage::store::{Repair, Seed};
 use crate::raft::transport::link::lost;
 
@@ -41,53 +42,88 @@ impl Replica {
         others: &[Standing],
         waited: Duration,
     ) -> io::Result<()> {
-        let settings = &self.endpoint.settings;
-        let is_registry = self.key == Key::REGISTRY;
-        // Two nodes that are joining a cluster must not found another one with each other.
-        let may_found = |it: &&Standing| !is_registry || settings.peers.contains_key(&it.member.name);
-        let others = &others.iter().filter(may_found).cloned().collect::<Vec<_>>()[..];
-        let all = if is_registry {
-            let expected = settings.bootstrap_expect.unwrap_or(settings.peers.len());
-            if expected == 1 && self.turns.started.elapsed() < DIAL_TIME {
-                tokio::time::sleep_until(self.turns.started + DIAL_TIME).await;
-                // The search then repeats its survey at once.
-                self.has_company.notify_one();
-                return Ok(());
-            }
-            expected
+        if self.key == Key::REGISTRY {
+            self.found_list(node, own, others, waited).await
         } else {
-            node.refresh_list().await?;
-            if let Some(founding) = node.registry.founding(&self.key) {
-                return self.begin(&founding, own, others).await;
-            }
-            node.replica(&Key::REGISTRY)?.members().voting().count()
-        };
-        let census = Census {
+            self.found_pipeline(node, own, others, waited).await
+        }
+    }
+
+    /// Founds the list of pipelines. An empty list needs all of the expected nodes.
+    async fn found_list(
+        &self,
+        node: &Node,
+        own: &Standing,
+        others: &[Standing],
+        waited: Duration,
+    ) -> io::Result<()> {
+        let settings = &self.endpoint.settings;
+        // Two nodes that are joining a cluster must not found another one with each other.
+        let named: Vec<_> =
+            others.iter().filter(|it| settings.peers.contains_key(&it.member.name)).cloned().collect();
+        let expected = settings.bootstrap_expect.unwrap_or(settings.peers.len());
+        if expected == 1 && self.turns.started.elapsed() < DIAL_TIME {
+            tokio::time::sleep_until(self.turns.started + DIAL_TIME).await;
+            // The search then repeats its survey at once.
+            self.has_company.notify_one();
+            return Ok(());
+        }
+        let census = self.census(expected, expected, waited);
+        let Some(voters) = self.choose_founders(own, &named, census)? else { return Ok(()) };
+        let history = history_of_list(node, own).await?;
+        self.begin(&Founding { history, voters }, own, &named).await
+    }
+
+    /// Founds a pipeline's group as the list records it, and first records a founding if the list has none.
+    /// An empty group needs as many nodes as are a majority of the list's voters.
+    async fn found_pipeline(
+        &self,
+        node: &Node,
+        own: &Standing,
+        others: &[Standing],
+        waited: Duration,
+    ) -> io::Result<()> {
+        node.refresh_list().await?;
+        if let Some(founding) = node.registry.founding(&self.key) {
+            return self.begin(&founding, own, others).await;
+        }
+        let all = node.replica(&Key::REGISTRY)?.members().voting().count();
+        let census = self.census(all, all / 2 + 1, waited);
+        let Some(voters) = self.choose_founders(own, others, census)? else { return Ok(()) };
+        let history = History::begin(node.cluster_id().ok_or_else(lost)?, 0);
+        let founding = node.record_founding(&self.key, Founding { history, voters }).await?;
+        self.begin(&founding, own, others).await
+    }
+
+    fn census(&self, all: usize, needed: usize, waited: Duration) -> Census {
+        Census {
             all,
-            needed: if is_registry { all } else { all / 2 + 1 },
+            needed,
             connected: self.endpoint.peers.all().len() + 1,
-            named: settings.peers.len(),
+            named: self.endpoint.settings.peers.len(),
             expects_events: self.expects_events,
             waited,
-        };
+        }
+    }
+
+    /// Returns the group's first voters, or `None` if this replica must wait. Fails if too few nodes respond,
+    /// though a pipeline first gives them time to open their replicas.
+    fn choose_founders(
+        &self,
+        own: &Standing,
+        others: &[Standing],
+        census: Census,
+    ) -> io::Result<Option<BTreeMap<ReplicaId, Member>>> {
         let founders: Vec<_> = match decide(&self.key, own, others, census) {
             Step::Alone => vec![own],
             Step::Together => others.iter().chain([own]).collect(),
-            Step::Wait => return Ok(()),
-            Step::Lacks(_) if waited < PATIENCE && !is_registry => return Ok(()),
+            Step::Wait => return Ok(None),
+            Step::Lacks(_) if census.waited < PATIENCE && self.key != Key::REGISTRY => return Ok(None),
             Step::Lacks(count) => {
                 return Err(io::Error::other(self.describe_lack(count, census, own, others)));
             }
         };
-        let history = if is_registry {
-            history_of_list(node, own).await?
-        } else {
-            History::begin(node.cluster_id().ok_or_else(lost)?, 0)
-        };
-        let founding =
-            Founding { history, voters: founders.iter().map(|it| (it.replica, it.member.clone())).collect() };
-        let founding = if is_registry { founding } else { node.record_founding(&self.key, founding).await? };
-        self.begin(&founding, own, others).await
+        Ok(Some(founders.iter().map(|it| (it.replica, it.member.clone())).collect()))
     }
 
     /// Returns why the group can't begin, given that `count` more nodes must respond. A `count` of 0 means

@@ -109,18 +109,18 @@ impl Healer {
             }
             if diagnosis.is_none() {
                 match self.diagnose(&case).await {
+                    Ok(found) => diagnosis = Some(found),
                     // Even the checkpoint is gone, and only opening makes a new one.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                        return replica.order(Order::Reopen(Repair::Nothing));
-                    }
-                    diagnosed => diagnosis = diagnosed.ok(),
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => break,
+                    Err(_) => {}
                 }
             }
-            let Some(diagnosis) = &mut diagnosis else { continue };
+            let Some(diagnosis) = &diagnosis else { continue };
             if self.find_cure(&case, diagnosis).await.is_ok() {
-                return replica.order(Order::Reopen(Repair::Nothing));
+                break;
             }
         }
+        replica.order(Order::Reopen(Repair::Nothing));
     }
 
     async fn diagnose(&self, case: &Case) -> io::Result<Diagnosis> {
@@ -129,9 +129,7 @@ impl Healer {
     }
 
     /// Returns a repair that is possible now, and changes nothing. It prefers a repair that loses nothing.
-    /// The last resort, `Cure::GiveUp`, drops the damaged data. That is allowed only if the replica is new,
-    /// if the other replicas can do without it, or if an operator has permitted it. Fails if there is no
-    /// repair yet.
+    /// Fails if there is no repair yet.
     async fn find_cure(&self, case: &Case, diagnosis: &Diagnosis) -> io::Result<Cure> {
         let Diagnosis { part, checkpoint, gap } = diagnosis;
         let lost = |gap: &Gap| Lost { events: gap.events(), is_at_end: gap.is_at_end() };
@@ -141,7 +139,20 @@ impl Healer {
         };
         tracing::debug!(group = self.site.key.name, ?part, ?need, "looking for a cure");
         let is_curable = need != Need::LastResort;
-        let cure = match (need, gap.clone()) {
+        if let Some(cure) = self.find_lossless_cure(case, diagnosis, need).await {
+            return Ok(cure);
+        }
+        let no_cure = || io::Error::other("no other server has an intact copy now");
+        let awaits_donor = is_curable && !checkpoint.is_blank() && case.since.elapsed() < PATIENCE;
+        if case.damage.may_be_torn || awaits_donor {
+            return Err(no_cure());
+        }
+        self.find_last_resort(case, diagnosis).await.ok_or_else(no_cure)
+    }
+
+    /// Returns the repair that meets `need` and loses nothing, if it is possible now.
+    async fn find_lossless_cure(&self, case: &Case, diagnosis: &Diagnosis, need: Need) -> Option<Cure> {
+        match (need, diagnosis.gap.clone()) {
             (Need::Nothing, _) => case.opens.then_some(Cure::Nothing),
             (Need::Cut, Ok(Some(gap))) => Some(Cure::Cut(gap)),
             (Need::Patch(end), Ok(Some(gap))) => {
@@ -149,29 +160,26 @@ impl Healer {
                 let can_fill = gap.events().start >= end || !donors.is_empty();
                 if can_fill { Some(Cure::Patch { gap, end, donors }) } else { None }
             }
-            (Need::Files(name), _) => match self.fetch_files(checkpoint, &name).await {
+            (Need::Files(name), _) => match self.fetch_files(&diagnosis.checkpoint, &name).await {
                 Some(files) => Some(Cure::Files(name, files)),
                 None => self.is_readable_again(case, name).await.then_some(Cure::Nothing),
             },
             (Need::Cut | Need::Patch(_) | Need::LastResort, _) => None,
-        };
-        if let Some(cure) = cure {
-            return Ok(cure);
         }
-        let no_cure = || io::Error::other("no other server has an intact copy now");
-        let is_new = checkpoint.is_blank();
-        let awaits_donor = is_curable && !is_new && case.since.elapsed() < PATIENCE;
-        if case.damage.may_be_torn || awaits_donor {
-            return Err(no_cure());
-        }
+    }
+
+    /// Returns `Cure::GiveUp`, which drops the damaged data, but only if the replica is new, if the other
+    /// replicas can do without it, or if an operator has permitted it.
+    async fn find_last_resort(&self, case: &Case, diagnosis: &Diagnosis) -> Option<Cure> {
+        let Diagnosis { part, checkpoint, .. } = diagnosis;
         let is_first = false;
         let others = self.endpoint.survey(&self.site.key, checkpoint.history, is_first).await;
-        if is_new || is_dispensable(checkpoint.lineage(), &others) {
-            return Ok(Cure::GiveUp { is_recovery: false });
+        if checkpoint.is_blank() || is_dispensable(checkpoint.lineage(), &others) {
+            return Some(Cure::GiveUp { is_recovery: false });
         }
         // An open journal still serves the events after its gap, which a cut would remove.
-        let gives_up = self.site.may_give_up() && !(case.opens && *part == Part::Events);
-        if gives_up { Ok(Cure::GiveUp { is_recovery: true }) } else { Err(no_cure()) }
+        let serves_later_events = case.opens && *part == Part::Events;
+        (self.site.may_give_up() && !serves_later_events).then_some(Cure::GiveUp { is_recovery: true })
     }
 
     /// Asks a peer for data that this damaged replica needs. The request names this replica's history, so it
@@ -193,6 +201,21 @@ impl Healer {
             Ok(Reply::Events(events, _)) if events.0.get(from).is_some() => Some(events.0),
             _ => None,
         }
+    }
+
+    /// Like `fetch_events`, from the first of the peers that has the sequence `from`.
+    async fn fetch_from_any(
+        &self,
+        peers: &[Arc<Peer>],
+        diagnosis: &Diagnosis,
+        from: Sequence,
+    ) -> Option<Arc<Batch>> {
+        for peer in peers {
+            if let Some(batch) = self.fetch_events(peer, diagnosis, from).await {
+                return Some(batch);
+            }
+        }
+        None
     }
 
     /// Fetches a consumer's files from the first peer whose copy covers every entry in this checkpoint.
@@ -219,7 +242,6 @@ impl Healer {
     /// missing, or if no peer has the first missing event, or none has the last.
     async fn find_donors(&self, diagnosis: &Diagnosis, gap: &Gap, end: Sequence) -> Vec<Arc<Peer>> {
         let start = gap.events().start;
-        let journal = self.journal(diagnosis);
         if start >= end {
             return Vec::new();
         }
@@ -228,19 +250,23 @@ impl Healer {
         let mut has_last = false;
         for peer in self.endpoint.peers.all() {
             // Each replica numbers its own dead letters, so a donor must have the same one after the gap.
-            if diagnosis.part == Part::DeadLetters {
-                let journal = journal.clone();
-                let own = self.site.unblock(move |_| repair::salvage_events(&journal, end)).await;
-                let theirs = self.fetch_events(&peer, diagnosis, end).await;
-                if !own.ok().zip(theirs).is_some_and(|(own, theirs)| is_same_letter(&own, &theirs, end)) {
-                    continue;
-                }
+            if diagnosis.part == Part::DeadLetters && !self.has_same_letter(&peer, diagnosis, end).await {
+                continue;
             }
             has_first = has_first || self.fetch_events(&peer, diagnosis, start).await.is_some();
             has_last = has_last || self.fetch_events(&peer, diagnosis, end - 1).await.is_some();
             donors.push(peer);
         }
         if has_first && has_last { donors } else { Vec::new() }
+    }
+
+    /// Whether this replica and the peer have the same dead letter under this number.
+    async fn has_same_letter(&self, peer: &Peer, diagnosis: &Diagnosis, number: Sequence) -> bool {
+        let journal = self.journal(diagnosis);
+        let own = self.site.unblock(move |_| repair::salvage_events(&journal, number)).await;
+        let theirs = self.fetch_events(peer, diagnosis, number).await;
+        let (Ok(own), Some(theirs)) = (own, theirs) else { return false };
+        is_same_letter(&own, &theirs, number)
     }
 
     fn journal(&self, diagnosis: &Diagnosis) -> PathBuf {
@@ -260,15 +286,9 @@ impl Healer {
         let journal = self.journal(diagnosis);
         let mut patch = self.site.unblock(move |_| repair::begin_patch(&journal, gap)).await?;
         while patch.next_sequence() < end {
-            let mut batch = None;
-            for peer in peers {
-                batch = self.fetch_events(peer, diagnosis, patch.next_sequence()).await;
-                if batch.is_some() {
-                    break;
-                }
-            }
+            let fetched = self.fetch_from_any(peers, diagnosis, patch.next_sequence()).await;
             // Without a batch, `add_events` fails and names the missing event.
-            let batch = batch.unwrap_or_default();
+            let batch = fetched.unwrap_or_default();
             patch = self
                 .site
                 .unblock(move |_| repair::add_events(&mut patch, &batch, end).map(|()| patch))

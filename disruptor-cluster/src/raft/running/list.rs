@@ -66,6 +66,7 @@ impl Node {
         Ok(lock(&self.registry.folded).foundings.values().next().map(|it| it.history.cluster))
     }
 
+    /// Returns the current list. With `only`, it has just the slot of that name, and all tombstones.
     pub(crate) async fn list(&self, only: Option<&str>) -> io::Result<List> {
         let read = |folded: &Folded| match only {
             None => folded.list.clone(),
@@ -115,23 +116,24 @@ impl Node {
     /// never returns, so the caller needs a timeout.
     pub(crate) async fn wait_for_list(&self) {
         loop {
-            let known = {
+            let folded_end = {
                 let mut folded = lock(&self.registry.folded);
                 if std::mem::take(&mut folded.has_changed) {
                     return;
                 }
                 folded.next
             };
-            let Ok(mut next) = self.replica(&Key::REGISTRY).map(|it| it.machine.next.subscribe()) else {
+            let Ok(mut applied_end) = self.replica(&Key::REGISTRY).map(|it| it.machine.next.subscribe())
+            else {
                 break;
             };
             let registry = Arc::clone(&self.registry);
-            let has_more = next.wait_for(|next| *next > known).await.is_ok();
+            let has_more = applied_end.wait_for(|end| *end > folded_end).await.is_ok();
             if !has_more {
                 break;
             }
-            let folded = self.endpoint.world.unblock(move || registry.fold(known + 1)).await;
-            if !matches!(folded, Ok(true)) {
+            let has_advanced = self.endpoint.world.unblock(move || registry.fold(folded_end + 1)).await;
+            if !matches!(has_advanced, Ok(true)) {
                 break;
             }
         }

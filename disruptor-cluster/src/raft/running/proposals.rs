@@ -71,7 +71,7 @@ async fn wait_for_commit(flight: &mut Flight) -> io::Result<()> {
     }
 }
 
-fn change(update: Update) -> Change {
+fn into_change(update: Update) -> Change {
     let part = |StatePart { consumer, next, offset, total, bytes }| Part {
         consumer,
         next,
@@ -149,7 +149,7 @@ impl Replica {
     /// returns. Positions and states refer only to committed events, so they needn't wait for any batch.
     async fn propose_consumers(&self, vote: Ballot, notes: NoteWatch, is_drained: &Notify) -> io::Result<()> {
         let mut backlog = Backlog::new(self.machine.state().applied.dead_letters);
-        let mut known = None;
+        let mut previous: Option<Versions> = None;
         let mut is_last = false;
         let mut interval = PROGRESS_INTERVAL;
         loop {
@@ -158,11 +158,11 @@ impl Replica {
                 consumers: self.machine.stream.consumers_version(),
                 committed: self.machine.stream.committed(),
             };
-            let before = known.replace(current);
-            let has_news = |before: Versions| {
-                before.saved_notes != current.saved_notes || before.consumers != current.consumers
-            };
-            if before.is_none_or(has_news) {
+            let has_news = previous
+                .is_none_or(|it| it.saved_notes != current.saved_notes || it.consumers != current.consumers);
+            let is_idle = previous == Some(current);
+            previous = Some(current);
+            if has_news {
                 backlog = self.propose_backlog(vote, backlog).await?;
                 assert!(backlog.is_empty(), "a note is confirmed only after its commit");
                 notes.confirm(current.saved_notes);
@@ -171,11 +171,8 @@ impl Replica {
                 return Ok(());
             }
             // The interval doubles for as long as nothing happens.
-            interval = if before == known {
-                (2 * interval).min(self.turns.idle_interval())
-            } else {
-                PROGRESS_INTERVAL
-            };
+            interval =
+                if is_idle { (2 * interval).min(self.turns.idle_interval()) } else { PROGRESS_INTERVAL };
             tokio::select! {
                 biased;
                 () = is_drained.notified() => is_last = true,
@@ -191,17 +188,17 @@ impl Replica {
     async fn propose_backlog(&self, vote: Ballot, mut backlog: Backlog) -> io::Result<Backlog> {
         let mut flights = VecDeque::<ChangeFlight>::new();
         loop {
-            let read = self.machine.unblock(|machine| {
+            let filling = self.machine.unblock(|machine| {
                 // Unlike a log on NATS, this one takes states of any size.
                 let log_retention_bytes = u64::MAX;
-                let read = machine.read(|source| match backlog.is_empty() {
+                let filled = machine.read(|source| match backlog.is_empty() {
                     true => backlog.gather(source, PART_BYTES, log_retention_bytes),
                     false => backlog.refill(source, PART_BYTES),
                 });
-                read.map(|()| backlog)
+                filled.map(|()| backlog)
             });
-            backlog = read.await?;
-            while let Some(change) = backlog.take(Sequence::MAX).map(change) {
+            backlog = filling.await?;
+            while let Some(change) = backlog.take(Sequence::MAX).map(into_change) {
                 while flights.iter().map(|it| it.bytes).sum::<usize>() >= MAX_IN_FLIGHT_BYTES {
                     wait_for_commit(&mut flights[0].flight).await?;
                     flights.pop_front();

@@ -300,24 +300,34 @@ impl Node {
             this.call(&*self.endpoint.peers.get(best.member.disk)?, Call::Resolve).await?;
         }
         drop(this);
-        let replaced_generation = all.iter().filter_map(Standing::generation).max();
         let name = &best.member.name;
+        if !self.wait_for_new_leader(&site.key, survivors, &all).await? {
+            return Err(io::Error::other(format!(
+                "`{name}` has the best replica of {}, but can't continue it; follow its alerts, \
+                 and repeat this",
+                site.key
+            )));
+        }
+        Ok(Some(Recovered { name: site.key.name.clone(), node: name.clone(), next: best.end }))
+    }
+
+    /// Returns whether, within `LEADING_TIMEOUT`, the group gets a leader whose generation is later than any
+    /// in the standings from `before` the recovery.
+    async fn wait_for_new_leader(
+        &self,
+        key: &Key,
+        survivors: &Survivors,
+        before: &[Standing],
+    ) -> io::Result<bool> {
+        let replaced_generation = before.iter().filter_map(Standing::generation).max();
         let deadline = Instant::now() + LEADING_TIMEOUT;
         loop {
-            let open = self.open_replicas(&site.key, survivors).await?;
+            let open = self.open_replicas(key, survivors).await?;
             if open.iter().any(|it| it.is_leader && it.generation() > replaced_generation) {
-                return Ok(Some(Recovered {
-                    name: site.key.name.clone(),
-                    node: name.clone(),
-                    next: best.end,
-                }));
+                return Ok(true);
             }
             if Instant::now() >= deadline {
-                return Err(io::Error::other(format!(
-                    "`{name}` has the best replica of {}, but can't continue it; follow its alerts, \
-                     and repeat this",
-                    site.key
-                )));
+                return Ok(false);
             }
             sleep(POLL_INTERVAL).await;
         }

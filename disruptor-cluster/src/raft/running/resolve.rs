@@ -23,24 +23,26 @@ impl Replica {
         self.endpoint.identity.note_lost_peers();
         // The deadline comes first, because reading the list can hang on the disk.
         let deadline = Some(Instant::now() + REOPEN_TIMEOUT);
-        let has_forgotten = self.key == Key::REGISTRY && self.standing().lineage().is_none();
-        let listed = if has_forgotten { node.listed_cluster().await? } else { None };
-        let mut all = self.survey().await;
-        let own = self.standing();
         // A replica that has lost its checkpoint has forgotten its cluster, whose histories it must replace.
-        let lineage = own.lineage().or_else(|| all.iter().find_map(Standing::lineage));
-        let remembered = lineage.map(|it| it.cluster);
-        let cluster = if self.key == Key::REGISTRY {
-            remembered.or(listed).unwrap_or_else(|| fastrand::u64(..))
+        // The other replicas may remember that cluster, and the list's own edits may name it.
+        let is_list = self.key == Key::REGISTRY;
+        let must_read_list = is_list && self.standing().lineage().is_none();
+        let listed_cluster = if must_read_list { node.listed_cluster().await? } else { None };
+        let mut standings = self.survey().await;
+        let own = self.standing();
+        let lineage = own.lineage().or_else(|| standings.iter().find_map(Standing::lineage));
+        let remembered_cluster = lineage.map(|it| it.cluster);
+        let cluster = if is_list {
+            remembered_cluster.or(listed_cluster).unwrap_or_else(|| fastrand::u64(..))
         } else {
-            node.cluster_id().or(remembered).ok_or_else(lost)?
+            node.cluster_id().or(remembered_cluster).ok_or_else(lost)?
         };
-        all.push(own);
-        let generation =
-            all.iter().filter_map(Standing::lineage).map(|it| it.generation + 1).max().unwrap_or(1);
-        let term = all.iter().map(|it| it.past.nats_epoch().max(it.vote.term)).max();
+        standings.push(own);
+        let latest_generation = standings.iter().filter_map(Standing::lineage).map(|it| it.generation).max();
+        let generation = latest_generation.unwrap_or(0) + 1;
+        let term = standings.iter().map(|it| it.past.nats_epoch().max(it.vote.term)).max().unwrap_or(0);
         tracing::debug!(group = self.key.name, generation, "this replica becomes authoritative");
-        let seed = Seed { history: History::begin(cluster, generation), term: term.unwrap_or(0), deadline };
+        let seed = Seed { history: History::begin(cluster, generation), term, deadline };
         self.order(Order::Reopen(Repair::Seed(seed)));
         Ok(())
     }

@@ -91,21 +91,35 @@ impl Replica {
     /// whose history `theirs` supersedes is ordered to take a new id.
     fn refusal_of(&self, theirs: Option<History>, call: &Call) -> Option<Reply> {
         let own = self.history();
-        let is_for_me = matches!(call, Call::Raft(to, _) if *to == self.id);
-        match (own, theirs, call) {
-            (.., Call::Survey { .. } | Call::Resolve) => None,
-            (Some(own), Some(theirs), _) if own.supersedes(theirs) => Some(Reply::Superseded),
-            (Some(own), Some(theirs), _) if theirs.supersedes(own) => {
-                self.order(SUPERSEDED);
-                Some(refusal("the replica is about to join this history"))
-            }
-            (.., Call::Raft(..)) if !is_for_me => Some(refusal("that replica no longer exists")),
-            (.., Call::Raft(..)) if self.is_in_doubt() => Some(refusal("the replica's disk is a copy")),
-            // Only a group that has this replica as a member knows its id.
-            (None, Some(theirs), Call::Raft(..)) if self.machine.log.adopt(theirs) == theirs => None,
-            (Some(_), ..) if own == theirs => None,
-            _ => Some(refusal("the replica has another history")),
+        // These calls are for replicas of any history.
+        if matches!(call, Call::Survey { .. } | Call::Resolve) {
+            return None;
         }
+        if let (Some(own), Some(theirs)) = (own, theirs) {
+            if own.supersedes(theirs) {
+                return Some(Reply::Superseded);
+            }
+            if theirs.supersedes(own) {
+                self.order(SUPERSEDED);
+                return Some(refusal("the replica is about to join this history"));
+            }
+        }
+        if let Call::Raft(to, _) = call {
+            if *to != self.id {
+                return Some(refusal("that replica no longer exists"));
+            }
+            if self.is_in_doubt() {
+                return Some(refusal("the replica's disk is a copy"));
+            }
+            // Only a group that has this replica as a member knows its id, so its history may be adopted.
+            if let (None, Some(theirs)) = (own, theirs)
+                && self.machine.log.adopt(theirs) == theirs
+            {
+                return None;
+            }
+        }
+        let is_same_history = own.is_some() && own == theirs;
+        if is_same_history { None } else { Some(refusal("the replica has another history")) }
     }
 
     /// Responds to a call of another node, or of this one.

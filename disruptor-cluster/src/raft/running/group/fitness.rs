@@ -38,6 +38,19 @@ struct HostState {
     is_complete: bool,
 }
 
+/// Records since when the host has had a problem, and fails once that has lasted for `HOST_RETRY_DELAY`.
+fn track_host_problem(run: &mut Run<'_>, problem: Option<&str>) -> io::Result<()> {
+    let Some(problem) = problem else {
+        run.host_problem = None;
+        return Ok(());
+    };
+    let since = run.host_problem.get_or_insert_with(Instant::now);
+    if since.elapsed() >= HOST_RETRY_DELAY {
+        return Err(io::Error::other(format!("this server can't run the pipeline: {problem}")));
+    }
+    Ok(())
+}
+
 impl Group {
     /// Returns how fit the replica is to lead, judging by its host, its disk and its files, and updates the
     /// report that the leader gets. Fails once the host has had a problem for [`HOST_RETRY_DELAY`], so that
@@ -45,30 +58,23 @@ impl Group {
     pub(super) fn assess(&mut self, run: &mut Run<'_>) -> io::Result<Fitness> {
         let before = run.replica.report.borrow().clone();
         let host = self.ask_host(before.is_complete);
-        match &host.problem {
-            None => run.host_problem = None,
-            Some(problem) => {
-                if run.host_problem.get_or_insert_with(Instant::now).elapsed() >= HOST_RETRY_DELAY {
-                    return Err(io::Error::other(format!("this server can't run the pipeline: {problem}")));
-                }
-            }
-        }
+        track_host_problem(run, host.problem.as_deref())?;
         let journal_problem = run.store.stream.unavailable();
         let has_room = journal_problem.is_none();
         let disk_problem = if run.replica.is_stalled() { Some(STALLED.to_owned()) } else { journal_problem };
         let leaves = self.wishes.leave.is_some();
-        let files = self.assess_damage(run);
+        let files_readiness = self.assess_damage(run);
         // A reason that bars the replica from leading takes precedence over one that only makes it not ready.
         let readiness = if let Some(problem) = &host.problem {
             Readiness::Barred(problem.clone())
         } else if let Readiness::Barred(_) = host.readiness {
             host.readiness
-        } else if let Readiness::Barred(_) = files {
-            files
+        } else if let Readiness::Barred(_) = files_readiness {
+            files_readiness
         } else if let Some(problem) = &disk_problem {
             Readiness::NotReady(problem.clone())
-        } else if let Readiness::NotReady(_) = files {
-            files
+        } else if let Readiness::NotReady(_) = files_readiness {
+            files_readiness
         } else if leaves || !run.is_restored {
             Readiness::NotReady("its replica is leaving, or catching up".to_owned())
         } else {

@@ -29,7 +29,7 @@ struct Ends {
 }
 
 impl Group {
-    /// Runs until the replica must be opened again, and leads whenever Raft elects it.
+    /// Runs until the replica must stop or be opened again, and leads whenever Raft elects it.
     pub(super) async fn follow(&mut self, run: &mut Run<'_>) -> io::Result<Next> {
         let replica = Arc::clone(&run.replica);
         let mut following = replica.following.subscribe();
@@ -49,15 +49,14 @@ impl Group {
             let leader = following.borrow_and_update().clone();
             leader_end = leader.end().or(leader_end);
             let committed = run.store.stream.committed();
-            let is_removed = leader.view().is_some_and(|view| !view.is_member);
-            let has_left = self.wishes.leave.is_some_and(|until| Instant::now() >= until || is_removed);
-            if has_left || self.wishes.stop.is_some() {
+            if self.must_stop(&leader) {
                 return Ok(Next::Stop);
             }
             let has_caught_up = leader.end().is_some_and(|end| committed >= end);
             self.report_restored(run, has_caught_up).await;
             let fitness = self.assess(run)?;
-            if self.wishes.promote.or(self.wishes.leave).or(self.wishes.resolve).is_some() {
+            let open_wishes = [self.wishes.promote, self.wishes.leave, self.wishes.resolve];
+            if open_wishes.iter().any(Option::is_some) {
                 run.hurry();
             }
             if fitness.is_ready() {
@@ -66,8 +65,8 @@ impl Group {
             if leader.view().is_none_or(|view| view.is_reached) {
                 reached_at = Instant::now();
             }
-            let rival = replica.rival(&self.node).filter(|it| it.prevails).map(|it| it.alert);
-            let problem = rival.or(fitness.problem).or_else(|| self.describe_unreached(reached_at));
+            let rival_alert = replica.rival(&self.node).filter(|it| it.prevails).map(|it| it.alert);
+            let problem = rival_alert.or(fitness.problem).or_else(|| self.describe_unreached(reached_at));
             self.show_following(run, leader, Ends { committed, leader: leader_end }, problem);
             tokio::select! {
                 biased;
@@ -75,6 +74,14 @@ impl Group {
                 _ = following.changed() => {}
             }
         }
+    }
+
+    /// Whether the replica was told to stop, or has finished leaving. Leaving ends once the leader has
+    /// removed the replica, or at the deadline.
+    fn must_stop(&self, leader: &Following) -> bool {
+        let is_removed = leader.view().is_some_and(|view| !view.is_member);
+        let has_left = self.wishes.leave.is_some_and(|until| Instant::now() >= until || is_removed);
+        has_left || self.wishes.stop.is_some()
     }
 
     /// Asks the leader to hand over, if an operator wishes that. The leader ignores a request that comes too
@@ -99,18 +106,19 @@ impl Group {
         Some(format!("the leader can't connect to this server at {address}; check `peers` and the firewall"))
     }
 
-    /// Publishes the status of a follower.
+    /// Publishes the status of a follower. It counts as available only if its leader serves, and it votes,
+    /// installs no snapshot and has no problem.
     fn show_following(&mut self, run: &Run<'_>, leader: Following, ends: Ends, problem: Option<String>) {
         let replica = &run.replica;
         let snapshot_end = replica.machine.state().installing;
         let log_end = replica.machine.log.state().events_end();
-        let end = snapshot_end.max(log_end).max(ends.leader).unwrap_or(0);
+        let furthest_end = snapshot_end.max(log_end).max(ends.leader).unwrap_or(0);
         let is_installing = snapshot_end.is_some();
         let is_served = leader.view().is_some_and(|view| view.is_serving && view.is_member);
         let mut status = Status {
             epoch: replica.vote().term,
             next: ends.committed,
-            lag: (end - ends.committed).max(0) as u64,
+            lag: (furthest_end - ends.committed).max(0) as u64,
             problem,
             ..Status::default()
         };
@@ -124,9 +132,9 @@ impl Group {
             }
             Following::Nobody(reason) => status.problem = status.problem.or(reason),
         }
-        let has_leader = is_served && status.leader.is_some();
+        let has_serving_leader = is_served && status.leader.is_some();
         let is_voter = replica.members().is_voter(replica.id);
-        let is_available = has_leader && is_voter && !is_installing && status.problem.is_none();
+        let is_available = has_serving_leader && is_voter && !is_installing && status.problem.is_none();
         self.show_details(run, None);
         self.publish_status(is_available, |old| *old = status);
     }

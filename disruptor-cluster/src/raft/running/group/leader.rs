@@ -12,7 +12,7 @@
 //! follow afterwards without being opened again.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::lock;
@@ -28,7 +28,7 @@ use crate::raft::running::node::Node;
 use crate::raft::running::replica::Replica;
 use crate::raft::storage::machine::Shared;
 use crate::raft::storage::store::Repair;
-use crate::replication::{Readiness, Role, Status, Task};
+use crate::replication::{Host, Readiness, Role, Status, Task};
 
 /// How long a leader that isn't ready continues, and how long it tries to finish its events when it hands
 /// over.
@@ -185,6 +185,12 @@ impl Leadership {
         turn.now - self.applied_at < limit || turn.members.is_majority(follows)
     }
 
+    /// Whether the status must say that the leader has no majority.
+    fn lacks_majority(&self, turn: &Turn, is_serving: bool) -> bool {
+        let is_cut_off = turn.now - self.majority_at >= self.replica.endpoint.settings.lease;
+        is_cut_off || (is_serving && !self.is_followed(turn))
+    }
+
     /// Updates the times at which the leader last had a majority, made progress and was ready. `applied` is
     /// the last applied entry. Fails if the leader has long had no majority, or has long had entries of which
     /// none commits.
@@ -193,11 +199,13 @@ impl Leadership {
         if turn.has_majority {
             self.majority_at = now;
         }
-        if applied != self.applied {
+        let has_applied_more = applied != self.applied;
+        if has_applied_more {
+            self.applied = applied;
             self.applied_at = now;
         }
-        if applied != self.applied || applied == self.replica.machine.log.state().last() {
-            self.applied = applied;
+        // A leader that has applied its whole log is idle, and not stuck.
+        if has_applied_more || applied == self.replica.machine.log.state().last() {
             self.progress_at = now;
         }
         if now - self.majority_at >= MAX_MINORITY_TIME || now - self.progress_at >= MAX_COMMIT_TIME {
@@ -210,20 +218,33 @@ impl Leadership {
         Ok(())
     }
 
-    /// Whether another replica should lead, because this one is unfit or no longer votes.
-    fn should_give_way(&self, node: &Node, turn: &Turn) -> bool {
-        let Turn { now, members, is_current, fitness, successors, .. } = turn;
+    /// Whether this replica isn't ready to lead, and gets no more time to become so. One that has served gets
+    /// `UNFIT_TIME`.
+    fn is_unfit(&self, node: &Node, turn: &Turn) -> bool {
         // After a change of settings, all replicas have just been opened, and this one gets time to be ready.
         let returning = node.returns.awaited(&node.endpoint, &self.replica.key);
         let has_returned = returning.is_some_and(|leader| leader.disk == node.endpoint.identity.id());
-        let may_stay = fitness.is_ready() || has_returned && !fitness.is_barred();
-        let is_unfit = !may_stay && *is_current && (!self.has_served() || *now - self.ready_at >= UNFIT_TIME);
+        if turn.fitness.is_ready() || (has_returned && !turn.fitness.is_barred()) {
+            return false;
+        }
+        !self.has_served() || turn.now - self.ready_at >= UNFIT_TIME
+    }
+
+    /// Whether another replica should lead, because this one no longer votes or is unfit. An unfit leader
+    /// stays while it has no successor, unless it has served and is barred. No leader gives way before it has
+    /// applied an entry of its own term.
+    fn should_give_way(&self, node: &Node, turn: &Turn) -> bool {
+        let is_unfit = self.is_unfit(node, turn);
+        if !turn.is_current {
+            return false;
+        }
         // A leader may have finished a change that an earlier leader began, and that removes it.
-        let is_removed =
-            *is_current && !members.is_voter(self.replica.id) && *members == self.replica.committed_members();
+        if !turn.members.is_voter(self.replica.id) && turn.members == self.replica.committed_members() {
+            return true;
+        }
         // A barred replica must stop serving even if no other one can take over.
-        let must_stop_serving = fitness.is_barred() && self.has_served();
-        is_removed || is_unfit && (!successors.is_empty() || must_stop_serving)
+        let must_stop_serving = turn.fitness.is_barred() && self.has_served();
+        is_unfit && (!turn.successors.is_empty() || must_stop_serving)
     }
 
     /// Whether the stream should begin to accept events in this turn. The leader must have applied an entry
@@ -250,6 +271,23 @@ impl Leadership {
         let task = self.proposing.as_mut().expect("it runs");
         (&mut task.0).await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
     }
+}
+
+/// Tells the host that it leads, and then marks the replica as serving. Does neither if the run is ending.
+async fn start_host(replica: &Arc<Replica>, host: Arc<Mutex<Box<dyn Host>>>) {
+    let this = Arc::clone(replica);
+    let lead = move || {
+        let mut host = lock(&host);
+        // This job may begin only after the run has ended, when the host may already have the next run's
+        // stream. The host must then not be told to lead.
+        let is_running = this.is_serving.borrow().is_some();
+        if is_running {
+            host.lead();
+        }
+    };
+    replica.endpoint.world.unblock(lead).await;
+    // Don't overwrite `None`, which means that the run is ending.
+    replica.is_serving.send_modify(|is_serving| *is_serving = is_serving.map(|_| true));
 }
 
 impl Group {
@@ -374,7 +412,7 @@ impl Group {
         tracing::debug!(group = self.key.name, term = vote.term, next = applied.next, "serving");
         let host = Arc::clone(&self.host);
         Task(tokio::spawn(async move {
-            let begin = replica.machine.unblock(move |machine| {
+            let lead_stream = replica.machine.unblock(move |machine| {
                 stream.lead();
                 machine.read(|source| {
                     source.resume_progress(applied.positions);
@@ -384,26 +422,13 @@ impl Group {
                     Ok::<_, io::Error>(source.consumers())
                 })
             });
-            let consumers = begin.await?;
-            let start_host = async {
-                let this = Arc::clone(&replica);
-                let lead = move || {
-                    let mut host = lock(&host);
-                    // This job may begin only after the run has ended, when the host may already have the
-                    // next run's stream. The host must then not be told to lead.
-                    let is_running = this.is_serving.borrow().is_some();
-                    if is_running {
-                        host.lead();
-                    }
-                };
-                replica.endpoint.world.unblock(lead).await;
-                // Don't overwrite `None`, which means that the run is ending.
-                replica.is_serving.send_modify(|is_serving| *is_serving = is_serving.map(|_| true));
+            let consumers = lead_stream.await?;
+            let starting = async {
+                start_host(&replica, host).await;
                 Ok(())
             };
-            futures_util::future::try_join(replica.propose_all(vote, consumers, notes), start_host)
-                .await
-                .map(drop)
+            let proposing = replica.propose_all(vote, consumers, notes);
+            futures_util::future::try_join(proposing, starting).await.map(drop)
         }))
     }
 
@@ -417,12 +442,13 @@ impl Group {
             self.node.returns.announce(&self.node.endpoint, &self.key, vote.term).await;
             return Some(REOPEN);
         }
-        let to = handover.to.filter(|to| turn.successors.contains(to)).or(turn.successors.first().copied());
+        let requested = handover.to.filter(|to| turn.successors.contains(to));
+        let successor = requested.or(turn.successors.first().copied());
         let mut deadline = turn.now + TRANSFER_TIMEOUT;
         if self.wishes.stop.is_some() {
             deadline = deadline.min(handover.until);
         }
-        let has_moved = match to {
+        let has_moved = match successor {
             Some(to) => replica.transfer(*vote, to, deadline).await,
             None => false,
         };
@@ -453,24 +479,26 @@ impl Group {
         is_serving: bool,
     ) {
         let settings = &leadership.replica.endpoint.settings;
-        let (prevailing, warning) = match rival {
+        let (prevailing_alert, warning) = match rival {
             Some(rival) if rival.prevails => (Some(rival.alert), None),
             Some(rival) => (None, Some(rival.alert)),
             None => (None, run.refusal.clone()),
         };
-        let is_cut_off = turn.now - leadership.majority_at >= settings.lease;
-        let lacks_majority = is_cut_off || is_serving && !leadership.is_followed(&turn);
-        let obstacle = if lacks_majority { Some(leadership.replica.describe_minority()) } else { prevailing };
+        let obstacle = if leadership.lacks_majority(&turn, is_serving) {
+            Some(leadership.replica.describe_minority())
+        } else {
+            prevailing_alert
+        };
         let is_available = is_serving && leadership.handover.is_none() && obstacle.is_none();
         let is_ready = turn.fitness.is_ready();
-        let bar = match turn.fitness.readiness {
+        let barred_reason = match turn.fitness.readiness {
             Readiness::Barred(reason) if !is_serving => Some(reason),
             _ => None,
         };
         let mut status = Status {
             epoch: leadership.vote.term,
             next: run.store.stream.committed(),
-            problem: obstacle.or(turn.fitness.problem).or(bar),
+            problem: obstacle.or(turn.fitness.problem).or(barred_reason),
             ..Status::default()
         };
         if is_serving {

@@ -30,22 +30,47 @@ impl Group {
     /// to stop. Damage is repaired where possible. `repair` is applied to the files as they open, and becomes
     /// `Repair::Nothing` once it is done.
     pub(super) async fn open(&mut self, repair: &mut Repair) -> io::Result<Next> {
-        let site = Arc::clone(&self.site);
         let storage = Arc::clone(&self.node.storage);
         let wanted = *repair;
+        // Damage that the last run has found can be repaired only now, while the stream is closed.
         if self.case.as_ref().is_some_and(|case| case.opens) {
             self.heal().await;
         }
         let disk = storage.identity.disk.subscribe();
+        let store = self.open_files(repair).await?;
+        if let Some(case) = self.case.as_ref().filter(|case| case.opens && !case.damage.may_be_torn) {
+            store.stream.report_damage(case.damage.clone());
+        }
+        let mut host_has_stream = false;
+        let result = self.start(&store, wanted, disk, &mut host_has_stream).await;
+        let opens = true;
+        self.note_damage(store.stream.damage(), opens);
+        let host = Arc::clone(&self.host);
+        let release = move || {
+            if host_has_stream {
+                lock(&host).release();
+            }
+        };
+        storage.world.unblock(move || store.close(release)).await;
+        result
+    }
+
+    /// Opens the files with `repair`, which becomes `Repair::Nothing` unless it must be tried again. If
+    /// damage keeps the files from opening, this tries to repair that for the next opening.
+    async fn open_files(&mut self, repair: &mut Repair) -> io::Result<Store> {
+        let site = Arc::clone(&self.site);
+        let wanted = *repair;
         let open = move || {
             let mut lines = Vec::new();
             (site.open(wanted, &mut |line| lines.push(line)), lines)
         };
-        let (opened, lines) = storage.world.unblock(open).await;
+        let (opened, lines) = self.node.storage.world.unblock(open).await;
         self.add_lines(lines);
         let opens = opened.is_ok();
-        let damage =
-            opened.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref::<Error>()?.damage());
+        let damage = match &opened {
+            Ok(_) => None,
+            Err(error) => error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()?.damage()),
+        };
         if damage.is_some() {
             self.note_damage(damage, opens);
             // This opening has failed in any case. The next one shows whether there is more damage.
@@ -56,21 +81,7 @@ impl Group {
         if opens || matches!(repair, Repair::Restart(_)) {
             *repair = Repair::Nothing;
         }
-        let store = opened?;
-        let mut host_has_stream = false;
-        if let Some(case) = self.case.as_ref().filter(|case| case.opens && !case.damage.may_be_torn) {
-            store.stream.report_damage(case.damage.clone());
-        }
-        let result = self.start(&store, wanted, disk, &mut host_has_stream).await;
-        self.note_damage(store.stream.damage(), opens);
-        let host = Arc::clone(&self.host);
-        let release = move || {
-            if host_has_stream {
-                lock(&host).release();
-            }
-        };
-        storage.world.unblock(move || store.close(release)).await;
-        result
+        opened
     }
 
     /// Starts openraft and the replica's tasks on the open files, and follows or leads until the run ends.
