@@ -46,8 +46,10 @@ impl Backlog {
         // counts are valid only for its exact position. Instead, the update waits in the queue until the log
         // has caught up.
         let progress = source.progress(Sequence::MAX, usize::MAX);
-        if self.after_letters.is_none() && self.add_letters(source, size)? {
-            self.after_letters = Some(VecDeque::new());
+        // While earlier dead letters remain, `refill` reads the new ones too.
+        if self.after_letters.is_none() {
+            let has_more_letters = self.add_letters(source, size)?;
+            self.after_letters = has_more_letters.then(VecDeque::new);
         }
         self.add_consumers(progress, states, size, keep);
         Ok(())
@@ -83,7 +85,8 @@ impl Backlog {
         Ok(page.has_more)
     }
 
-    /// Queues the positions, and then the states that fit into a log that retains `keep` bytes.
+    /// Queues the positions, and then the states that fit into a log that retains `keep` bytes. The other
+    /// states are noted in `too_large`.
     fn add_consumers(
         &mut self,
         mut progress: Vec<Progress>,
@@ -93,9 +96,10 @@ impl Backlog {
     ) {
         // A large state would push events out of the log before standbys have read them, and the standbys
         // would have to catch up from the leader. So a large state is sent only if clients wait for it.
+        let max_state_bytes = keep / 4;
         states.retain(|SavedState { consumer, bytes, .. }| {
             self.too_large.remove(consumer);
-            let fits = bytes.len() as u64 <= keep / 4 || is_awaited(consumer);
+            let fits = bytes.len() as u64 <= max_state_bytes || is_awaited(consumer);
             if !fits {
                 self.too_large.insert(consumer.clone(), bytes.len() as u64);
             }
@@ -104,12 +108,14 @@ impl Backlog {
         // A hold is a position that only keeps retention from removing events, and a service advances its
         // hold after a snapshot. Standbys that lack the snapshot still need the events before it, so no hold
         // is sent while a state is too large.
-        progress.retain(|it| self.too_large.is_empty() || !it.consumer.starts_with(HOLD_PREFIX));
+        if !self.too_large.is_empty() {
+            progress.retain(|it| !it.consumer.starts_with(HOLD_PREFIX));
+        }
         self.add_progress(progress.into_iter().flat_map(|it| it.split(size / 2)).collect(), size);
         // The log rejects a record that exceeds its retention.
-        let size = size.min(usize::try_from(keep / 4).unwrap_or(size).max(1));
+        let chunk_bytes = size.min(usize::try_from(max_state_bytes).unwrap_or(size).max(1));
         for state in states {
-            self.queue().extend(StatePart::whole(state).split(size).map(Update::State));
+            self.queue().extend(StatePart::whole(state).split(chunk_bytes).map(Update::State));
         }
     }
 

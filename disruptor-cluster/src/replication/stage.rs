@@ -81,9 +81,9 @@ impl Replicate {
             )
         };
         let receipt = loop {
-            let mut begin = 0;
-            let message = |end: &usize| Message::new(&self.bytes[std::mem::replace(&mut begin, *end)..*end]);
-            match self.publisher.try_publish_batch(self.ends.iter().map(message)) {
+            let begins = std::iter::once(&0_usize).chain(&self.ends);
+            let messages = begins.zip(&self.ends).map(|(begin, end)| Message::new(&self.bytes[*begin..*end]));
+            match self.publisher.try_publish_batch(messages) {
                 Err(PublishError::Full) if start.elapsed() >= limit => return Err(late().into()),
                 Err(PublishError::Full) => std::thread::sleep(RETRY_DELAY),
                 published => break published?,

@@ -45,6 +45,24 @@ impl Status {
         self.url = None;
     }
 
+    /// Returns a line for the log if the role is no longer `before`.
+    fn describe_role_change(&self, before: Role) -> Option<String> {
+        if self.role == before {
+            return None;
+        }
+        Some(match self.role {
+            Role::Leader => {
+                // Several servers may write to one terminal.
+                let name = self.leader.as_ref().map(|name| format!(", as `{name}`")).unwrap_or_default();
+                format!("this server is the leader, in epoch {}{name}", self.epoch)
+            }
+            Role::Standby => {
+                let cause = self.problem.as_ref().map(|it| format!(": {it}")).unwrap_or_default();
+                format!("this server steps down as leader{cause}")
+            }
+        })
+    }
+
     /// Returns the result of a promotion whose timeout was `limit`.
     ///
     /// # Errors
@@ -117,31 +135,23 @@ impl StatusPublisher {
         }
     }
 
-    /// Updates the status, and returns the lines that log a change of role or leader.
+    /// Updates the status, and the availability and the count of failovers in the details. Returns the lines
+    /// that log a change of role or leader.
     pub(crate) fn publish_status(
         &mut self,
         is_available: bool,
         change: impl FnOnce(&mut Status),
     ) -> Vec<String> {
         let before = self.status.borrow().clone();
-        let mut lines = Vec::new();
         let mut status = before.clone();
         change(&mut status);
-        let epoch = status.epoch;
-        let cause = status.problem.as_ref().map(|it| format!(": {it}"));
-        if status.role == Role::Leader && before.role != Role::Leader {
-            // Several servers may write to one terminal.
-            let name = status.leader.as_ref().map(|name| format!(", as `{name}`")).unwrap_or_default();
-            lines.push(format!("this server is the leader, in epoch {epoch}{name}"));
-        } else if status.role != before.role {
-            lines.push(format!("this server steps down as leader{}", cause.unwrap_or_default()));
-        }
+        let mut lines = Vec::from_iter(status.describe_role_change(before.role));
         let has_new_leader = is_available && status.leader != self.last_leader;
         let is_failover = has_new_leader && self.last_leader.is_some();
         if has_new_leader && let Some(leader) = &status.leader {
             self.last_leader = Some(leader.clone());
             if status.role == Role::Standby {
-                lines.push(format!("this server is a standby of `{leader}`, in epoch {epoch}"));
+                lines.push(format!("this server is a standby of `{leader}`, in epoch {}", status.epoch));
             }
         }
         self.details.send_modify(|details| {

@@ -90,15 +90,17 @@ impl Probe {
     /// Evaluates the alert rules every second, until the sender of the `stops` channel is dropped.
     pub(super) fn watch(&self, limits: AlertLimits, mut hook: Hook, stops: &Receiver<()>) {
         let mut trackers = vec![Tracker::new(Reading::default(), Instant::now()); self.agents.len()];
-        let mut reported = BTreeSet::new();
+        let mut problems = BTreeSet::new();
         while stops.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            let before = std::mem::take(&mut reported);
+            let earlier_problems = std::mem::take(&mut problems);
             let now = Instant::now();
             for (index, probed) in self.read().into_iter().enumerate() {
                 trackers[index].record(probed.reading, now);
                 for reason in trackers[index].violations(&limits).into_iter().map(|it| it.reason) {
                     // Each problem is reported once, and again only if it clears and recurs.
-                    if reported.insert((index, reason)) && !before.contains(&(index, reason)) {
+                    let problem = (index, reason);
+                    let is_new = problems.insert(problem) && !earlier_problems.contains(&problem);
+                    if is_new {
                         hook(&Alert { reason, agent: probed.status.clone(), latency: probed.recent_latency });
                     }
                 }

@@ -95,6 +95,45 @@ impl<M: MessageType> Durable<M> {
         }
         Taken::Skipped
     }
+
+    /// Turns a message named in `give_up_on` into a dead letter. A replay only skips it, and reports that.
+    #[inline]
+    fn skip_given_up(&self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
+        if !is_replay {
+            return Err(Failure::Event("skipped with `AgentOptions::give_up_on`".to_owned()));
+        }
+        let error = format!("the replay skipped message {sequence}, as requested by `give_up_on`");
+        self.setup.shared.progress.set_error(error);
+        Ok(Taken::Skipped)
+    }
+
+    /// Decodes the event into `self.message`. A failure halts the agent.
+    #[inline]
+    fn decode(&mut self, event: &Event<'_>) -> Result<(), Failure> {
+        let sequence = event.sequence;
+        catch(|| (self.setup.codec.decode)(&mut self.message, event.payload())).map_err(|reason| {
+            Failure::Halt(format!(
+                "message {sequence} can't be decoded: {reason}; run a build that can decode it, or make it a \
+                 dead letter with `AgentOptions::give_up_on({sequence})`"
+            ))
+        })
+    }
+
+    /// Drops the agent after its handler has failed, and returns the failure for the supervisor.
+    #[inline]
+    fn fail_message(&mut self, sequence: Sequence, reason: String, is_replay: bool) -> Failure {
+        self.agent = None;
+        let hint = format!(" (to skip this message, use `AgentOptions::give_up_on({sequence})`)");
+        let failure = self.setup.output.fail(if is_replay { reason + &hint } else { reason });
+        // Flush the outbox before reporting the failure. Nothing flushes it during the backoff, and the retry
+        // needs room in the outbox for its own outputs.
+        if self.setup.shared.outbox() > 0
+            && let Err(sync_failure) = self.setup.output.sync(&self.stream)
+        {
+            return sync_failure;
+        }
+        failure
+    }
 }
 
 impl<M: MessageType> Task for Durable<M> {
@@ -132,13 +171,12 @@ impl<M: MessageType> Task for Durable<M> {
         self.setup.output.flush().map_err(|error| Failure::Wait(error.to_string()))?;
         // While the agent is paused, scan the later events for the message that resumes it.
         while let Some((pause, later)) = &mut self.pause {
-            match later.try_next().map_err(|error| Failure::Wait(error.to_string()))? {
-                Some(event) if control_for(&event, &self.setup.settings.name) != Some(Control::Resume) => {}
-                Some(_) => {
-                    self.resumed = Some(*pause);
-                    self.pause = None;
-                }
-                None => return Ok(Plan::Pause(later.next_sequence())),
+            let Some(event) = later.try_next().map_err(|error| Failure::Wait(error.to_string()))? else {
+                return Ok(Plan::Pause(later.next_sequence()));
+            };
+            if control_for(&event, &self.setup.settings.name) == Some(Control::Resume) {
+                self.resumed = Some(*pause);
+                self.pause = None;
             }
         }
         Ok(self.plan.unwrap_or(Plan::Batch(1)))
@@ -150,24 +188,13 @@ impl<M: MessageType> Task for Durable<M> {
         if event.has_kind() && event.kind() == Some(control::KIND) {
             return Ok(if is_replay { Taken::Skipped } else { self.obey(&event) });
         }
-        let Setup { settings, route, codec, output, shared, .. } = &mut self.setup;
         self.is_decoded = false;
-        if settings.given_up.contains(&sequence) {
-            if is_replay {
-                shared.progress.set_error(format!(
-                    "the replay skipped message {sequence}, as requested by `give_up_on`"
-                ));
-                return Ok(Taken::Skipped);
-            }
-            return Err(Failure::Event("skipped with `AgentOptions::give_up_on`".to_owned()));
+        if self.setup.settings.given_up.contains(&sequence) {
+            return self.skip_given_up(sequence, is_replay);
         }
-        catch(|| (codec.decode)(&mut self.message, event.payload())).map_err(|reason| {
-            Failure::Halt(format!(
-                "message {sequence} can't be decoded: {reason}; run a build that can decode it, or make it a \
-                 dead letter with `AgentOptions::give_up_on({sequence})`"
-            ))
-        })?;
+        self.decode(&event)?;
         self.is_decoded = true;
+        let Setup { route, output, shared, .. } = &mut self.setup;
         if !route.takes(sequence, &self.message) {
             return Ok(Taken::Skipped);
         }
@@ -177,18 +204,9 @@ impl<M: MessageType> Task for Durable<M> {
         let agent = self.agent.as_mut().expect("it was started");
         output.begin(is_replay);
         let mut context = Context::durable(event, output);
-        if let Err(reason) =
-            catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)))
-        {
-            self.agent = None;
-            let hint = format!(" (to skip this message, use `AgentOptions::give_up_on({sequence})`)");
-            let failure = output.fail(if is_replay { reason + &hint } else { reason });
-            if shared.outbox() > 0 {
-                // Flush the outbox before reporting the failure. Nothing flushes it during the backoff, and
-                // the retry needs room in the outbox for its own outputs.
-                output.sync(&self.stream)?;
-            }
-            return Err(failure);
+        let handled = catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)));
+        if let Err(reason) = handled {
+            return Err(self.fail_message(sequence, reason, is_replay));
         }
         if is_replay {
             // The supervisor counts only new messages as handled.

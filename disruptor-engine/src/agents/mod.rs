@@ -202,23 +202,32 @@ impl<M: MessageType> Engine<M> {
                 let text = control.text(agent);
                 Ok(stream.publisher().publish(Message::new(&text).kind(control::KIND))?)
             }
-            Backend::Memory(ring) => {
-                let later = self.order.iter().find(|(_, before)| before.iter().any(|before| before == agent));
-                if control == Control::Drain
-                    && let Some((later, _)) = later
-                {
-                    return Err(ControlError::HasLater { agent: agent.to_owned(), later: later.clone() });
-                }
-                if control == Control::Resume {
-                    let next = ring.monitor.published();
-                    for worker in self.agents.iter().filter(|worker| worker.agent == agent) {
-                        worker.resume(next);
-                    }
-                    return Ok(Receipt::in_memory(next - 1));
-                }
-                Ok(ring.control(agent, control)?)
-            }
+            Backend::Memory(ring) => self.control_in_memory(ring, agent, control),
         }
+    }
+
+    fn control_in_memory(
+        &self,
+        ring: &ring::Ring<M>,
+        agent: &str,
+        control: Control,
+    ) -> Result<Receipt, ControlError> {
+        // A paused agent doesn't read the ring, so its workers are resumed directly.
+        if control == Control::Resume {
+            let next = ring.monitor.published();
+            for worker in self.agents.iter().filter(|worker| worker.agent == agent) {
+                worker.resume(next);
+            }
+            return Ok(Receipt::in_memory(next - 1));
+        }
+        // Downstream agents would receive the messages that a drained agent hasn't handled.
+        let downstream = self.order.iter().find(|(_, upstream)| upstream.iter().any(|name| name == agent));
+        if control == Control::Drain
+            && let Some((later, _)) = downstream
+        {
+            return Err(ControlError::HasLater { agent: agent.to_owned(), later: later.clone() });
+        }
+        Ok(ring.control(agent, control)?)
     }
 
     /// Stops all agents, and waits up to `limit` for them. Publishers get

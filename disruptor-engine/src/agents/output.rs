@@ -97,28 +97,28 @@ impl<M: MessageType> Output<M> {
 
     /// Records how many outputs the agent published for a failed message, so that the retry doesn't publish
     /// them again. The returned `Failure` says whether the message itself is at fault.
-    pub(super) fn fail(&mut self, reason: String) -> Failure {
-        if self.cause >= 0 {
-            let earlier = if self.failed == self.cause { self.failed_outputs } else { 0 };
+    pub(super) fn fail(&mut self, mut reason: String) -> Failure {
+        let has_published = self.cause >= 0;
+        if has_published {
+            let earlier_outputs = if self.failed == self.cause { self.failed_outputs } else { 0 };
             self.failed = self.cause;
-            self.failed_outputs = earlier.max(self.index);
+            self.failed_outputs = earlier_outputs.max(self.index);
             self.cause = -1;
         }
-        let full = format!(
-            "the ring and the agent's outbox of {} messages are full: raise `AgentOptions::outbox` or \
-             `EngineBuilder::ring`",
-            self.room
-        );
         // If the outbox is full too, replace the text of `PublishError::Full` with one that names the fix.
-        let reason = if self.outbox.len() < self.room {
-            reason
-        } else {
-            reason.replace(&PublishError::Full.to_string(), &full)
-        };
+        if self.outbox.len() >= self.room {
+            let with_fix = format!(
+                "the ring and the agent's outbox of {} messages are full: raise `AgentOptions::outbox` or \
+                 `EngineBuilder::ring`",
+                self.room
+            );
+            reason = reason.replace(&PublishError::Full.to_string(), &with_fix);
+        }
         if std::mem::take(&mut self.is_excused) { Failure::Wait(reason) } else { Failure::Attempt(reason) }
     }
 
-    /// Publishes a message caused by `cause`, either now or at its due time.
+    /// Publishes a message caused by `cause`, either now or at its due time. It is skipped if an earlier
+    /// attempt has published it, and waits in the outbox if the ring is full.
     pub(super) fn publish(
         &mut self,
         cause: Sequence,
@@ -141,36 +141,40 @@ impl<M: MessageType> Output<M> {
             return Ok(());
         }
         let mut message = Some(message);
-        if self.flush()? {
-            let agent = Arc::clone(&self.agent);
-            let origin = Origin { agent: &agent, cause: self.cause, index, root: root.clone(), due };
-            match self.publisher.publish_for(&mut message, &origin) {
-                Ok(receipt) => {
-                    self.index += 1;
-                    self.remember(receipt);
-                    return Ok(());
-                }
-                Err(PublishError::Full) => {}
-                Err(error) => return Err(self.excuse(error)),
-            }
+        // The outbox goes first, so that the outputs keep their order.
+        if self.flush()? && self.try_publish(&mut message, &root, due)? {
+            self.index += 1;
+            return Ok(());
         }
         if self.outbox.len() < self.room {
-            self.index += 1;
-            self.outbox.push_back(Waiting {
-                message,
-                cause: self.cause,
-                index,
-                root: root.into_owned(),
-                due,
-            });
+            self.outbox.push_back(Waiting { message, cause, index, root: root.into_owned(), due });
             self.shared.set_outbox(self.outbox.len());
-            Ok(())
         } else if self.when_full == WhenFull::Drop {
-            self.index += 1;
             self.shared.drop_message();
-            Ok(())
         } else {
-            Err(self.excuse(PublishError::Full))
+            return Err(self.excuse(PublishError::Full));
+        }
+        self.index += 1;
+        Ok(())
+    }
+
+    /// Publishes the next output of the current cause. Returns false if the ring is full.
+    #[inline]
+    fn try_publish(
+        &mut self,
+        message: &mut Option<M>,
+        root: &Root<'_>,
+        due: Option<SystemTime>,
+    ) -> Result<bool, PublishError> {
+        let agent = Arc::clone(&self.agent);
+        let origin = Origin { agent: &agent, cause: self.cause, index: self.index, root: root.clone(), due };
+        match self.publisher.publish_for(message, &origin) {
+            Ok(receipt) => {
+                self.remember(receipt);
+                Ok(true)
+            }
+            Err(PublishError::Full) => Ok(false),
+            Err(error) => Err(self.excuse(error)),
         }
     }
 
@@ -214,26 +218,31 @@ impl<M: MessageType> Output<M> {
     /// Waits until all outputs are committed. If some are lost, their causes must be redelivered.
     pub(super) fn sync(&mut self, stream: &StreamCore) -> Result<(), Failure> {
         loop {
-            if !self.flush().map_err(|error| Failure::Wait(error.to_string()))? {
+            let is_flushed = self.flush().map_err(|error| Failure::Wait(error.to_string()))?;
+            if !is_flushed {
                 std::thread::sleep(OUTBOX_POLL_INTERVAL);
-            } else {
-                let result =
-                    self.last_receipt.as_ref().map(|receipt| receipt.wait_within(COMMIT_POLL_INTERVAL));
-                if result != Some(Err(CommitError::Timeout)) {
-                    self.has_lost |= matches!(result, Some(Err(_)));
-                    self.last_receipt = None;
-                    return if self.has_lost {
-                        Err(Failure::Rewind(CommitError::Lost.to_string()))
-                    } else {
-                        Ok(())
-                    };
-                }
+            } else if self.settle_last_receipt() {
+                break;
             }
             // When stopping, don't wait for a disk that can't be written.
             if self.shared.stops() && stream.is_unavailable() {
                 return Err(Failure::Wait(CommitError::Timeout.to_string()));
             }
         }
+        if self.has_lost { Err(Failure::Rewind(CommitError::Lost.to_string())) } else { Ok(()) }
+    }
+
+    /// Waits briefly until the last output is committed or lost, notes a loss, and forgets the receipt.
+    /// Returns false, and keeps the receipt, if the outcome is still unknown.
+    fn settle_last_receipt(&mut self) -> bool {
+        let Some(receipt) = &self.last_receipt else { return true };
+        match receipt.wait_within(COMMIT_POLL_INTERVAL) {
+            Ok(_) => {}
+            Err(CommitError::Timeout) => return false,
+            Err(_) => self.has_lost = true,
+        }
+        self.last_receipt = None;
+        true
     }
 
     /// Scans the log for existing outputs of the messages from `position` on. Does nothing if these outputs
@@ -268,7 +277,7 @@ impl<M: MessageType> Output<M> {
     ) -> Result<BTreeSet<(Sequence, usize)>, disruptor_journal::Error> {
         let journal = stream.tail();
         let prefix = format!("agent/{}/", self.agent);
-        let output = |event: Event<'_>| {
+        let cause_and_index = |event: Event<'_>| {
             let (cause, index) = event.id()?.strip_prefix(&prefix)?.split_once('/')?;
             let cause: Sequence = cause.parse().ok()?;
             let index: usize = index.parse().ok()?;
@@ -282,9 +291,9 @@ impl<M: MessageType> Output<M> {
         while events.next_sequence() < end
             && let Some(stored) = events.next_event()?
         {
-            found.extend(
-                Event::decode(stored.sequence, stored.bytes).filter(Event::has_fields).and_then(output),
-            );
+            if let Some(event) = Event::decode(stored.sequence, stored.bytes).filter(Event::has_fields) {
+                found.extend(cause_and_index(event));
+            }
         }
         Ok(found)
     }

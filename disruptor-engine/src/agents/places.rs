@@ -27,7 +27,8 @@ pub(super) struct Places {
 }
 
 impl Places {
-    /// Returns the affinity and priority of each thread, in the order of the agents and their workers.
+    /// Returns the affinity and priority of each thread, in the order of the agents and their workers. The
+    /// workers of an agent without cores of its own take the next ones from the shared list, if there is one.
     pub(super) fn of<M: MessageType>(
         &self,
         agents: &[AgentOptions<M>],
@@ -38,7 +39,6 @@ impl Places {
         let mut places = Vec::new();
         for AgentOptions { settings: agent, .. } in agents {
             let wrong = |problem: String| Error::Agent { agent: agent.name.clone(), problem };
-            let refused = |error: PlaceError| wrong(error.to_string());
             let count = workers[&agent.name].len();
             if !agent.cores.is_empty() && agent.cores.len() < count {
                 let cores = agent.cores.len();
@@ -54,14 +54,8 @@ impl Places {
                         shared.len()
                     )));
                 }
-                let mut place = ThreadPlace::default();
-                if let Some(core) = core {
-                    place = place.core(core).map_err(refused)?;
-                }
-                if let Some(priority) = agent.priority.or(self.priority) {
-                    place = place.priority(priority).map_err(refused)?;
-                }
-                places.push(place);
+                let priority = agent.priority.or(self.priority);
+                places.push(thread_place(core, priority).map_err(|error| wrong(error.to_string()))?);
             }
         }
         if self.cores == Cores::Auto {
@@ -69,4 +63,15 @@ impl Places {
         }
         Ok(places)
     }
+}
+
+fn thread_place(core: Option<usize>, priority: Option<u8>) -> Result<ThreadPlace, PlaceError> {
+    let mut place = ThreadPlace::default();
+    if let Some(core) = core {
+        place = place.core(core)?;
+    }
+    if let Some(priority) = priority {
+        place = place.priority(priority)?;
+    }
+    Ok(place)
 }

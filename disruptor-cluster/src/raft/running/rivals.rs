@@ -44,22 +44,31 @@ impl Replica {
                     _ = watchers.changed() => {}
                 }
             } else {
-                let others = self.survey().await;
-                let own = self.standing();
-                let mut histories = others.iter().filter_map(|it| it.history);
-                if own.history.is_some_and(|own| histories.any(|theirs| theirs.supersedes(own))) {
-                    self.order(SUPERSEDED);
-                }
-                *lock(&self.rival) = find(&self.key, &own, &others);
-                if others.iter().any(|other| has_replaced(other, &own)) {
-                    // A newer leader exists. The replies to a heartbeat carry its higher vote, which makes
-                    // this leader step down. The trigger fails only if openraft has stopped.
-                    let _ = self.raft.trigger().heartbeat().await;
-                }
+                self.survey_rivals().await;
             }
-            let interval =
-                if self.key == Key::REGISTRY { Duration::ZERO } else { self.turns.idle_interval() };
-            sleep_until(self.turns.next(interval.max(SURVEY_INTERVAL))).await;
+            let interval = if self.key == Key::REGISTRY {
+                SURVEY_INTERVAL
+            } else {
+                self.turns.idle_interval().max(SURVEY_INTERVAL)
+            };
+            sleep_until(self.turns.next(interval)).await;
+        }
+    }
+
+    /// Surveys the nodes once, and updates `self.rival`. This replica gives way if the survey shows a history
+    /// that supersedes its own, or a newer leader.
+    async fn survey_rivals(&self) {
+        let others = self.survey().await;
+        let own = self.standing();
+        let mut histories = others.iter().filter_map(|it| it.history);
+        if own.history.is_some_and(|own| histories.any(|theirs| theirs.supersedes(own))) {
+            self.order(SUPERSEDED);
+        }
+        *lock(&self.rival) = find(&self.key, &own, &others);
+        if others.iter().any(|other| has_replaced(other, &own)) {
+            // A newer leader exists. The replies to a heartbeat carry its higher vote, which makes this
+            // leader step down. The trigger fails only if openraft has stopped.
+            let _ = self.raft.trigger().heartbeat().await;
         }
     }
 }

@@ -50,35 +50,35 @@ impl Replica {
     }
 
     /// Stores checkpoints and purges, until all applied entries are purged, and no new one has come for a
-    /// while.
+    /// while. Meanwhile, it keeps `memory` as large as the log's entries.
     async fn compact_until_quiet(&self, memory: &mut Reservation) {
         let machine = &self.machine;
         let mut checkpoint_at = Instant::now();
         let mut bytes_at_checkpoint = machine.log.state().total_bytes;
         let mut changed_at = Instant::now();
-        let mut known_end = 0;
+        let mut known_wal_end = 0;
         let mut purgeable = machine.state().checkpointed;
         loop {
             sleep_until(self.turns.next(TURN_INTERVAL)).await;
-            let (bytes, end) = {
+            let (total_bytes, wal_end) = {
                 let log = machine.log.state();
                 (log.total_bytes, log.end)
             };
-            if end != known_end {
+            if wal_end != known_wal_end {
                 changed_at = Instant::now();
-                known_end = end;
+                known_wal_end = wal_end;
             }
             let (settled, checkpointed) = {
                 let state = machine.state();
                 (state.settled().last, state.checkpointed)
             };
-            if checkpoint_at.elapsed() >= CHECKPOINT_INTERVAL
-                || bytes - bytes_at_checkpoint >= CHECKPOINT_BYTES
-            {
+            let is_checkpoint_due = checkpoint_at.elapsed() >= CHECKPOINT_INTERVAL
+                || total_bytes - bytes_at_checkpoint >= CHECKPOINT_BYTES;
+            if is_checkpoint_due {
                 // The entries of one more checkpoint stay, for the followers of the next leader.
                 purgeable = checkpointed;
                 checkpoint_at = Instant::now();
-                bytes_at_checkpoint = bytes;
+                bytes_at_checkpoint = total_bytes;
                 if settled != checkpointed {
                     self.store_checkpoint().await;
                 }
@@ -88,8 +88,8 @@ impl Replica {
             let is_large = memory.bytes() as u64 > MAX_LAG_BYTES
                 || account.used(Use::Replication) > account.share(Use::Replication);
             self.purge(next_index(purgeable), is_large).await;
-            let purged = machine.log.state().purged;
-            if purged == settled && changed_at.elapsed() >= QUIET_TIME {
+            let is_all_purged = machine.log.state().purged == settled;
+            if is_all_purged && changed_at.elapsed() >= QUIET_TIME {
                 return;
             }
         }
@@ -128,15 +128,12 @@ impl Replica {
 
     /// Purges the entries below the index `end`. Entries that a present follower still lacks are kept, unless
     /// the log takes too much memory (`is_large`).
-    async fn purge(&self, end: u64, is_large: bool) {
-        let is_waited_for =
-            |id| !is_large && self.watchers.borrow().get(&id).is_some_and(|it| it.is_present());
-        let end = self
-            .matched()
-            .into_iter()
-            .filter(|(id, _)| is_waited_for(*id))
-            .map(|(_, next)| next)
-            .fold(end, u64::min);
+    async fn purge(&self, mut end: u64, is_large: bool) {
+        for (follower, first_lacking) in self.matched() {
+            if !is_large && self.watchers.borrow().get(&follower).is_some_and(|it| it.is_present()) {
+                end = end.min(first_lacking);
+            }
+        }
         if end > next_index(self.machine.log.state().purged) {
             tracing::debug!(group = self.key.name, end, is_large, "purging the log");
             // openraft purges only what its last snapshot covers, so the next turn may have to repeat this.

@@ -38,8 +38,8 @@ impl Replica {
         let mut watchers = self.watchers.subscribe();
         let since = Instant::now();
         // A busy group always has some lag, so a learner only has to reach what was committed at the last
-        // look.
-        let mut goal = u64::MAX;
+        // look. That is known only while the leader polls a learner.
+        let mut committed_at_last_look: Option<u64> = None;
         loop {
             let members = self.members();
             let matched = self.matched();
@@ -49,17 +49,17 @@ impl Replica {
             }
             // The voters of the list of pipelines change first, so a change that shows in a pipeline is
             // complete. The list has two sets of voters during a change, and counts as unknown meanwhile.
-            let listed = node.replica(&Key::REGISTRY).map(|it| it.committed_members()).ok();
-            let listed = listed.filter(|it| it.voters.len() == 1);
+            let list_members = node.replica(&Key::REGISTRY).map(|it| it.committed_members()).ok();
+            let list_members = list_members.filter(|it| it.voters.len() == 1);
             let role = if self.key == Key::REGISTRY {
                 GroupRole::List
             } else {
-                GroupRole::Pipeline(listed.as_ref())
+                GroupRole::Pipeline(list_members.as_ref())
             };
             let committed = next_index(self.machine.log.state().committed);
+            let goal = committed_at_last_look.take().map_or(committed, |earlier| earlier.min(committed));
             // Even before the first commit, a learner needs one entry.
-            let needed = goal.min(committed).max(1);
-            goal = committed;
+            let needed = goal.max(1);
             let has_caught_up = |id| matched.get(&id).is_some_and(|next| *next >= needed);
             let present = self.present(&watchers.borrow_and_update(), role, has_caught_up);
             let is_gone = |id: &ReplicaId| self.absence(*id, since) >= Some(MAX_ABSENCE);
@@ -80,21 +80,21 @@ impl Replica {
                 if Box::pin(self.raft.change_membership(change, KEEPS_REMOVED_AS_LEARNERS)).await.is_err() {
                     sleep(LEARNER_INTERVAL).await;
                 }
-                goal = u64::MAX;
                 continue;
             }
-            let is_absent = |id: &ReplicaId| self.absence(*id, since).is_some();
-            if present.iter().any(|(id, it)| !it.leaves && !members.is_voter(*id)) {
+            let has_learner = present.iter().any(|(id, it)| !it.leaves && !members.is_voter(*id));
+            if has_learner {
+                committed_at_last_look = Some(committed);
                 sleep(LEARNER_INTERVAL).await;
                 continue;
             }
+            let is_absent = |id: &ReplicaId| self.absence(*id, since).is_some();
             let interval = if members.all.keys().any(is_absent) {
                 ABSENCE_INTERVAL.max(self.turns.idle_interval())
             } else {
                 Duration::MAX
             };
             let _ = timeout(interval, watchers.changed()).await;
-            goal = u64::MAX;
         }
     }
 
@@ -131,19 +131,23 @@ impl Replica {
         // A voter is lost if its server is known to have another replica now, on the same disk or on a new
         // one.
         let is_lost = |voter: &Member| {
-            let has_other_disk = self.endpoint.peers.named(&voter.name).is_some()
+            let is_name_in_use = self.endpoint.peers.named(&voter.name).is_some()
                 || learners().any(|learner| learner.name == voter.name);
-            voter.is_same_server(&own)
-                || learners().any(|learner| learner.disk == voter.disk)
-                || has_other_disk && self.endpoint.peers.get(voter.disk).is_err()
+            let is_replaced_here = voter.is_same_server(&own);
+            let has_learner_on_its_disk = learners().any(|learner| learner.disk == voter.disk);
+            let has_new_disk = || is_name_in_use && self.endpoint.peers.get(voter.disk).is_err();
+            is_replaced_here || has_learner_on_its_disk || has_new_disk()
         };
         let mut names = BTreeSet::new();
         for (id, voter) in committed.voting() {
             // A vote that is being added or removed is missing from one of these sets, and doesn't count.
             let is_settled = committed.voters.iter().chain(&latest.voters).all(|voters| voters.contains(&id));
-            if is_settled && id == self.id {
+            if !is_settled {
+                continue;
+            }
+            if id == self.id {
                 names.insert(own.name.clone());
-            } else if is_settled && !is_lost(voter) {
+            } else if !is_lost(voter) {
                 names.insert(voter.name.clone());
             }
         }

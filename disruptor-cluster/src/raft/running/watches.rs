@@ -47,17 +47,7 @@ impl Replica {
     ) -> io::Result<Reply> {
         let vote = self.leading().ok_or_else(not_leader)?;
         let id = report.replica;
-        let call = fastrand::u64(..);
-        // A replica's id never moves to another disk, so the caller is a copy of that member.
-        if self.members().all.get(&id).is_some_and(|member| member.disk != caller.disk) {
-            return Err(io::Error::other("another server has this replica's id"));
-        }
-        self.watchers.send_modify(|all| {
-            // A replica that has taken a new id keeps its connection, so its earlier call would never end.
-            all.retain(|_, it| it.member.disk != caller.disk);
-            all.insert(id, Watcher { member: caller.clone(), report, call, left: None });
-        });
-        let _leaving = Leaving { leader: self, follower: id, call };
+        let leaving = self.add_watcher(caller, report)?;
         if known.is_none() {
             self.greet(id).await?;
         }
@@ -66,7 +56,7 @@ impl Replica {
         let mut watchers = self.watchers.subscribe();
         let mut peers = self.endpoint.peers.connected.subscribe();
         while self.leading() == Some(vote)
-            && watchers.borrow_and_update().get(&id).is_some_and(|it| it.call == call)
+            && watchers.borrow_and_update().get(&id).is_some_and(|it| it.call == leaving.call)
         {
             let is_serving = *serving.borrow_and_update() == Some(true);
             let is_reached = self.endpoint.peers.get(caller.disk).is_ok();
@@ -89,6 +79,23 @@ impl Replica {
         Err(not_leader())
     }
 
+    /// Counts the caller as present until the result is dropped. This replaces any earlier call from its
+    /// disk.
+    fn add_watcher(&self, caller: &Member, report: Report) -> io::Result<Leaving<'_>> {
+        let id = report.replica;
+        let call = fastrand::u64(..);
+        // A replica's id never moves to another disk, so the caller is a copy of that member.
+        if self.members().all.get(&id).is_some_and(|member| member.disk != caller.disk) {
+            return Err(io::Error::other("another server has this replica's id"));
+        }
+        self.watchers.send_modify(|all| {
+            // A replica that has taken a new id keeps its connection, so its earlier call would never end.
+            all.retain(|_, it| it.member.disk != caller.disk);
+            all.insert(id, Watcher { member: caller.clone(), report, call, left: None });
+        });
+        Ok(Leaving { leader: self, follower: id, call })
+    }
+
     /// On a leader, holds a follower's call open until that follower has lacked a committed entry for
     /// `LAG_INTERVAL`. Then replies with the leader's committed sequence. Fails if this replica doesn't lead.
     pub(super) async fn hold_lag_watch(&self, follower: ReplicaId) -> io::Result<Reply> {
@@ -101,6 +108,7 @@ impl Replica {
             if self.matched().get(&follower).is_none_or(|next| *next < committed) {
                 return Ok(Reply::Sequence(self.machine.stream.committed()));
             }
+            // The follower has kept up, so the next check waits for a new entry or the end of the leadership.
             tokio::select! {
                 biased;
                 _ = serving.wait_for(Option::is_none) => {}

@@ -71,9 +71,10 @@ impl Site {
             }
             planned => planned.map_err(io::Error::other)?,
         };
-        let lacks_start = truncation
-            .damage()
-            .is_some_and(|damage| *damage.path < *truncation.place().0 && !damage.path.exists());
+        // The oldest events are lost if the damage is a missing file that sorts before the cut segment.
+        let (cut_segment, _) = truncation.place();
+        let lacks_start =
+            truncation.damage().is_some_and(|damage| *damage.path < *cut_segment && !damage.path.exists());
         if lacks_start && !may_begin_later {
             return self.begin_again();
         }

@@ -118,34 +118,40 @@ pub(crate) struct Identity {
     _lock: File,
 }
 
+/// Creates the node's directory if it is missing, and locks it for as long as the returned file is open.
+fn create_and_lock(directory: &Path) -> io::Result<File> {
+    if let Some(parent) = directory.parent() {
+        files::create_directories(parent)?;
+    }
+    if !directory.is_dir() {
+        // Only the owner may enter, because the list of pipelines can have secrets.
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        files::sync_parent(directory)?;
+    }
+    let file = File::open(directory)?;
+    let started = std::time::Instant::now();
+    while rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
+        if started.elapsed() >= LOCK_TIMEOUT {
+            return Err(io::Error::other("another process uses it"));
+        }
+        std::thread::sleep(LOCK_POLL_INTERVAL);
+    }
+    Ok(file)
+}
+
 impl Identity {
     /// Creates and locks the node's directory, and stores the stamp of a new boot.
     pub(crate) fn open(directory: &Path, world: &dyn World) -> io::Result<Self> {
-        if let Some(parent) = directory.parent() {
-            files::create_directories(parent)?;
-        }
-        if !directory.is_dir() {
-            // Only the owner may enter, because the list of pipelines can have secrets.
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-            files::sync_parent(directory)?;
-        }
-        let _lock = File::open(directory)?;
-        let started = std::time::Instant::now();
-        while rustix::fs::flock(&_lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-            if started.elapsed() >= LOCK_TIMEOUT {
-                return Err(io::Error::other("another process uses it"));
-            }
-            std::thread::sleep(LOCK_POLL_INTERVAL);
-        }
+        let _lock = create_and_lock(directory)?;
         let path = directory.join(FILE);
         let birth = world.birth(directory);
-        let known = match read_file::<Stored>(&path) {
+        let previous = match read_file::<Stored>(&path) {
             // A new id is always safe.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
             read => read?,
         };
         let mut stored =
-            known.clone().unwrap_or(Stored { lineage: Lineage::new(), birth, seen: BTreeMap::new() });
+            previous.clone().unwrap_or(Stored { lineage: Lineage::new(), birth, seen: BTreeMap::new() });
         stored.lineage.reboot();
         // A copied directory gets the count 0, so that peers don't take its stamp for the original's.
         if stored.birth.zip(birth).is_some_and(|(stored, actual)| stored != actual) {
@@ -154,7 +160,7 @@ impl Identity {
         if let Err(error) = write_file(&path, &stored) {
             // A node with a full disk must start, so that retention can make room. It continues its last
             // boot.
-            stored = known.ok_or(error)?;
+            stored = previous.ok_or(error)?;
         }
         Ok(Self {
             path,

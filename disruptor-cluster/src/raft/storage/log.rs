@@ -199,6 +199,44 @@ impl State {
         }
         self.writes.front().map_or(self.end, |write| write.first_record)
     }
+
+    /// Takes the records for the next write, which include the commit if that is new.
+    fn take_records(&mut self) -> Vec<Record> {
+        let mut records = std::mem::take(&mut self.unwritten);
+        if std::mem::take(&mut self.has_new_commit) {
+            // The commit goes last, so that it never survives without its entry.
+            records.extend(self.committed.map(Record::Committed));
+        }
+        records
+    }
+
+    /// Notes how long the write of these records took, and where its entries are. `written` has the log's new
+    /// end, or an error, which closes the log.
+    fn finish_write(&mut self, first_record: Sequence, records: &[Record], written: &io::Result<Sequence>) {
+        assert_eq!(self.end, first_record, "only one job at a time writes the log");
+        let now = Instant::now();
+        self.write_time = self.writing_since.map(|since| now - since);
+        self.writing_since = Some(now);
+        match written {
+            Ok(end) => self.end = *end,
+            Err(_) => self.is_closed = true,
+        }
+        if let Some(highest_index) = entries_in(records).map(|entry| entry.id.index).max() {
+            self.writes.push_back(Written { first_record, highest_index });
+        }
+    }
+}
+
+fn entries_in(records: &[Record]) -> impl DoubleEndedIterator<Item = &StoredEntry> {
+    records.iter().filter_map(|it| if let Record::Entry(entry) = it { Some(entry) } else { None })
+}
+
+/// Returns the sequence after the last event in these records.
+fn last_events_end(records: &[Record]) -> Option<Sequence> {
+    entries_in(records).rev().find_map(|entry| match &entry.content {
+        Content::Change(Change::Events(events)) => Some(events.0.end()),
+        _ => None,
+    })
 }
 
 impl Log {
@@ -303,35 +341,15 @@ impl Log {
     fn write_all(&self, runtime: &Handle) {
         let mut state = self.state();
         while !state.callbacks.is_empty() {
-            let mut records = std::mem::take(&mut state.unwritten);
+            let records = state.take_records();
             let callbacks = std::mem::take(&mut state.callbacks);
-            if std::mem::take(&mut state.has_new_commit) {
-                // The commit goes last, so that it never survives without its entry.
-                records.extend(state.committed.map(Record::Committed));
-            }
-            let first = state.end;
+            let first_record = state.end;
             let is_closed = state.is_closed;
             drop(state);
-            let entries =
-                || records.iter().filter_map(|it| if let Record::Entry(it) = it { Some(it) } else { None });
-            let events_end = entries().rev().find_map(|StoredEntry { content, .. }| match content {
-                Content::Change(Change::Events(events)) => Some(events.0.end()),
-                _ => None,
-            });
+            let events_end = last_events_end(&records);
             let may_write = if is_closed { Err(closed()) } else { self.0.world.check_disk() };
             let written = may_write.and_then(|()| self.wal().write(&records, events_end.is_some()));
-            state = self.state();
-            assert_eq!(state.end, first, "only one job at a time writes the log");
-            let now = Instant::now();
-            state.write_time = state.writing_since.replace(now).map(|since| now - since);
-            match written {
-                Ok(end) => state.end = end,
-                Err(_) => state.is_closed = true,
-            }
-            if let Some(highest_index) = entries().map(|entry| entry.id.index).max() {
-                state.writes.push_back(Written { first_record: first, highest_index });
-            }
-            drop(state);
+            self.state().finish_write(first_record, &records, &written);
             let is_synced = written.is_ok();
             // A callback wakes several tasks, and from this thread each would cost a system call. The runtime
             // has one thread, so the callbacks stay in order.

@@ -29,7 +29,9 @@ use super::log::Log;
 use super::wal::closed;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::Past;
-use crate::raft::formats::types::{Applied, Ballot, Change, Content, Id, LogId, Part, StoredEntry, Types};
+use crate::raft::formats::types::{
+    Applied, Ballot, Change, Content, Events, Id, LogId, Part, StoredEntry, Types,
+};
 use crate::raft::world::World;
 use crate::replication::consumers::is_awaited;
 
@@ -120,15 +122,16 @@ impl State {
     /// Collects the chunks of a value, and returns them all once `part` is the last one. A value whose first
     /// chunks a snapshot has replaced is ignored, because the snapshot has brought that value.
     fn assemble(&mut self, part: &Part) -> Option<Vec<Part>> {
-        if part.offset == 0 {
-            if part.is_last() {
-                return Some(vec![part.clone()]);
-            }
+        let is_first = part.offset == 0;
+        if is_first && part.is_last() {
+            return Some(vec![part.clone()]);
+        }
+        if is_first {
             self.unfinished = Some(Unfinished { parts: Vec::new(), before: self.applied.clone() });
         }
         let parts = &mut self.unfinished.as_mut()?.parts;
-        let received = parts.last().map_or(0, |last| last.offset + last.bytes.len());
-        if received != part.offset {
+        let expected_offset = parts.last().map_or(0, |last| last.offset + last.bytes.len());
+        if part.offset != expected_offset {
             return None;
         }
         parts.push(part.clone());
@@ -251,7 +254,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes the applied entries durable in the stream's files, so that the log can drop them.
+    /// Makes the applied entries durable in the stream's files, so that the log can drop them. Then stores
+    /// the checkpoint, and lets the log on the disk remove the records that a restart no longer needs.
     pub(crate) fn checkpoint(&self) -> io::Result<()> {
         let mut file = lock(&self.stored);
         let stored = file.as_mut().ok_or_else(closed)?;
@@ -265,8 +269,7 @@ impl Shared {
         let mut log = self.log.state();
         // A founder's history and vote must not be stored without its first entry, which has the members.
         let has_begun = log.end > 0 || applied.last.is_some();
-        let history = if has_begun { log.history } else { stored.history };
-        let vote = if has_begun { log.vote } else { stored.vote };
+        let (history, vote) = if has_begun { (log.history, log.vote) } else { (stored.history, stored.vote) };
         let first_needed = log.first_needed_record(applied.last);
         let log_end = log.end;
         drop(log);
@@ -278,7 +281,10 @@ impl Shared {
         // Only the stored checkpoint lets a restart do without the earlier records.
         let mut wal = self.log.wal();
         wal.release(first_needed);
-        self.stream.retention_age().map_or(Ok(()), |age| wal.erase(first_needed, age))
+        if let Some(age) = self.stream.retention_age() {
+            wal.erase(first_needed, age)?;
+        }
+        Ok(())
     }
 
     /// Marks the stream as partial, before a catch-up changes its files.
@@ -344,22 +350,7 @@ impl Machine {
             (state.leading.is_some(), state.applied.next)
         };
         match &content {
-            // A leader steps down when openraft rejects one of its batches, but its next batch may already be
-            // in the log. That batch doesn't continue the stream, so it is skipped.
-            Content::Change(Change::Events(events)) if events.0.first() != next => {
-                tracing::warn!(
-                    ?events,
-                    next,
-                    "unacknowledged events are void, because earlier ones were rejected"
-                );
-            }
-            Content::Change(Change::Events(events)) => {
-                if !is_own {
-                    self.wait_for_journal().await;
-                }
-                self.stream.commit(&events.0).map_err(io::Error::other)?;
-                next = events.0.end();
-            }
+            Content::Change(Change::Events(events)) => next = self.apply_events(events, next, is_own).await?,
             Content::Change(change) if !is_own => self.apply_to_consumers(change).await?,
             Content::Change(_) | Content::Blank | Content::Members(_) => {}
         }
@@ -376,16 +367,36 @@ impl Machine {
         Ok(())
     }
 
+    /// Commits a batch that should begin at `next`, and returns where the following batch should begin.
+    /// `is_own` says that this replica has proposed the batch.
+    async fn apply_events(&self, events: &Events, next: Sequence, is_own: bool) -> io::Result<Sequence> {
+        // A leader steps down when openraft rejects one of its batches, but its next batch may already be in
+        // the log. That batch doesn't continue the stream, so it is skipped.
+        if events.0.first() != next {
+            tracing::warn!(
+                ?events,
+                next,
+                "unacknowledged events are void, because earlier ones were rejected"
+            );
+            return Ok(next);
+        }
+        if !is_own {
+            self.wait_for_journal().await;
+        }
+        self.stream.commit(&events.0).map_err(io::Error::other)?;
+        Ok(events.0.end())
+    }
+
     /// Writes another replica's change. A value in chunks is written with its last one.
     async fn apply_to_consumers(&self, change: &Change) -> io::Result<()> {
         let parts = match change {
-            Change::State(part) | Change::DeadLetter(part) => self.state().assemble(part),
-            Change::Events(_) | Change::Begin(_) | Change::Progress(_) | Change::Removed(_) => {
-                Some(Vec::new())
-            }
+            Change::State(part) | Change::DeadLetter(part) => match self.state().assemble(part) {
+                Some(parts) => parts,
+                // Further chunks of the value are yet to come, or a snapshot has brought it.
+                None => return Ok(()),
+            },
+            Change::Events(_) | Change::Begin(_) | Change::Progress(_) | Change::Removed(_) => Vec::new(),
         };
-        // Further chunks of the value are yet to come, or a snapshot has brought it.
-        let Some(parts) = parts else { return Ok(()) };
         let change = change.clone();
         self.unblock(move |machine| machine.write(&change, &parts)).await
     }
@@ -443,6 +454,7 @@ impl RaftStateMachine<Types> for Machine {
         }
         {
             let mut state = self.state();
+            // The count of dead letters stays this replica's own, because the leader's numbers may differ.
             let applied = Applied { dead_letters: state.applied.dead_letters, ..applied };
             self.next.send_replace(applied.next);
             state.unfinished = None;

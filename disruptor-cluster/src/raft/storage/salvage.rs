@@ -10,7 +10,7 @@ use disruptor_engine::replica::{Batch, ConsumerFiles};
 use super::site::{Site, log_name};
 use super::wal::{self, Record};
 use crate::raft::formats::message::{Reply, Wanted};
-use crate::raft::formats::types::{Change, Content, Events, History, Id, ReplicaId, StoredEntry};
+use crate::raft::formats::types::{Change, Content, Events, History, Id, ReplicaId, StoredEntry, next_index};
 use crate::replication::repair;
 
 /// The events in a former log that continue a stream. Any of them may have been acknowledged.
@@ -36,20 +36,22 @@ impl Site {
         if checkpoint.lineage() != Some(history) {
             return Err(io::Error::other("the replica has another history"));
         }
-        let (part, from) = match wanted {
-            Wanted::Events(from) => (repair::Part::Events, from),
-            Wanted::DeadLetters(from) => (repair::Part::DeadLetters, from),
-            // The files have at least what the checkpoint covers.
-            Wanted::Consumer(_, needed) if checkpoint.applied.last < Some(needed) || self.is_partial() => {
-                return Err(io::Error::other("the replica is behind"));
-            }
-            Wanted::Consumer(name, _) => {
-                let files = ConsumerFiles::read(&self.directory, &name).map_err(io::Error::other)?;
-                return Ok(Reply::Files(files.into_files().map(|(name, it)| (name, it.into())).collect()));
-            }
+        let read_journal = |part: repair::Part, from: Sequence| -> io::Result<Reply> {
+            let journal = part.journal(&self.directory).expect("both parts have one");
+            Ok(Reply::Events(Events(Arc::new(repair::salvage_events(&journal, from)?)), from))
         };
-        let journal = part.journal(&self.directory).expect("both parts have one");
-        Ok(Reply::Events(Events(Arc::new(repair::salvage_events(&journal, from)?)), from))
+        match wanted {
+            Wanted::Events(from) => read_journal(repair::Part::Events, from),
+            Wanted::DeadLetters(from) => read_journal(repair::Part::DeadLetters, from),
+            Wanted::Consumer(name, needed) => {
+                // The files have at least what the checkpoint covers.
+                if checkpoint.applied.last < Some(needed) || self.is_partial() {
+                    return Err(io::Error::other("the replica is behind"));
+                }
+                let files = ConsumerFiles::read(&self.directory, &name).map_err(io::Error::other)?;
+                Ok(Reply::Files(files.into_files().map(|(name, it)| (name, it.into())).collect()))
+            }
+        }
     }
 
     /// Searches the logs of this replica's former ids for events that continue the stream at `next`. Returns
@@ -61,9 +63,8 @@ impl Site {
     }
 }
 
-/// Replays the records of a log, of which some may be lost, and returns the batches that continue a stream
-/// from `next` without a gap.
-fn continuation(records: Vec<Record>, mut next: Sequence) -> Option<Salvaged> {
+/// Replays the records of a log, and returns the entries that no later record has replaced or removed.
+fn remaining_entries(records: Vec<Record>) -> Vec<StoredEntry> {
     let mut entries: Vec<StoredEntry> = Vec::new();
     for record in records {
         match record {
@@ -72,16 +73,20 @@ fn continuation(records: Vec<Record>, mut next: Sequence) -> Option<Salvaged> {
                 entries.push(entry);
             }
             Record::Truncate(last) => {
-                entries.truncate(
-                    entries.partition_point(|it| last.is_some_and(|last| it.id.index <= last.index)),
-                );
+                entries.truncate(entries.partition_point(|it| it.id.index < next_index(last)));
             }
             Record::Vote(_) | Record::Committed(_) | Record::History(_) => {}
         }
     }
+    entries
+}
+
+/// Returns the batches in a log's records, of which some may be lost, that continue a stream from `next`
+/// without a gap.
+fn continuation(records: Vec<Record>, mut next: Sequence) -> Option<Salvaged> {
     let mut batches = Vec::new();
     let mut end = None;
-    for StoredEntry { id, content } in entries {
+    for StoredEntry { id, content } in remaining_entries(records) {
         if let Content::Change(Change::Events(Events(batch))) = content
             && (batch.first()..batch.end()).contains(&next)
         {

@@ -129,34 +129,33 @@ impl Site {
             Err(error) if error.kind() == ErrorKind::InvalidData => (None, true),
             read => (read?, false),
         };
-        let is_copy = |stored: &Checkpoint| {
-            let is_node_copied = stored.births[0] != births[0];
-            let is_replica_copied = stored.births[1] != births[1];
-            // If the node's directory is a copy too, the node decides for all replicas.
-            stored.disk != disk || is_replica_copied && !is_node_copied
-        };
-        let distrust = match repair {
-            Repair::Forget(reason) => Some(reason),
-            _ if is_damaged => Some("its checkpoint is damaged"),
-            _ if stored.as_ref().is_some_and(is_copy) => Some("its directory is a copy, or was restored"),
-            _ => None,
-        };
         let past = match (&stored, replica_file) {
             (Some(stored), _) => stored.past,
             (None, Some(file)) => file.nats_rank().map_or(Past::Nothing, Past::Nats),
             (None, None) if is_new => Past::Nothing,
             (None, None) => Past::Local,
         };
-        match stored {
-            Some(mut stored) if distrust.is_none() => {
-                if stored.births != births {
-                    stored.births = births;
-                    self.write_checkpoint(&stored)?;
-                }
-                Ok(stored)
-            }
-            _ => self.renew(&Checkpoint { disk, births, past, ..Checkpoint::default() }, distrust, report),
+        let mut renew = |reason: Option<&str>| {
+            self.renew(&Checkpoint { disk, births, past, ..Checkpoint::default() }, reason, report)
+        };
+        if let Repair::Forget(reason) = repair {
+            return renew(Some(reason));
         }
+        if is_damaged {
+            return renew(Some("its checkpoint is damaged"));
+        }
+        let Some(mut stored) = stored else { return renew(None) };
+        let is_node_copied = stored.births[0] != births[0];
+        // If the node's directory is a copy too, the node decides for all replicas.
+        let is_copied_alone = stored.births[1] != births[1] && !is_node_copied;
+        if stored.disk != disk || is_copied_alone {
+            return renew(Some("its directory is a copy, or was restored"));
+        }
+        if stored.births != births {
+            stored.births = births;
+            self.write_checkpoint(&stored)?;
+        }
+        Ok(stored)
     }
 
     /// Gives the replica a new id and an empty log. `reason` is `None` for a replica that is new.
@@ -175,7 +174,8 @@ impl Site {
         Ok(new)
     }
 
-    /// Opens the stream and the log, and checks that they have what the checkpoint says.
+    /// Opens the stream and the log. If either lacks what the checkpoint says, or the log is damaged, the
+    /// replica gets a new id and an empty log.
     fn open_from(&self, mut checkpoint: Checkpoint, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
         // This creates `replica.json` if it is missing.
         NatsCheckpoint::read(&self.directory, self.key.id).map_err(io::Error::other)?;
@@ -242,10 +242,10 @@ impl Site {
     fn restart(&self, first: Sequence, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let stored = self.checkpoint()?;
         let old = self.open_stream()?;
-        let is_empty = is_blank(&old);
+        let was_blank = is_blank(&old);
         drop(old);
         let reason = "the leader's events don't follow on from this replica's events";
-        let aside = if is_empty { move_aside(&self.directory)? } else { self.set_aside(reason, report)? };
+        let aside = if was_blank { move_aside(&self.directory)? } else { self.set_aside(reason, report)? };
         // Create `replica.json` and the empty stream.
         NatsCheckpoint::read(&self.directory, self.key.id).map_err(io::Error::other)?;
         drop(self.options.clone().first_sequence(first).open(&self.directory).map_err(io::Error::other)?);
@@ -254,13 +254,14 @@ impl Site {
         if stored.applied.last.is_some() {
             files::replace(&self.partial_path(), b"")?;
         }
+        // The log has moved aside with the old stream, so it is fetched back.
         let log = log_name(stored.replica);
         files::rename(&aside.join(RAFT_DIRECTORY).join(&log), &self.raft().join(log))?;
         let births = [stored.births[0], self.storage.world.birth(&self.raft())];
         let past = stored.history.map_or(Past::Nothing, Past::Raft);
         let applied = Applied { dead_letters: 0, ..stored.applied.clone() };
         self.write_checkpoint(&Checkpoint { births, past, applied, ..stored })?;
-        if is_empty { fs::remove_dir_all(aside) } else { Ok(()) }
+        if was_blank { fs::remove_dir_all(aside) } else { Ok(()) }
     }
 }
 
@@ -277,6 +278,29 @@ impl Store {
     ) -> io::Result<()> {
         let machine = &self.machine;
         let replica = self.replica;
+        self.commit_all_entries(site).await?;
+        {
+            let mut log = machine.log.state();
+            let mut state = machine.state();
+            let new_term = term.max(log.vote.unwrap_or_default().term) + 1;
+            let first_entry = Id { term: new_term, leader: replica, index: next_index(log.last()) };
+            let member = Member { disk: site.storage.identity.id(), name: name.to_owned() };
+            let members = (Some(first_entry), Members::of_voters([(replica, member)].into()));
+            let next = self.stream.committed();
+            let applied = Applied { last: Some(first_entry), members, next, ..Applied::default() };
+            let is_partial = false;
+            *state = State::new(applied, is_partial);
+            machine.next.send_replace(next);
+            log.restart(history, Ballot { term: new_term, leader: replica, is_won: false }, first_entry);
+        }
+        tracing::debug!(group = site.key.name, ?history, "beginning a history alone");
+        machine.unblock(Shared::end_catch_up).await
+    }
+
+    /// Commits the events that were salvaged from former logs, and then applies every entry of this log.
+    async fn commit_all_entries(&self, site: &Arc<Site>) -> io::Result<()> {
+        let machine = &self.machine;
+        let replica = self.replica;
         let committed = self.stream.committed();
         if self.salvaged.is_some() {
             let salvaged = site.unblock(move |site| site.salvage_logs(replica, committed)).await;
@@ -288,22 +312,7 @@ impl Store {
         for entry in entries {
             machine.apply_entry(entry.into()).await?;
         }
-        {
-            let mut log = machine.log.state();
-            let mut state = machine.state();
-            let term = term.max(log.vote.unwrap_or_default().term) + 1;
-            let id = Id { term, leader: replica, index: next_index(log.last()) };
-            let member = Member { disk: site.storage.identity.id(), name: name.to_owned() };
-            let members = (Some(id), Members::of_voters([(replica, member)].into()));
-            let next = self.stream.committed();
-            let applied = Applied { last: Some(id), members, next, ..Applied::default() };
-            let is_partial = false;
-            *state = State::new(applied, is_partial);
-            machine.next.send_replace(next);
-            log.restart(history, Ballot { term, leader: replica, is_won: false }, id);
-        }
-        tracing::debug!(group = site.key.name, ?history, "beginning a history alone");
-        machine.unblock(Shared::end_catch_up).await
+        Ok(())
     }
 
     /// Closes the files, after openraft has stopped. `release` takes the stream from the application.

@@ -111,6 +111,56 @@ pub(crate) fn salvage(directory: &Path) -> Vec<Record> {
     records
 }
 
+/// Returns the options of a log in this directory that keeps its records since `from`.
+fn journal_options(directory: &Path, from: Sequence) -> Options {
+    let disk = directory.parent().and_then(|parent| rustix::fs::statvfs(parent).ok());
+    let disk_bytes = disk.map_or(u64::MAX, |it| it.f_blocks.saturating_mul(it.f_frsize));
+    let options = Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail).keep_from(from);
+    options.retention(Retention::Size(KEPT_BYTES.min(disk_bytes / 64)))
+}
+
+/// Joins the chunks since `from` into records, and passes each to `load` with the sequence of its first
+/// chunk.
+fn read_records(
+    journal: &Suspended,
+    from: Sequence,
+    mut load: impl FnMut(Sequence, Record),
+) -> io::Result<()> {
+    let mut chunks = journal.tail().follow(from).map_err(failure)?;
+    let mut record = Vec::new();
+    let mut first_chunk = from;
+    while let Some(chunk) = chunks.next_event().map_err(failure)? {
+        let (flags, bytes) = chunk.bytes.split_first().ok_or(ErrorKind::InvalidData)?;
+        if flags & FIRST != 0 {
+            // A crash may have cut off the record before, which nobody has relied on.
+            record.clear();
+            first_chunk = chunk.sequence;
+        }
+        record.extend_from_slice(bytes);
+        if flags & LAST != 0 {
+            let newer = |_| io::Error::other("a newer version wrote its Raft log, so upgrade this server");
+            load(first_chunk, postcard::from_bytes(&record).map_err(newer)?);
+        }
+    }
+    Ok(())
+}
+
+/// Appends an encoded record in chunks. The last chunk of the last record ends the journal's batch.
+fn append_chunks(journal: &mut Journal, record: &[u8], is_last_record: bool) -> io::Result<()> {
+    let chunk_count = record.len().div_ceil(CHUNK_BYTES);
+    for (index, chunk) in record.chunks(CHUNK_BYTES).enumerate() {
+        let is_last_chunk = index + 1 == chunk_count;
+        let flags = u8::from(index == 0) * FIRST + u8::from(is_last_chunk) * LAST;
+        let put = |into: &mut Encoder<'_>| {
+            into.put(&[flags]);
+            into.put(chunk);
+            Ok(())
+        };
+        journal.append_with(is_last_record && is_last_chunk, put).map_err(failure)?;
+    }
+    Ok(())
+}
+
 impl Wal {
     /// Opens or creates a log, and returns it with its end. `load` gets each record since `from`, with the
     /// sequence of its first chunk. A log that ends before `known_end` counts as damaged.
@@ -119,13 +169,9 @@ impl Wal {
         from: Sequence,
         known_end: Sequence,
         open_logs: &Arc<()>,
-        mut load: impl FnMut(Sequence, Record),
+        load: impl FnMut(Sequence, Record),
     ) -> io::Result<(Self, Sequence)> {
-        let disk = directory.parent().and_then(|parent| rustix::fs::statvfs(parent).ok());
-        let disk_bytes = disk.map_or(u64::MAX, |it| it.f_blocks.saturating_mul(it.f_frsize));
-        let options =
-            Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail).keep_from(from);
-        let options = options.retention(Retention::Size(KEPT_BYTES.min(disk_bytes / 64)));
+        let options = journal_options(directory, from);
         // The journal's progress file shows whether a damaged last record was durable, and so perhaps
         // acknowledged.
         let mut opened = options.clone().open_suspended(directory);
@@ -135,34 +181,18 @@ impl Wal {
             opened = options.clone().open_suspended(directory);
         }
         let mut journal = opened.map_err(failure)?;
-        let next = journal.next_sequence();
-        if next < known_end {
+        let end = journal.next_sequence();
+        if end < known_end {
             return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log is shorter than it was"));
         }
-        if from < next {
-            let mut chunks = journal.tail().follow(from).map_err(failure)?;
-            let mut record = Vec::new();
-            let mut first_chunk = from;
-            while let Some(chunk) = chunks.next_event().map_err(failure)? {
-                let (flags, bytes) = chunk.bytes.split_first().ok_or(ErrorKind::InvalidData)?;
-                if flags & FIRST != 0 {
-                    // A crash may have cut off the record before, which nobody has relied on.
-                    record.clear();
-                    first_chunk = chunk.sequence;
-                }
-                record.extend_from_slice(bytes);
-                if flags & LAST != 0 {
-                    let newer =
-                        |_| io::Error::other("a newer version wrote its Raft log, so upgrade this server");
-                    load(first_chunk, postcard::from_bytes(&record).map_err(newer)?);
-                }
-            }
+        if from < end {
+            read_records(&journal, from, load)?;
         }
         journal.unlock();
         let files = Some(Files::Suspended(Box::new(journal)));
         let open_logs = Arc::downgrade(open_logs);
         let directory = directory.to_owned();
-        Ok((Self { files, open_logs, buffer: Vec::new(), directory, options, erased_at: None }, next))
+        Ok((Self { files, open_logs, buffer: Vec::new(), directory, options, erased_at: None }, end))
     }
 
     /// Appends records with one sync, and returns the log's new end. A suspended log is opened for that, and
@@ -176,17 +206,8 @@ impl Wal {
         for (index, record) in records.iter().enumerate() {
             self.buffer.clear();
             self.buffer = encode(record, std::mem::take(&mut self.buffer));
-            let last = (self.buffer.len() - 1) / CHUNK_BYTES;
-            for (number, chunk) in self.buffer.chunks(CHUNK_BYTES).enumerate() {
-                let flags = u8::from(number == 0) * FIRST + u8::from(number == last) * LAST;
-                let put = |into: &mut Encoder<'_>| {
-                    into.put(&[flags]);
-                    into.put(chunk);
-                    Ok(())
-                };
-                let is_end_of_batch = number == last && index + 1 == records.len();
-                journal.append_with(is_end_of_batch, put).map_err(failure)?;
-            }
+            let is_last_record = index + 1 == records.len();
+            append_chunks(&mut journal, &self.buffer, is_last_record)?;
         }
         if self.buffer.capacity() > 8 * CHUNK_BYTES {
             self.buffer = Vec::new();
@@ -218,8 +239,12 @@ impl Wal {
         drop(self.files.take().ok_or_else(closed)?);
         // The journal is opened once with a retention that keeps nothing, and then with its usual one.
         let options = self.options.clone().keep_from(from);
-        let erased = options.clone().retention(Retention::Age(Duration::ZERO)).open(&self.directory);
-        let erased = erased.and_then(|mut journal| journal.apply_retention().and_then(|()| journal.close()));
+        let keep_nothing = options.clone().retention(Retention::Age(Duration::ZERO));
+        let erased = keep_nothing.open(&self.directory).and_then(|mut journal| {
+            journal.apply_retention()?;
+            journal.close()
+        });
+        // A failure to erase is returned only at the end, so that the log stays usable.
         let mut journal = options.open_suspended(&self.directory).map_err(failure)?;
         journal.unlock();
         self.files = Some(Files::Suspended(Box::new(journal)));

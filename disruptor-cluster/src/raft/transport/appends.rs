@@ -25,7 +25,7 @@ use tokio::time::{Instant, Sleep};
 use super::link::{Link, Pending, unexpected};
 use super::network::{Client, Network, unreachable};
 use crate::raft::formats::message::{Protocol, Reply};
-use crate::raft::formats::types::{Ballot, Types, content_bytes};
+use crate::raft::formats::types::{Ballot, Id, Types, content_bytes};
 
 /// From this size on, the cost of a batch depends more on its bytes than on what each append costs anyway.
 pub(crate) const BULK_BYTES: usize = 8 << 10;
@@ -133,9 +133,6 @@ impl<S> Appends<'_, S> {
         let bytes = request.entries.iter().map(content_bytes).sum();
         let is_bulk = request.entries.iter().any(|entry| content_bytes(entry) >= BULK_BYTES);
         let now = Instant::now();
-        // If this request has uncommitted entries, their commit will cause another request, which can
-        // announce the commit instead.
-        let is_uncommitted = request.entries.last().map(|it| it.log_id) > request.leader_commit;
         let delay = if is_bulk { BULK_COMMIT_DELAY } else { COMMIT_DELAY };
         let log = &self.client.network.log;
         // A trailing follower's next entries wait for `delay`, unless it is behind or this request is large.
@@ -144,12 +141,16 @@ impl<S> Appends<'_, S> {
                 request.entries.last().is_some_and(|it| Some(it.log_id.into()) == log.state().last());
             trailing.until = if has_all && bytes < MAX_TRAILING_BYTES { Some(now + delay) } else { None };
         }
-        let announces = !is_uncommitted || self.announced.is_none_or(|at| now - at >= delay);
-        if announces {
+        // If this request has uncommitted entries, their commit will cause another request, which can
+        // announce the commit instead.
+        let has_uncommitted = request.entries.last().map(|it| it.log_id) > request.leader_commit;
+        let committed = if has_uncommitted && self.announced.is_some_and(|at| now - at < delay) {
+            None
+        } else {
             self.announced = Some(now);
-        }
+            request.leader_commit.map(Into::into)
+        };
         let previous = request.prev_log_id.map(Into::into);
-        let committed = if announces { request.leader_commit.map(Into::into) } else { None };
         let entries = request.entries.into_iter().map(Into::into).collect();
         let checked = log.stream().checked();
         let reply =
@@ -181,14 +182,7 @@ impl<S> Appends<'_, S> {
         match self.client.check(reply?)? {
             Reply::Appended(last) => {
                 self.client.acknowledge(vote, last);
-                let Network { endpoint, log, trailing, .. } = &self.client.network;
-                // The other replicas have committed these entries, so they are a majority without this one.
-                let is_spare = endpoint.has_few_cores && last <= log.state().committed;
-                if !is_spare {
-                    self.trailing = None;
-                } else if let Ok(_permit) = trailing.try_acquire() {
-                    self.trailing = Some(Trailing { _permit, until: None });
-                }
+                self.decide_trailing(last);
                 Ok(Ok(last.map(Into::into)))
             }
             // The follower has lost entries that it had acknowledged, and is told to take a new id. openraft
@@ -202,6 +196,56 @@ impl<S> Appends<'_, S> {
             _ => Err(unexpected()),
         }
     }
+
+    /// Decides whether the follower trails, now that it has the entries up to `last`. Only one follower at a
+    /// time gets the permit for that.
+    fn decide_trailing(&mut self, last: Option<Id>) {
+        let Network { endpoint, log, trailing, .. } = &self.client.network;
+        // The other replicas have committed these entries, so they are a majority without this one.
+        let is_spare = endpoint.has_few_cores && last <= log.state().committed;
+        if !is_spare {
+            self.trailing = None;
+        } else if let Ok(_permit) = trailing.try_acquire() {
+            self.trailing = Some(Trailing { _permit, until: None });
+        }
+    }
+
+    /// Sends the requests that openraft has ready, unless the follower trails or too much is in flight.
+    fn take_requests(&mut self, context: &mut Context<'_>)
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
+    {
+        while self.trails_until().is_none()
+            && self.flights.len() < MAX_IN_FLIGHT_APPENDS
+            && self.bytes < MAX_IN_FLIGHT_BYTES
+            && let Poll::Ready(Some(request)) = self.input.poll_next_unpin(context)
+        {
+            // A request without entries is held back briefly, since one with entries may replace it.
+            if request.entries.is_empty() {
+                let due = self.held.take().map_or_else(|| Instant::now() + COMMIT_DELAY, |held| held.due);
+                self.held = Some(Held { request, due });
+            } else {
+                self.send(request);
+            }
+        }
+    }
+
+    /// Returns when the oldest request in flight times out.
+    fn reply_deadline(&self) -> Option<Instant> {
+        let oldest = self.flights.front()?;
+        Some(self.heard + APPEND_TIMEOUT + Duration::from_micros(oldest.bytes as u64))
+    }
+
+    /// Polls the timer, which fires at `due` or earlier.
+    fn poll_timer(&mut self, due: Instant, context: &mut Context<'_>) -> Poll<()> {
+        // A timer that is too early stays as it is until it fires, because setting it costs a system call.
+        let is_too_late = due < self.timer.deadline();
+        let has_fired_early = self.timer.is_elapsed() && due > self.timer.deadline();
+        if is_too_late || has_fired_early {
+            self.timer.as_mut().reset(due);
+        }
+        self.timer.as_mut().poll(context)
+    }
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'_, S> {
@@ -213,41 +257,20 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
             return Poll::Ready(None);
         }
         loop {
-            while this.trails_until().is_none()
-                && this.flights.len() < MAX_IN_FLIGHT_APPENDS
-                && this.bytes < MAX_IN_FLIGHT_BYTES
-                && let Poll::Ready(Some(request)) = this.input.poll_next_unpin(context)
-            {
-                // A request without entries is held back briefly, since one with entries may replace it.
-                if request.entries.is_empty() {
-                    let due = this.held.take().map_or_else(|| Instant::now() + COMMIT_DELAY, |held| held.due);
-                    this.held = Some(Held { request, due });
-                } else {
-                    this.send(request);
-                }
-            }
-            if let Some(Poll::Ready(reply)) = this.flights.front_mut().map(|it| it.reply.poll_unpin(context))
+            this.take_requests(context);
+            if let Some(oldest) = this.flights.front_mut()
+                && let Poll::Ready(reply) = oldest.reply.poll_unpin(context)
             {
                 return Poll::Ready(Some(this.settle(reply).map_err(|error| this.fail(error))));
             }
-            let timeout = this
-                .flights
-                .front()
-                .map(|it| this.heard + APPEND_TIMEOUT + Duration::from_micros(it.bytes as u64));
-            let dues = [timeout, this.held.as_ref().map(|held| held.due), this.trails_until()];
+            let reply_deadline = this.reply_deadline();
+            let dues = [reply_deadline, this.held.as_ref().map(|held| held.due), this.trails_until()];
             let Some(due) = dues.into_iter().flatten().min() else {
                 return if this.input.is_done() { Poll::Ready(None) } else { Poll::Pending };
             };
-            // A timer that is too early stays as it is until it fires, because setting it costs a system
-            // call.
-            let is_too_late = due < this.timer.deadline();
-            let has_fired_early = this.timer.is_elapsed() && due > this.timer.deadline();
-            if is_too_late || has_fired_early {
-                this.timer.as_mut().reset(due);
-            }
-            ready!(this.timer.as_mut().poll(context));
+            ready!(this.poll_timer(due, context));
             let now = Instant::now();
-            if timeout.is_some_and(|timeout| timeout <= now) {
+            if reply_deadline.is_some_and(|deadline| deadline <= now) {
                 return Poll::Ready(Some(Err(this.fail(io::ErrorKind::TimedOut.into()))));
             }
             if let Some(trailing) = &mut this.trailing {

@@ -135,20 +135,26 @@ impl Endpoint {
             read_greeting(&mut socket).await.map(|greeting| (socket, greeting))
         };
         let silent = |_| io::Error::new(ErrorKind::TimedOut, "it doesn't respond");
-        let (socket, greeting) = timeout(OPEN_TIMEOUT, open).await.map_err(silent)??;
-        self.check(&greeting)?;
-        if greeting.is_outdated {
+        let (socket, peer) = timeout(OPEN_TIMEOUT, open).await.map_err(silent)??;
+        self.check(&peer)?;
+        let is_own_disk_outdated = peer.is_outdated;
+        if is_own_disk_outdated {
             self.identity.renew(own.lineage.disk);
         }
         // If the peer's disk is the outdated one, the peer is told so when it dials this node.
-        if !self.identity.admit(&greeting.lineage) || own.lineage.disk != self.identity.id() {
+        if !self.identity.admit(&peer.lineage) || self.has_new_id_since(&own) {
             return Err(io::Error::other("one of the two disks is an outdated copy"));
         }
-        self.identity.add_voucher(greeting.lineage.disk);
-        for address in &greeting.known {
+        self.identity.add_voucher(peer.lineage.disk);
+        for address in &peer.known {
             self.add_address(address);
         }
-        Ok((socket, greeting))
+        Ok((socket, peer))
+    }
+
+    /// Whether this node's disk has taken a new id since the node made this greeting.
+    fn has_new_id_since(&self, own: &Greeting) -> bool {
+        own.lineage.disk != self.identity.id()
     }
 
     /// Fails if the peer belongs to another cluster, or has the id of this disk.
@@ -193,7 +199,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns the connection for bulk data to a peer.
+    /// Returns the connection for bulk data to a peer, and dials it first if none is open.
     pub(crate) async fn bulk(self: &Arc<Self>, peer: &Peer) -> io::Result<Arc<Link>> {
         let mut bulk = peer.bulk.lock().await;
         if let Some(link) = bulk.as_ref().filter(|link| !link.is_closed()) {
@@ -209,7 +215,7 @@ impl Endpoint {
         self.spawn(async move {
             let settle = |number, reply| running.settle(number, reply);
             // Close the connection once the `Peer` is dropped, and no transfer uses the link any more.
-            let is_unused = async {
+            let wait_until_unused = async {
                 while Arc::strong_count(&running) > 1 {
                     tokio::time::sleep(BULK_TIMEOUT).await;
                 }
@@ -217,7 +223,7 @@ impl Endpoint {
             tokio::select! {
                 biased;
                 _ = endpoint.run_link(&running, socket, &greeting, settle) => {}
-                () = is_unused => {}
+                () = wait_until_unused => {}
             }
         });
         Ok(link)
@@ -254,8 +260,8 @@ impl Endpoint {
         let mut socket = socket.await?;
         let peer = read_greeting(&mut socket).await?;
         let checked = self.check(&peer);
-        let is_outdated = checked.is_ok() && !self.identity.admit(&peer.lineage);
-        let own = self.greeting(peer.timeout.max(self.settings.lease), is_outdated);
+        let is_peer_outdated = checked.is_ok() && !self.identity.admit(&peer.lineage);
+        let own = self.greeting(peer.timeout.max(self.settings.lease), is_peer_outdated);
         write_greeting(&mut socket, &own).await?;
         checked?;
         self.add_address(&peer.address);
@@ -263,11 +269,11 @@ impl Endpoint {
             it.heard = Some(Instant::now());
             // Dial the peer back at once, unless it is outdated. Two nodes that refuse each other would
             // otherwise make each other dial without a pause.
-            if !is_outdated {
+            if !is_peer_outdated {
                 it.retry.notify_one();
             }
         });
-        if is_outdated || own.lineage.disk != self.identity.id() { Err(lost()) } else { Ok((socket, peer)) }
+        if is_peer_outdated || self.has_new_id_since(&own) { Err(lost()) } else { Ok((socket, peer)) }
     }
 
     /// Runs an accepted connection, with a task for each request. The tasks end with the connection.

@@ -104,19 +104,26 @@ impl Endpoint {
         learned.into_iter().any(|(disk, known)| known == address && (self.may_be_member)(disk))
     }
 
+    /// Updates the learned addresses in memory, and returns them. It forgets those of former members, and
+    /// adds those of the connected peers that aren't in the settings.
+    fn update_learned(&self) -> Learned {
+        let mut learned = lock(&self.learned).clone();
+        learned.peers.retain(|disk, _| (self.may_be_member)(*disk));
+        for peer in self.peers.all() {
+            learned.peers.insert(peer.member.disk, peer.address.clone());
+        }
+        learned.peers.retain(|_, address| !self.settings.peers.values().any(|known| known == address));
+        lock(&self.learned).clone_from(&learned);
+        learned
+    }
+
     /// Keeps a file with those addresses of the cluster's members that aren't in the settings, so that this
     /// node finds them after a restart. Runs for as long as the node does.
     pub(super) async fn keep_learning(self: Arc<Self>) {
         let mut connected = self.peers.connected.subscribe();
         let mut stored = lock(&self.learned).clone();
         loop {
-            let mut learned = lock(&self.learned).clone();
-            learned.peers.retain(|disk, _| (self.may_be_member)(*disk));
-            learned
-                .peers
-                .extend(self.peers.all().iter().map(|peer| (peer.member.disk, peer.address.clone())));
-            learned.peers.retain(|_, address| !self.settings.peers.values().any(|known| known == address));
-            lock(&self.learned).clone_from(&learned);
+            let learned = self.update_learned();
             if learned != stored {
                 let directory = self.settings.directory.clone();
                 let write = move || learned.write(&directory).map(|()| learned);

@@ -161,22 +161,7 @@ async fn read(
 ) -> io::Result<()> {
     let mut buffer = BytesMut::new();
     loop {
-        let mut wanted = HEAD_BYTES;
-        while let Some(mut head) = buffer.get(..HEAD_BYTES) {
-            let length = head.get_u64_le() as usize;
-            let number = head.get_u64_le();
-            wanted = length.saturating_add(HEAD_BYTES);
-            if buffer.len() < wanted {
-                break;
-            }
-            receive(number, buffer.split_to(wanted).freeze().slice(HEAD_BYTES..));
-            if wanted > 16 * READ_BYTES {
-                // The buffer would otherwise keep the memory of this large frame.
-                buffer = BytesMut::from(&buffer[..]);
-            }
-            wanted = HEAD_BYTES;
-        }
-        let missing = (wanted - buffer.len()).min(MAX_GROWTH_BYTES);
+        let missing = receive_whole_frames(&mut buffer, &mut receive).min(MAX_GROWTH_BYTES);
         // Reserving may copy the buffer, so it waits until little room is left.
         let min_room = missing.clamp(READ_BYTES / 16, READ_BYTES);
         if buffer.capacity() - buffer.len() < min_room {
@@ -187,6 +172,25 @@ async fn read(
         }
         heard();
     }
+}
+
+/// Removes the whole frames from the buffer, and passes them to `receive`. Returns how many bytes the next
+/// frame lacks, or how many its head lacks if the frame's length is still unknown.
+fn receive_whole_frames(buffer: &mut BytesMut, receive: &mut impl FnMut(u64, Bytes)) -> usize {
+    while let Some(mut head) = buffer.get(..HEAD_BYTES) {
+        let body_bytes = head.get_u64_le() as usize;
+        let number = head.get_u64_le();
+        let frame_bytes = body_bytes.saturating_add(HEAD_BYTES);
+        if buffer.len() < frame_bytes {
+            return frame_bytes - buffer.len();
+        }
+        receive(number, buffer.split_to(frame_bytes).freeze().slice(HEAD_BYTES..));
+        if frame_bytes > 16 * READ_BYTES {
+            // The buffer would otherwise keep the memory of this large frame.
+            *buffer = BytesMut::from(&buffer[..]);
+        }
+    }
+    HEAD_BYTES - buffer.len()
 }
 
 /// A call whose reply is due. A refusal is an error.

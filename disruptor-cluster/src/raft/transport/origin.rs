@@ -102,11 +102,6 @@ impl Origin {
     /// is enough. Also returns false if this replica lacks old events that the leader still has.
     pub(crate) async fn continues(&self, machine: &Machine) -> io::Result<bool> {
         let last = machine.stream.committed() - 1;
-        let compare = move |machine: &Shared, reply| {
-            let Reply::Events(theirs, _) = reply else { return Err(unexpected()) };
-            let own = machine.read_events(last, FEWEST_BYTES)?;
-            Ok(own.get(last).is_some_and(|own| Some(own) == theirs.0.get(last)))
-        };
         // A new leader may not have applied all committed events yet.
         decode_reply(&self.call(Call::ReadIndex).await?)?;
         // While the two were apart, this replica's retention may have removed more than the leader's.
@@ -114,7 +109,12 @@ impl Origin {
         if own_first > self.first_sequence(machine).await? {
             return Ok(false);
         }
-        self.fetch(machine, Fetch::Events(last, FEWEST_BYTES), compare).await
+        let has_same_last_event = move |machine: &Shared, reply| {
+            let Reply::Events(Events(theirs), _) = reply else { return Err(unexpected()) };
+            let own = machine.read_events(last, FEWEST_BYTES)?;
+            Ok(own.get(last).is_some_and(|event| Some(event) == theirs.get(last)))
+        };
+        self.fetch(machine, Fetch::Events(last, FEWEST_BYTES), has_same_last_event).await
     }
 
     /// Returns a function that copies the leader's stream into a state machine. A snapshot carries that

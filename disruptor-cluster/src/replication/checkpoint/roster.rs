@@ -66,15 +66,20 @@ impl Roster {
     /// names, so every vote stays with its replica.
     pub(crate) fn renamed<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Self {
         let mut names = self.names.clone();
-        for (index, voter) in self.names.iter().enumerate() {
-            let Some(node) = current(voter) else { continue };
-            match names.iter().position(|name| name == node) {
+        for (index, old_name) in self.names.iter().enumerate() {
+            let Some(new_name) = current(old_name) else { continue };
+            match names.iter().position(|name| name == new_name) {
                 Some(other) => names.swap(index, other),
-                None => node.clone_into(&mut names[index]),
+                None => new_name.clone_into(&mut names[index]),
             }
         }
-        let instance = |(new, old): (&String, &String)| Some((new.clone(), *self.instances.get(old)?));
-        Self { instances: names.iter().zip(&self.names).filter_map(instance).collect(), names }
+        let mut instances = BTreeMap::new();
+        for (old_name, new_name) in self.names.iter().zip(&names) {
+            if let Some(instance) = self.instances.get(old_name) {
+                instances.insert(new_name.clone(), *instance);
+            }
+        }
+        Self { names, instances }
     }
 
     /// Adds `node` to the voters, unless it is one already. If `instance` is given, the node's vote belongs

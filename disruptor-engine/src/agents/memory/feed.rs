@@ -75,9 +75,9 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
     let gets_all = place.before.is_empty() && place.route.takes_all() && place.overtaking.is_none();
     let mut since_saved = 0;
     let mut rests = poller.rests();
-    let mut is_busy = false;
+    let mut was_last_poll_busy = false;
     while !place.shared.stops() {
-        let limit = if place.output.flush()? { LONGEST_WAIT } else { OUTBOX_PAUSE };
+        let is_outbox_empty = place.output.flush()?;
         let shared = Arc::clone(&place.shared);
         let is_simple = gets_all && !has_state && place.dead.is_none();
         let mut batch = Batch {
@@ -102,14 +102,15 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
         }
         match polled {
             Ok(Poll::Handled(messages)) => {
+                // After a short batch, a brief rest may let more messages gather for the next one.
                 if messages < MAX_BATCH_MESSAGES {
-                    poller.rest(&mut rests, messages, is_busy);
+                    poller.rest(&mut rests, messages, was_last_poll_busy);
                 }
-                is_busy = true;
+                was_last_poll_busy = true;
             }
             Ok(Poll::Idle | Poll::Gated) => {
-                is_busy = false;
-                poller.wait_within(limit);
+                was_last_poll_busy = false;
+                poller.wait_within(if is_outbox_empty { LONGEST_WAIT } else { OUTBOX_PAUSE });
                 continue;
             }
             Err(PollError::Failed { error, .. }) => return Err(error),
@@ -180,8 +181,11 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
                 }
                 Ok(())
             };
-            let Some(handled) = poller.peek(urgent, handle) else { break };
-            handled?;
+            match poller.peek(urgent, handle) {
+                Some(handled) => handled?,
+                // The message isn't available to this agent yet.
+                None => break,
+            }
         }
         Ok(())
     }
