@@ -32,18 +32,21 @@ impl Attributes {
     /// Returns [`PublishError::Encode`] if the name is empty, contains `=` or was already added, or if the
     /// name or the value contains a control character.
     pub fn add(&mut self, name: &str, value: &str) -> Result<(), PublishError> {
-        let problem = if name.is_empty() || name.contains('=') || name.contains(char::is_control) {
-            "has an invalid name"
-        } else if value.contains(char::is_control) {
-            "contains a control character"
-        } else if self.get(name).is_some() {
-            "occurs twice"
-        } else {
-            self.0.push(SEPARATOR);
-            self.0.extend([name, "=", value]);
-            return Ok(());
+        let refuse = |problem: &str| {
+            Err(PublishError::Encode { reason: format!("the attribute `{}` {problem}", name.escape_debug()) })
         };
-        Err(PublishError::Encode { reason: format!("the attribute `{}` {problem}", name.escape_debug()) })
+        if name.is_empty() || name.contains('=') || name.contains(char::is_control) {
+            return refuse("has an invalid name");
+        }
+        if value.contains(char::is_control) {
+            return refuse("contains a control character");
+        }
+        if self.get(name).is_some() {
+            return refuse("occurs twice");
+        }
+        self.0.push(SEPARATOR);
+        self.0.extend([name, "=", value]);
+        Ok(())
     }
 
     /// Returns the value of an attribute.

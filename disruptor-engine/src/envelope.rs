@@ -179,8 +179,10 @@ impl<'a> Message<'a> {
         self.encode_fields(time, into)
     }
 
+    /// Appends the envelope with any optional fields, and the payload. Appends nothing if a text is too long.
     #[inline]
     fn encode_fields(&self, time: u64, into: &mut Vec<u8>) -> Result<(), PublishError> {
+        // The attributes are stored together with the correlation id, in its field.
         let joined = self.attributes.map(|encoded| attributes::join(encoded, self.correlation));
         let correlation = joined.as_deref().or(self.correlation);
         let texts = [
@@ -512,24 +514,22 @@ fn time(nanos: [u8; 8]) -> SystemTime {
 }
 
 impl<'a> Fields<'a> {
-    /// Reads a whole event.
+    /// Reads a whole event. Returns `None` if a field is damaged, or if the format is unknown.
     fn message(mut self) -> Option<Message<'a>> {
-        let [version, flags] = self.array()?;
-        if version != VERSION {
+        let [format_version, flags] = self.array()?;
+        if format_version != VERSION {
             return None;
         }
+        let has = |flag: u8| flags & flag != 0;
         let nanos = self.u64()?;
-        // The outer `None` means a damaged field, and the inner one an absent field.
-        let mut text = |flag| if flags & flag == 0 { Some(None) } else { self.text().map(Some) };
-        let key = text(KEY)?;
-        let id = text(ID)?;
-        let kind = text(KIND)?;
-        let version = if flags & EVENT_VERSION == 0 { None } else { Some(self.u32()?) };
-        let mut text = |flag| if flags & flag == 0 { Some(None) } else { self.text().map(Some) };
-        let correlation = text(CORRELATION)?;
-        let causation = text(CAUSATION)?;
-        let (attributes, correlation) = correlation.map_or((None, None), attributes::split);
-        let due = if flags & DUE == 0 { None } else { Some(time(self.array()?)) };
+        let key = if has(KEY) { Some(self.text()?) } else { None };
+        let id = if has(ID) { Some(self.text()?) } else { None };
+        let kind = if has(KIND) { Some(self.text()?) } else { None };
+        let version = if has(EVENT_VERSION) { Some(self.u32()?) } else { None };
+        let (attributes, correlation) =
+            if has(CORRELATION) { attributes::split(self.text()?) } else { (None, None) };
+        let causation = if has(CAUSATION) { Some(self.text()?) } else { None };
+        let due = if has(DUE) { Some(time(self.array()?)) } else { None };
         Some(Message {
             payload: self.0,
             time: Some(nanos),
@@ -541,7 +541,7 @@ impl<'a> Fields<'a> {
             causation,
             attributes,
             due,
-            is_json: flags & JSON != 0,
+            is_json: has(JSON),
         })
     }
 

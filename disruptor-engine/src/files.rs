@@ -64,9 +64,11 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         create_directories(parent)?;
     }
-    match disk::create_directory(path) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists || !path.is_dir() => return Err(error),
-        _ => {}
+    if let Err(error) = disk::create_directory(path) {
+        let was_created_meanwhile = error.kind() == ErrorKind::AlreadyExists && path.is_dir();
+        if !was_created_meanwhile {
+            return Err(error);
+        }
     }
     match sync_parent(path) {
         // A user may be allowed to write to a directory, but not to open it.

@@ -211,12 +211,26 @@ impl Tracker {
     pub fn record(&mut self, reading: Reading, now: Instant) {
         let before = self.last.reading;
         // Time spent paused doesn't count. If a counter decreases, the consumer was replaced by a new one.
-        let is_new = reading.errors < before.errors || reading.restarts < before.restarts;
-        if reading.is_paused || before.is_paused || is_new {
+        let is_replaced = reading.errors < before.errors || reading.restarts < before.restarts;
+        if reading.is_paused || before.is_paused || is_replaced {
             *self = Self::new(reading, now);
             return;
         }
-        if reading.position != before.position {
+        self.track_stall(&reading, now);
+        self.last = Sample { time: now, reading };
+        if self.samples.back().is_none_or(|sample| now - sample.time >= SAMPLE_INTERVAL) {
+            self.samples.push_back(self.last);
+        }
+        // One sample from before the window stays, so that the samples cover all of it.
+        while self.samples.get(1).is_some_and(|sample| now - sample.time >= FAILURE_WINDOW) {
+            self.samples.pop_front();
+        }
+    }
+
+    /// Ends the stall if the consumer has made progress since the last reading. Afterwards, the consumer
+    /// counts as stalled exactly if events are waiting: from `now` on, unless an earlier stall goes on.
+    fn track_stall(&mut self, reading: &Reading, now: Instant) {
+        if reading.position != self.last.reading.position {
             if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
                 // The consumer has recovered from a long stall. Its failed retries were already reported as
                 // that stall, so don't count them toward the limit on errors.
@@ -235,38 +249,27 @@ impl Tracker {
             self.furthest = reading.current;
         }
         self.stalled_since = if reading.waiting > 0 { self.stalled_since.or(Some(now)) } else { None };
-        self.last = Sample { time: now, reading };
-        if self.samples.back().is_none_or(|sample| now - sample.time >= SAMPLE_INTERVAL) {
-            self.samples.push_back(self.last);
-        }
-        while self.samples.get(1).is_some_and(|sample| now - sample.time >= FAILURE_WINDOW) {
-            self.samples.pop_front();
-        }
     }
 
     /// Returns the limits that the last reading exceeds, the worst first.
     #[must_use]
     pub fn violations(&self, limits: &AlertLimits) -> Vec<Violation> {
-        let Sample { time, reading } = self.last;
+        let reading = self.last.reading;
         let first = self.samples[0].reading;
         if reading.is_halted {
             return vec![Violation { reason: AlertReason::Halted, is_critical: true, duration: None }];
         }
-        let is_long = |duration: &Duration| *duration >= limits.busy_for;
-        let stalled = self.stalled_since.map(|since| time - since);
-        let standstill = match reading.busy_for.filter(is_long) {
-            // If every retry hangs until a timeout, each call is short but the consumer stays stuck. Use the
-            // duration of the whole stall, so that the alert can become critical.
-            Some(busy) => Some((AlertReason::Stuck, busy.max(stalled.unwrap_or_default()))),
-            None => stalled.filter(is_long).map(|stalled| (AlertReason::Stalled, stalled)),
-        };
-        let standstill = standstill.map(|(reason, duration)| Violation {
+        let standstill = self.standstill(limits.busy_for).map(|(reason, duration)| Violation {
             reason,
             is_critical: duration >= limits.critical_after,
             duration: Some(duration),
         });
+        let is_behind = match limits.lag {
+            Some(max_lag) => reading.lag > max_lag,
+            None => self.trend().is_some(),
+        };
         let warnings = [
-            (AlertReason::Behind, limits.lag.map_or_else(|| self.trend().is_some(), |max| reading.lag > max)),
+            (AlertReason::Behind, is_behind),
             (AlertReason::Failing, reading.restarts - first.restarts >= limits.restarts as u64),
             (AlertReason::Errors, reading.errors - first.errors >= limits.errors as u64),
             (AlertReason::Slow, reading.latency.is_some_and(|latency| latency > limits.latency)),
@@ -278,6 +281,20 @@ impl Tracker {
             }
         }
         violations
+    }
+
+    /// Returns why and for how long the consumer has stood still, if that has lasted at least for `limit`.
+    fn standstill(&self, limit: Duration) -> Option<(AlertReason, Duration)> {
+        let stalled_for = self.stalled_since.map(|since| self.last.time - since);
+        if let Some(busy_for) = self.last.reading.busy_for
+            && busy_for >= limit
+        {
+            // If every retry hangs until a timeout, each call is short but the consumer stays stuck. Use the
+            // duration of the whole stall, so that the alert can become critical.
+            return Some((AlertReason::Stuck, busy_for.max(stalled_for.unwrap_or_default())));
+        }
+        let stalled_for = stalled_for?;
+        (stalled_for >= limit).then_some((AlertReason::Stalled, stalled_for))
     }
 
     /// Returns how fast the consumer works and its backlog grows, if the backlog has been too large
@@ -292,11 +309,13 @@ impl Tracker {
         let seconds = (time - first.time).as_secs_f64();
         let reached = |it: &Reading| it.current.unwrap_or(0).max(it.position);
         let speed = reached(&reading).saturating_sub(reached(&first.reading)) as f64 / seconds;
+        let growth = (reading.waiting as f64 - first.reading.waiting as f64) / seconds;
+
         let backlogs = self.samples.range(start..).map(|sample| sample.reading.waiting);
         let least_backlog = backlogs.fold(reading.waiting, u64::min);
-        let growth = (reading.waiting as f64 - first.reading.waiting as f64) / seconds;
+        let backlog_limit = speed * MAX_BACKLOG_TIME.as_secs_f64();
         // A consumer that makes no progress at all is reported as `Stalled` instead of `Behind`.
-        let is_behind = speed > 0.0 && least_backlog as f64 >= speed * MAX_BACKLOG_TIME.as_secs_f64();
+        let is_behind = speed > 0.0 && least_backlog as f64 >= backlog_limit;
         is_behind.then_some(Trend { speed, growth })
     }
 }

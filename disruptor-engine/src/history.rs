@@ -79,25 +79,36 @@ impl StreamCore {
             }
             let was_ahead = is_ahead(consumers, &named, end);
             let first = if was_ahead { self.first_sequence()? } else { 0 };
-            let rolled_back = group::replace(self, &named.name, || roll_back(consumers, &named, first..end));
-            if named.is_group() {
-                if rolled_back.is_err() {
-                    group::seal_in_memory(self, &named, end);
-                }
-                self.notes.announce();
-            }
+            let rolled_back = self.unload_and_roll_back(&named, first..end);
             // Ignore only the failure to seal a group that isn't ahead, so that a full disk doesn't keep the
             // stream from opening. A consumer whose files stay ahead could skip events after a restart.
-            if was_ahead || !named.is_group() {
+            let may_fail = named.is_group() && !was_ahead;
+            if !may_fail {
                 result = result.and(rolled_back);
             }
             if was_ahead && !named.is_note() {
-                let group =
-                    named.name.strip_prefix(GROUP_PREFIX).map(|it| format!("{GROUP_STAGE_PREFIX}{it}"));
-                lock(&consumers.rolled_back).push(group.unwrap_or_else(|| named.name.clone()));
+                let reported_name = match named.name.strip_prefix(GROUP_PREFIX) {
+                    Some(group) => format!("{GROUP_STAGE_PREFIX}{group}"),
+                    None => named.name.clone(),
+                };
+                lock(&consumers.rolled_back).push(reported_name);
             }
         }
         result
+    }
+
+    /// Rolls a consumer back to the remaining `events`. A group is unloaded first, and announced to the
+    /// replicas afterwards. If its files can't be rolled back, it is sealed in memory.
+    fn unload_and_roll_back(self: &Arc<Self>, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
+        let end = events.end;
+        let rolled_back = group::replace(self, &named.name, || roll_back(&self.consumers, named, events));
+        if named.is_group() {
+            if rolled_back.is_err() {
+                group::seal_in_memory(self, named, end);
+            }
+            self.notes.announce();
+        }
+        rolled_back
     }
 }
 

@@ -1,30 +1,38 @@
 //! Changes the number of a durable agent's workers without losing a message.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use crate::consumer::Start;
 use crate::error::Error;
+use crate::registry::Named;
 use crate::stream::Stream;
 
 /// The names of each agent's workers. An agent without workers counts as its own worker.
 pub(super) type Workers = BTreeMap<String, Vec<String>>;
 
-/// If the number of workers has changed, makes all workers resume at the slowest worker's position. This is
-/// needed because any message may now belong to a different worker.
-pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(), Error> {
-    let names = &workers[agent];
-    // The former workers are the consumers `AGENT_0`, `AGENT_1` and so on, unless another agent has the name.
+/// Returns the workers that an agent had before: the consumers `AGENT_0`, `AGENT_1` and so on, up to the
+/// first name that has no position or that belongs to another agent.
+fn former_workers(stream: &Stream, agent: &str, workers: &Workers) -> Vec<Arc<Named>> {
     let is_of_other =
         |name: &String| workers.iter().any(|(other, names)| other != agent && names.contains(name));
-    let old: Vec<_> = (0..)
+    (0..)
         .map(|index| format!("{agent}_{index}"))
         .take_while(|name| !is_of_other(name))
         .map_while(|name| stream.core().consumers.get(&name).filter(|it| it.position().is_some()))
-        .collect();
+        .collect()
+}
+
+/// If the number of workers has changed, makes all workers resume at the slowest worker's position. This is
+/// needed because any message may now belong to a different worker. Also removes the surplus workers. Fails
+/// if the workers have state, and have handled a message.
+pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(), Error> {
+    let names = &workers[agent];
+    let old = former_workers(stream, agent, workers);
     if old.len() == names.len() {
         return Ok(());
     }
-    let Some(first) = old.iter().filter_map(|worker| worker.position()).min() else { return Ok(()) };
+    let Some(slowest) = old.iter().filter_map(|worker| worker.position()).min() else { return Ok(()) };
     // The number of stateful workers can't change. The exception is if no worker has handled a message yet,
     // as after a first start that was interrupted while it created the workers.
     let has_state = old.iter().any(|worker| worker.snapshot().is_some());
@@ -42,7 +50,7 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     // Move the positions first, and remove the surplus workers last. If the process crashes in between, the
     // number of workers still differs at the next start, and the change is applied again.
     for name in names {
-        stream.named(name, Start::At(first))?.seek(Start::At(first))?;
+        stream.named(name, Start::At(slowest))?.seek(Start::At(slowest))?;
     }
     for surplus in old.iter().skip(names.len()).rev() {
         stream.remove_consumer(&surplus.name)?;

@@ -79,15 +79,19 @@ impl<M: MessageType> Route<M> {
         let number = match &self.settings.share {
             Share::InTurns => sequence as u64,
             Share::ByKey(key) => spread(key(message)),
-            Share::ByLoad => {
-                if self.taken.take(sequence) {
-                    self.own.push(sequence);
-                    return true;
-                }
-                return self.own.binary_search(&sequence).is_ok();
-            }
+            Share::ByLoad => return self.takes_by_load(sequence),
         };
         number % self.count == self.index
+    }
+
+    /// Claims a message, unless a worker has done so. Returns whether it is this worker's.
+    fn takes_by_load(&mut self, sequence: Sequence) -> bool {
+        if self.taken.take(sequence) {
+            self.own.push(sequence);
+            return true;
+        }
+        // A message that this worker has claimed before is redelivered after a failure.
+        self.own.binary_search(&sequence).is_ok()
     }
 
     /// Forgets the messages that this worker has taken, because they won't be redelivered.

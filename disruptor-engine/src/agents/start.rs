@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Instant;
 
 use disruptor_runtime::__private::background;
-use disruptor_runtime::ThreadPlace;
+use disruptor_runtime::{Sequence, ThreadPlace};
 
 use super::builder::{EngineBuilder, Log};
 use super::options::AgentOptions;
@@ -17,7 +17,43 @@ use super::routing::{Route, Taken};
 use super::settings::Settings;
 use super::shared::Shared;
 use super::{Backend, Engine, MessageType, durable, memory, resize, ring};
-use crate::{Error, Options, Start};
+use crate::{Consumer, Error, Options, Start, Stream};
+
+/// The state that each worker shares with the engine, by the worker's name.
+type SharedStates = BTreeMap<String, Arc<Shared>>;
+
+fn shared_states(workers: &Workers, started: Instant) -> SharedStates {
+    let mut states = BTreeMap::new();
+    for (agent, names) in workers {
+        for name in names {
+            states.insert(name.clone(), Arc::new(Shared::new(name, agent, started, None)));
+        }
+    }
+    states
+}
+
+/// Opens a consumer for each worker of a durable agent, after applying a changed number of workers. Also
+/// returns the slowest worker's position.
+fn open_consumers<M: MessageType>(
+    stream: &Stream,
+    settings: &Settings<M>,
+    workers: &Workers,
+) -> Result<(Vec<Consumer>, Sequence), Error> {
+    if settings.workers.is_some() {
+        resize::apply(stream, &settings.name, workers)?;
+    }
+    let consumers = workers[&settings.name].iter().map(|name| stream.named(name, Start::First));
+    let mut consumers = consumers.collect::<Result<Vec<_>, _>>()?;
+    let slowest_position = consumers.iter().map(|consumer| consumer.next_sequence()).min().unwrap_or(0);
+    if settings.share.is_by_load() {
+        // After a restart, a message may go to a different worker than before. All workers therefore resume
+        // at the slowest worker's position, so that no message is skipped.
+        for consumer in &mut consumers {
+            consumer.seek(Start::At(slowest_position))?;
+        }
+    }
+    Ok((consumers, slowest_position))
+}
 
 impl<M: MessageType> EngineBuilder<M> {
     /// Starts all agents.
@@ -48,13 +84,15 @@ impl<M: MessageType> EngineBuilder<M> {
         Ok(engine)
     }
 
+    /// Opens the stream, unless the user has, and starts a thread with a named consumer for each worker.
     fn start_durable(self, workers: &Workers) -> Result<Engine<M>, Error> {
         let started = Instant::now();
-        let follower = self.agents.iter().map(|agent| &agent.settings).find(|agent| !agent.after.is_empty());
-        let order = if follower.is_some() { Some(self.order(workers)) } else { None };
+        let agent_with_upstream =
+            self.agents.iter().map(|agent| &agent.settings).find(|agent| !agent.after.is_empty());
+        let order = if agent_with_upstream.is_some() { Some(self.order(workers)) } else { None };
         let (log, codec) = self.durable.expect("checked before");
         let ring = self.ring.unwrap_or(self.stream.ring);
-        let stream = match (log, follower) {
+        let stream = match (log, agent_with_upstream) {
             (Log::Directory(directory), _) => Options { order, ring, ..self.stream }.open(directory)?,
             (Log::Open(stream), None) => stream,
             (Log::Open(_), Some(agent)) => {
@@ -68,20 +106,8 @@ impl<M: MessageType> EngineBuilder<M> {
         for AgentOptions { settings, factory } in self.agents {
             let settings = Arc::new(settings);
             let names = &workers[&settings.name];
-            if settings.workers.is_some() {
-                resize::apply(&stream, &settings.name, workers)?;
-            }
-            let consumers = names.iter().map(|name| stream.named(name, Start::First));
-            let mut consumers = consumers.collect::<Result<Vec<_>, _>>()?;
-            let first = consumers.iter().map(|consumer| consumer.next_sequence()).min().unwrap_or(0);
-            let taken = Arc::new(Taken::from(first));
-            if settings.share.is_by_load() {
-                // After a restart, a message may go to a different worker than before. All workers therefore
-                // resume at the slowest worker's position, so that no message is skipped.
-                for consumer in &mut consumers {
-                    consumer.seek(Start::At(first))?;
-                }
-            }
+            let (consumers, slowest_position) = open_consumers(&stream, &settings, workers)?;
+            let taken = Arc::new(Taken::from(slowest_position));
             for (index, (name, consumer)) in names.iter().zip(consumers).enumerate() {
                 let shared = Arc::new(Shared::new(name, &settings.name, started, Some(consumer.stopper())));
                 let route = Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&taken));
@@ -103,35 +129,26 @@ impl<M: MessageType> EngineBuilder<M> {
         Ok(engine)
     }
 
+    /// Creates the ring, and starts a thread with a poller for each worker.
     fn start_in_memory(self, workers: &Workers) -> Result<Engine<M>, Error> {
         let names = self.settings().flat_map(|agent| workers[&agent.name].clone()).collect();
         let slots = self.ring.unwrap_or(self.stream.ring);
         let (ring, mut pollers) = ring::open(slots, &self.memory, &self.order(workers), names)?;
         let notes = Arc::clone(&ring.notes);
         let mut engine = Engine::new(Backend::Memory(ring), &self.agents);
-        let mut places = self.places.of(&self.agents, workers)?.into_iter();
-        let shared =
-            |agent, name: &String| (name.clone(), Arc::new(Shared::new(name, agent, notes.started, None)));
-        let all: BTreeMap<String, Arc<Shared>> = (workers.iter())
-            .flat_map(|(agent, names)| names.iter().map(move |name| shared(agent, name)))
-            .collect();
-        let before: BTreeMap<String, Vec<Arc<Shared>>> = self
-            .settings()
-            .map(|agent| {
-                let before = self.all_before(agent).into_iter().flat_map(|before| &workers[before]);
-                (agent.name.clone(), before.map(|name| Arc::clone(&all[name])).collect())
-            })
-            .collect();
+        let mut thread_places = self.places.of(&self.agents, workers)?.into_iter();
+        let states = shared_states(workers, notes.started);
+        let upstream_states = self.upstream_states(workers, &states);
         for AgentOptions { settings, factory } in self.agents {
             let settings = Arc::new(settings);
             let names = &workers[&settings.name];
             let taken = Arc::new(Taken::default());
             for (index, name) in names.iter().enumerate() {
-                let shared = Arc::clone(&all[name]);
+                let shared = Arc::clone(&states[name]);
                 let place = memory::Place {
                     route: Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&taken)),
                     output: engine.output(&settings, &shared),
-                    before: before[&settings.name].clone(),
+                    before: upstream_states[&settings.name].clone(),
                     settings: Arc::clone(&settings),
                     shared: Arc::clone(&shared),
                     ring: slots,
@@ -149,7 +166,7 @@ impl<M: MessageType> EngineBuilder<M> {
                 let run = move || {
                     memory::run(place, poller, |place, poller| factory.handle_in_memory(place, poller))
                 };
-                engine.spawn(shared, places.next().expect("each thread has one"), run)?;
+                engine.spawn(shared, thread_places.next().expect("each thread has one"), run)?;
             }
         }
         Ok(engine)
@@ -157,6 +174,21 @@ impl<M: MessageType> EngineBuilder<M> {
 
     fn settings(&self) -> impl Iterator<Item = &Settings<M>> {
         self.agents.iter().map(|agent| &agent.settings)
+    }
+
+    /// Returns, for each agent, the states of all workers that must handle a message before it.
+    fn upstream_states(
+        &self,
+        workers: &Workers,
+        states: &SharedStates,
+    ) -> BTreeMap<String, Vec<Arc<Shared>>> {
+        let mut by_agent = BTreeMap::new();
+        for agent in self.settings() {
+            let names = self.all_before(agent).into_iter().flat_map(|upstream| &workers[upstream]);
+            let upstream: Vec<_> = names.map(|name| Arc::clone(&states[name])).collect();
+            by_agent.insert(agent.name.clone(), upstream);
+        }
+        by_agent
     }
 
     /// Returns the names of all agents that must handle a message before this one, directly or not.

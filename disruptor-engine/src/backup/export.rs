@@ -68,6 +68,14 @@ impl State {
             return Ok(Some(Part::Timer(sequence, stored)));
         }
         // Snapshots come before positions, so that no snapshot is ahead of its consumer's position.
+        if let Some(state) = self.next_state()? {
+            return Ok(Some(Part::State(state)));
+        }
+        Ok(self.next_progress().map(Part::Progress))
+    }
+
+    /// Reads the next snapshot or note. For a group, this also records the first event that it needs.
+    fn next_state(&mut self) -> Result<Option<SavedState>, Error> {
         while let Some(named) = self.states.pop() {
             let Some((next, bytes)) = group::saved::load(&self.core.consumers, &named)? else { continue };
             let committed = self.core.signal.committed();
@@ -80,8 +88,13 @@ impl State {
             }
             let consumer = named.name.clone();
             let next = next.min(committed);
-            return Ok(Some(Part::State(SavedState { consumer, next, bytes })));
+            return Ok(Some(SavedState { consumer, next, bytes }));
         }
+        Ok(None)
+    }
+
+    /// Reads the next position. All states must have been read before.
+    fn next_progress(&mut self) -> Option<Progress> {
         while let Some(named) = self.positions.pop() {
             // A consumer that was removed meanwhile would block retention in the copy.
             if !self.core.consumers.has(&named) {
@@ -92,6 +105,7 @@ impl State {
             // may need.
             let limit = match self.groups.get(&named.name) {
                 Some(needed) => *needed,
+                // The copy has no state for this group.
                 None if named.is_group() => continue,
                 None if named.name.starts_with(HOLD_PREFIX) => self.first,
                 None => Sequence::MAX,
@@ -99,9 +113,9 @@ impl State {
             let Some((outcomes, position)) = named.export(self.first, limit, usize::MAX) else { continue };
             let consumer = named.name.clone();
             let position = position.min(self.core.signal.committed());
-            return Ok(Some(Part::Progress(Progress { consumer, from: self.first, position, outcomes })));
+            return Some(Progress { consumer, from: self.first, position, outcomes });
         }
-        Ok(None)
+        None
     }
 }
 
@@ -115,17 +129,18 @@ impl Iterator for State {
 
 /// Sorts consumers so that each consumer comes after its upstream consumers. If the positions are read in the
 /// reverse order, no consumer is ahead of its upstream consumers.
-fn upstream_first(mut left: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
+fn upstream_first(mut remaining: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
     // A position without a reader may follow any running consumer, so it counts as furthest downstream.
-    left.sort_by_cached_key(|named| named.is_read());
-    let mut sorted = Vec::new();
-    // Each round takes the consumers that have no downstream consumer left.
-    while !left.is_empty() {
-        let upstream: HashSet<_> = left.iter().flat_map(|named| &named.before).map(Arc::as_ptr).collect();
-        sorted.extend(left.extract_if(.., |named| !upstream.contains(&Arc::as_ptr(named))));
+    remaining.sort_by_cached_key(|named| named.is_read());
+    let mut downstream_first = Vec::new();
+    while !remaining.is_empty() {
+        let followed: HashSet<_> =
+            remaining.iter().flat_map(|named| &named.before).map(Arc::as_ptr).collect();
+        // Each round takes the consumers that no remaining consumer follows.
+        downstream_first.extend(remaining.extract_if(.., |named| !followed.contains(&Arc::as_ptr(named))));
     }
-    sorted.reverse();
-    sorted
+    downstream_first.reverse();
+    downstream_first
 }
 
 /// Reads a range of committed events in their stored format, including timers.

@@ -50,20 +50,24 @@ impl Document {
     /// # Errors
     /// Returns a [`ConfigError`] with the location of every syntax error that the parser can report.
     pub fn parse(name: &str, bytes: &[u8]) -> Result<Self, ConfigError> {
-        let named = |problem: Problem| Problem { file: file(name), ..problem };
-        let all_named =
-            |problems: Vec<Problem>| ConfigError { problems: problems.into_iter().map(named).collect() };
-        let text = decode(bytes).map_err(|error| all_named(error.problems))?;
-        let looks_like = Format::of_text(&text);
-        let format = Format::of_name(name).unwrap_or(looks_like);
-        let root = format.parse(&text).map_err(|mut problems| {
-            if looks_like != format && looks_like.parse(&text).is_ok() {
-                let text = format!("the file's extension says {format}, but its content is {looks_like}");
-                let extension = looks_like.to_string().to_lowercase();
-                problems = vec![Problem::new(text).help(format!("rename the file to end in `.{extension}`"))];
+        let in_this_file = |mut problems: Vec<Problem>| {
+            for problem in &mut problems {
+                problem.file = file(name);
             }
-            all_named(problems)
-        })?;
+            ConfigError { problems }
+        };
+        let text = decode(bytes).map_err(|error| in_this_file(error.problems))?;
+        let detected = Format::of_text(&text);
+        let format = Format::of_name(name).unwrap_or(detected);
+        let root = match format.parse(&text) {
+            Ok(root) => root,
+            Err(_) if detected != format && detected.parse(&text).is_ok() => {
+                let message = format!("the file's extension says {format}, but its content is {detected}");
+                let help = format!("rename the file to end in `.{}`", detected.to_string().to_lowercase());
+                return Err(in_this_file(vec![Problem::new(message).help(help)]));
+            }
+            Err(problems) => return Err(in_this_file(problems)),
+        };
         Ok(Self { name: name.to_owned(), format, text, root, absent: &[] })
     }
 

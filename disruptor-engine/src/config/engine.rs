@@ -192,38 +192,46 @@ impl EngineConfig {
     /// Checks for values that are invalid on any machine.
     fn check(&self) -> Result<(), ConfigError> {
         let mut problems = Vec::new();
-        let mut check = |is_wrong: bool, pointer: &str, text: String, help: &str| {
-            if is_wrong {
-                problems.push(Problem::new(text).at(pointer).help(help));
-            }
+        let mut report = |pointer: &str, text: String, help: &str| {
+            problems.push(Problem::new(text).at(pointer).help(help));
         };
-        if let Some(ring) = self.ring {
+        if let Some(ring) = self.ring
+            && !ring.is_power_of_two()
+        {
             let help =
                 format!("choose a power of two, such as {}", ring.clamp(1, 1 << 40).next_power_of_two());
-            check(!ring.is_power_of_two(), "/ring", format!("a ring can't have {ring} slots"), &help);
+            report("/ring", format!("a ring can't have {ring} slots"), &help);
         }
-        let named = self.agents.iter().map(|(name, agent)| (format!("/agents/{name}"), agent));
-        let agents: Vec<_> = [("/defaults".to_owned(), &self.defaults)].into_iter().chain(named).collect();
-        let priorities = agents.iter().map(|(pointer, agent)| (pointer.as_str(), agent.priority));
-        for (pointer, priority) in [("", self.priority)].into_iter().chain(priorities) {
-            let text = format!("there is no real-time priority {}", priority.unwrap_or_default());
-            let is_wrong = priority.is_some_and(|priority| !(1..=99).contains(&priority));
-            check(is_wrong, &format!("{pointer}/priority"), text, "choose 1 to 99");
-        }
-        for (pointer, agent) in &agents {
-            let attempts = "a message needs at least one attempt".to_owned();
-            check(agent.attempts == Some(0), &format!("{pointer}/attempts"), attempts, "choose 1 or more");
-            if let Some(shortest) = agent.shortest_pause
-                && let Some(longest) = agent.longest_pause
+        let mut agents = vec![("/defaults".to_owned(), &self.defaults)];
+        agents.extend(self.agents.iter().map(|(name, agent)| (format!("/agents/{name}"), agent)));
+        let mut priorities = vec![("/priority".to_owned(), self.priority)];
+        priorities
+            .extend(agents.iter().map(|(pointer, agent)| (format!("{pointer}/priority"), agent.priority)));
+        for (pointer, priority) in priorities {
+            if let Some(priority) = priority
+                && !(1..=99).contains(&priority)
             {
-                let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
-                check(longest < shortest, &format!("{pointer}/max_backoff"), text, "swap them");
+                report(&pointer, format!("there is no real-time priority {priority}"), "choose 1 to 99");
             }
         }
-        if let Some(ByteSize(size)) = self.stream.segment_size {
+        for (pointer, agent) in &agents {
+            if agent.attempts == Some(0) {
+                let text = "a message needs at least one attempt".to_owned();
+                report(&format!("{pointer}/attempts"), text, "choose 1 or more");
+            }
+            if let Some(shortest) = agent.shortest_pause
+                && let Some(longest) = agent.longest_pause
+                && longest < shortest
+            {
+                let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
+                report(&format!("{pointer}/max_backoff"), text, "swap them");
+            }
+        }
+        if let Some(ByteSize(size)) = self.stream.segment_size
+            && (size == 0 || size % 4096 != 0 || size > 1 << 30)
+        {
             let text = format!("the segment size can't be {}", ByteSize(size));
-            let is_wrong = size == 0 || size % 4096 != 0 || size > 1 << 30;
-            check(is_wrong, "/stream/segment_size", text, "choose a multiple of 4 KiB, up to 1 GiB");
+            report("/stream/segment_size", text, "choose a multiple of 4 KiB, up to 1 GiB");
         }
         self.located(problems)
     }

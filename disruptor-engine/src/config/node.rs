@@ -37,25 +37,29 @@ impl Node {
     pub(super) fn find(&self, pointer: &str) -> Found<'_> {
         let mut found = Found { node: self, key_range: None, is_exact: true };
         for segment in segments(pointer) {
-            let next = match &found.node.value {
-                Value::Table(entries) => {
-                    let named = |key: &str| entries.iter().find(|entry| entry.key == key);
-                    // If the key was renamed, the pointer may use its old name and the document its new name,
-                    // or the other way round.
-                    let alias = || named(renamed::new_name(&segment).or(renamed::old_name(&segment))?);
-                    named(&segment).or_else(alias).map(|entry| (&entry.value, Some(&entry.key_range)))
-                }
-                Value::List(items) => {
-                    segment.parse().ok().and_then(|index: usize| items.get(index)).map(|item| (item, None))
-                }
-                _ => None,
-            };
-            match next {
-                Some((node, key_range)) => found = Found { node, key_range, is_exact: true },
-                None => return Found { is_exact: false, ..found },
-            }
+            let Some(child) = found.node.child(&segment) else { return Found { is_exact: false, ..found } };
+            found = child;
         }
         found
+    }
+
+    /// Returns the value of a table's key, or the item at a list's index.
+    fn child(&self, segment: &str) -> Option<Found<'_>> {
+        match &self.value {
+            Value::Table(entries) => {
+                let named = |key: &str| entries.iter().find(|entry| entry.key == key);
+                // If the key was renamed, the pointer may use its old name and the document its new name, or
+                // the other way round.
+                let alias = renamed::new_name(segment).or(renamed::old_name(segment));
+                let entry = named(segment).or_else(|| named(alias?))?;
+                Some(Found { node: &entry.value, key_range: Some(&entry.key_range), is_exact: true })
+            }
+            Value::List(items) => {
+                let index: usize = segment.parse().ok()?;
+                Some(Found { node: items.get(index)?, key_range: None, is_exact: true })
+            }
+            _ => None,
+        }
     }
 
     /// Marks the node at a JSON pointer as removed. Returns false if there is no such node, if it is the
@@ -100,13 +104,16 @@ impl Node {
     }
 
     /// Adds an entry at a JSON pointer, together with any missing tables on the way. Returns false if the
-    /// pointer already has a value, or leads through something else than a table.
+    /// pointer already has a value, or leads through something else than a table. The pointer's last segment
+    /// replaces the entry's key.
     pub(super) fn insert(&mut self, pointer: &str, entry: Entry) -> bool {
         let Some((parent, _)) = pointer.rsplit_once('/') else { return false };
         let Some(key) = segments(pointer).last() else { return false };
         if self.get_mut(parent).is_none() {
-            let value = Self { range: entry.key_range.clone(), value: Value::Table(Vec::new()) };
-            self.insert(parent, Entry { key: String::new(), key_range: entry.key_range.clone(), value });
+            // The missing table has no place in the source, so it gets that of the entry's key.
+            let key_range = entry.key_range.clone();
+            let table = Self { range: key_range.clone(), value: Value::Table(Vec::new()) };
+            self.insert(parent, Entry { key: String::new(), key_range, value: table });
         }
         match self.get_mut(parent).map(|node| &mut node.value) {
             Some(Value::Table(entries)) if entries.iter().all(|other| other.key != key) => {

@@ -32,18 +32,19 @@ pub(super) fn read<T: DeserializeOwned>(root: &Node, source: Source<'_>) -> Resu
         Err(fault) => fault,
     };
     let mut faults = Vec::new();
-    let mut left = root.clone();
+    let mut pruned = root.clone();
     loop {
         let pointer = fault.0.pointer.clone();
         // An earlier round may have removed an invalid value from this table. Serde then reports that key as
         // missing, which isn't an error in the user's file.
-        if !left.find(&pointer).node.has_removed_parts() {
+        let follows_from_removal = pruned.find(&pointer).node.has_removed_parts();
+        if !follows_from_removal {
             faults.push(fault);
         }
-        if faults.len() == MAX_FAULTS || !left.remove(&pointer) {
+        if faults.len() == MAX_FAULTS || !pruned.remove(&pointer) {
             return Err(faults);
         }
-        match T::deserialize(Reader { node: &left, source }) {
+        match T::deserialize(Reader { node: &pruned, source }) {
             Ok(_) => return Err(faults),
             Err(next) => fault = next,
         }
@@ -95,16 +96,19 @@ impl Fault {
         let Details { code, text, help, pointer, unknown_key, .. } = *self.0;
         let help = match &unknown_key {
             None => help,
-            Some((key, known)) => absent
-                .iter()
-                .find(|(absent, _)| {
-                    closest(key, [*absent]).is_some() && closest(key, known.iter().copied()).is_none()
-                })
-                .map(|(_, reason)| (*reason).to_owned())
-                .or_else(|| suggest(key, known)),
+            Some((key, known)) => absence_reason(key, known, absent).or_else(|| suggest(key, known)),
         };
         build!(Problem { code, text, help, pointer: Some(pointer) })
     }
+}
+
+/// Returns why a key is unsupported, if it resembles one of the `absent` keys and none of the `known` ones.
+fn absence_reason(key: &str, known: &[&str], absent: &[(&str, &str)]) -> Option<String> {
+    if closest(key, known.iter().copied()).is_some() {
+        return None;
+    }
+    let (_, reason) = absent.iter().find(|(absent_key, _)| closest(key, [*absent_key]).is_some())?;
+    Some((*reason).to_owned())
 }
 
 /// Returns a hint for an unknown key or variant: the closest known name, or else all of them.

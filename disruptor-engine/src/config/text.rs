@@ -87,8 +87,8 @@ fn without_spaces(text: &str) -> (String, Vec<usize>) {
 /// Returns a hint if the character that a parser rejected resembles a valid character.
 pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
     // Check the neighbouring characters too, because a parser's error position may be off by one character.
-    let near = text[boundary(text, at.saturating_sub(3))..].chars().take(4);
-    near.filter_map(|found| match found {
+    let mut near = text[boundary(text, at.saturating_sub(3))..].chars().take(4);
+    near.find_map(|found| match found {
         '\u{201C}' | '\u{201D}' | '\u{201E}' | '\u{2018}' | '\u{2019}' => {
             Some("replace the curly quotes with straight ones: \" or '")
         }
@@ -98,7 +98,6 @@ pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
         '\u{200B}' | '\u{200C}' | '\u{200D}' | '\u{FEFF}' => Some("remove the invisible character"),
         _ => None,
     })
-    .next()
 }
 
 #[cfg(test)]

@@ -61,27 +61,11 @@ impl Consumer {
     /// searched.
     pub(super) fn skip_to_key(&mut self) -> Result<bool, ConsumeError> {
         let limit = self.limit();
-        let Some(filter) = &mut self.key else { return Ok(true) };
-        if self.next >= filter.end {
-            // A live consumer has the new events in memory, and filtering them is faster than a lookup.
-            let is_in_memory = self.batch.get(self.next).is_some()
-                || (self.is_live && self.core.window.find(self.next).is_some());
-            if is_in_memory || self.next < filter.scans_until {
-                return Ok(true);
-            }
-            let lookup = self.core.find_hits(&filter.key, self.next..limit)?;
-            let first = lookup.indexed.start.max(self.core.first_visible());
-            if self.next < first {
-                return Err(ConsumeError::Gone { wanted: self.next, first });
-            }
-            if self.next >= lookup.indexed.end {
-                filter.scans_until = limit;
-                return Ok(true);
-            }
-            filter.hits = lookup.found.into();
-            filter.end = lookup.indexed.end;
-            self.follow = None;
+        let uses_index = self.update_hits(limit)?;
+        if !uses_index {
+            return Ok(true);
         }
+        let Some(filter) = &mut self.key else { return Ok(true) };
         let Some(hit) = filter.hits.front().copied() else {
             self.next = filter.end;
             filter.clear();
@@ -99,6 +83,34 @@ impl Consumer {
         filter.hits.pop_front();
         self.batch = Arc::new(batch);
         self.next = hit.sequence;
+        Ok(true)
+    }
+
+    /// Looks up the key's events below `limit`, unless the last lookup still covers the next event. Returns
+    /// false if the next event is to be read without the index.
+    fn update_hits(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
+        let Some(filter) = &mut self.key else { return Ok(false) };
+        if self.next < filter.end {
+            return Ok(true);
+        }
+        // A live consumer has the new events in memory, and filtering them is faster than a lookup.
+        let is_in_memory = self.batch.get(self.next).is_some()
+            || (self.is_live && self.core.window.find(self.next).is_some());
+        if is_in_memory || self.next < filter.scans_until {
+            return Ok(false);
+        }
+        let lookup = self.core.find_hits(&filter.key, self.next..limit)?;
+        let first = lookup.indexed.start.max(self.core.first_visible());
+        if self.next < first {
+            return Err(ConsumeError::Gone { wanted: self.next, first });
+        }
+        if self.next >= lookup.indexed.end {
+            filter.scans_until = limit;
+            return Ok(false);
+        }
+        filter.hits = lookup.found.into();
+        filter.end = lookup.indexed.end;
+        self.follow = None;
         Ok(true)
     }
 }

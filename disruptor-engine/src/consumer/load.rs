@@ -41,9 +41,15 @@ impl Consumer {
             self.follow = None;
             return Ok(());
         }
+        self.load_from_files()
+    }
+
+    /// Loads a batch with the next event from the journal's files.
+    fn load_from_files(&mut self) -> Result<(), ConsumeError> {
+        let sequence = self.next;
         let mut read = self.read();
         if read.is_ok() && self.batch.get(sequence).is_none() {
-            // The follower belongs to a journal that has failed and was reopened since.
+            // `follow` belongs to a journal that has failed and was reopened since.
             self.follow = None;
             read = self.read();
         }
@@ -52,20 +58,20 @@ impl Consumer {
         }
         // After the stream is closed, a new writer may change its files, so a read error doesn't prove
         // corruption. Report `Closed` instead. Any real corruption is reported when the stream is reopened.
-        if !self.core.signal.has_ended()
-            && let Err(error) = read
-        {
-            self.follow = None;
-            if let ConsumeError::Stream(error) = &error {
-                self.core.findings().notice(error);
-            }
-            return Err(error);
+        if self.core.signal.has_ended() {
+            return Err(ConsumeError::Closed { sequence });
         }
-        Err(ConsumeError::Closed { sequence })
+        let Err(error) = read else { return Err(ConsumeError::Closed { sequence }) };
+        self.follow = None;
+        if let ConsumeError::Stream(error) = &error {
+            self.core.findings().notice(error);
+        }
+        Err(error)
     }
 
-    /// Reads the next events from the journal's files.
-    fn read(&mut self) -> Result<(), ConsumeError> {
+    /// Opens `follow` at the next event, unless it is already there. A consumer that is far behind also stops
+    /// being live.
+    fn open_files(&mut self) -> Result<(), ConsumeError> {
         if self.is_live && self.readable() - self.next > self.core.options.ring as Sequence {
             // This consumer has fallen far behind and reads from the files, so stop asking the stream to
             // cache new batches for it.
@@ -78,6 +84,12 @@ impl Consumer {
             }
             self.follow = Some(self.core.tail().follow(self.next)?);
         }
+        Ok(())
+    }
+
+    /// Reads the next events from the journal's files into `batch`.
+    fn read(&mut self) -> Result<(), ConsumeError> {
+        self.open_files()?;
         let limit = self.readable();
         let follow = self.follow.as_mut().expect("just opened");
         // Reuses the memory of the last batch, unless another consumer still reads it.

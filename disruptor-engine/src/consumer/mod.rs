@@ -369,9 +369,8 @@ impl Consumer {
         self.core.signal.wait(deadline, || self.is_available(self.next)).unwrap_or(false)
     }
 
-    /// Loads the next event into `batch`, and moves past it. Returns false if the event is skipped: it is a
-    /// timer, it has another key, or an upstream consumer has rejected or dead-lettered it. A consumer that
-    /// confirms by hand also skips the events that it has rejected or dead-lettered itself.
+    /// Loads the next event into `batch`, and moves past it. Returns false if the consumer `skips` the event,
+    /// or if the index has found no event with the consumer's key.
     fn fetch(&mut self) -> Result<bool, ConsumeError> {
         let start = self.next;
         if self.key.is_some() && !self.skip_to_key()? {
@@ -381,19 +380,29 @@ impl Consumer {
         self.load()?;
         let sequence = self.next;
         let stored = self.batch.get(sequence).ok_or(ConsumeError::Closed { sequence })?;
-        let is_skipped = Event::is_timer(stored)
-            || self.key.as_ref().is_some_and(|key| !key.matches(stored))
-            || self.named.as_ref().is_some_and(|named| {
-                named.withheld_by(self.next).is_some() || (self.is_by_hand && named.has_exception(self.next))
-            })
-            || self.after.as_ref().is_some_and(|after| {
-                after.has_exception(self.next) || after.withheld_by(self.next).is_some()
-            });
+        let is_skipped = self.skips(sequence, stored);
         self.next += 1;
         if is_skipped {
             self.confirm_skipped(start)?;
         }
         Ok(!is_skipped)
+    }
+
+    /// Whether the event is a timer, has another key, or was rejected or dead-lettered upstream. A consumer
+    /// that confirms by hand also skips the events that it has rejected or dead-lettered itself.
+    #[inline]
+    fn skips(&self, sequence: Sequence, stored: &[u8]) -> bool {
+        if Event::is_timer(stored) || self.key.as_ref().is_some_and(|key| !key.matches(stored)) {
+            return true;
+        }
+        if let Some(named) = &self.named {
+            let is_withheld = named.withheld_by(sequence).is_some();
+            if is_withheld || (self.is_by_hand && named.has_exception(sequence)) {
+                return true;
+            }
+        }
+        let Some(upstream) = &self.after else { return false };
+        upstream.has_exception(sequence) || upstream.withheld_by(sequence).is_some()
     }
 
     /// Marks the events that were skipped since `start` as handled. A user who confirms by hand never sees

@@ -229,8 +229,9 @@ impl Dispatcher {
         assert!(replaced.is_none(), "event {sequence} is open already");
         if let Some(key) = key {
             let queue = &mut self.keys.entry(key).or_default().queue;
-            if let Some(first) = queue.front().filter(|first| sequence < **first) {
-                self.ready.remove(first);
+            // Only a key's first event may be in `ready`.
+            if let Some(overtaken) = queue.front().filter(|first| sequence < **first) {
+                self.ready.remove(overtaken);
             }
             let is_last = queue.back().is_none_or(|last| *last < sequence);
             let place = if is_last { queue.len() } else { queue.partition_point(|it| *it < sequence) };
@@ -241,16 +242,17 @@ impl Dispatcher {
 
     /// Changes the state of an open event, or finishes the event.
     fn set(&mut self, sequence: Sequence, new: Option<State>) {
-        let (key, old) = match new {
+        let (key, old_phase) = match new {
             Some(new) => {
                 let entry = self.open.get_mut(&sequence).expect("the event is open");
                 (entry.key, std::mem::replace(&mut entry.state, new).phase)
             }
             None => {
-                self.open.remove(&sequence).map(|it| (it.key, it.state.phase)).expect("the event is open")
+                let entry = self.open.remove(&sequence).expect("the event is open");
+                (entry.key, entry.state.phase)
             }
         };
-        self.update_indexes(sequence, key, old, new.map(|state| state.phase));
+        self.update_indexes(sequence, key, old_phase, new.map(|state| state.phase));
     }
 
     /// Updates the tally, the deadlines, the tracked changes, the keys and `ready` after an event has changed
@@ -275,14 +277,19 @@ impl Dispatcher {
         if let Some(changes) = self.changes.as_mut().filter(|changes| sequence < changes.frontier) {
             changes.sequences.insert(sequence);
         }
-        let Some(hash) = key else {
-            if new == Some(Phase::Waiting) {
-                self.ready.insert(sequence);
-            } else if old == Phase::Waiting {
-                self.ready.remove(&sequence);
-            }
-            return;
-        };
+        if let Some(hash) = key {
+            self.update_key(sequence, hash, old, new);
+        } else if new == Some(Phase::Waiting) {
+            self.ready.insert(sequence);
+        } else if old == Phase::Waiting {
+            self.ready.remove(&sequence);
+        }
+    }
+
+    /// Updates the key with this hash after one of its events has changed its phase, and removes a key
+    /// without open events. Afterwards, the key's first event is in `ready` if it waits and the key is free.
+    #[inline(always)]
+    fn update_key(&mut self, sequence: Sequence, hash: u64, old: Phase, new: Option<Phase>) {
         let key = self.keys.get_mut(&hash).expect("the key has an open event");
         if key.leased == 0 {
             self.ready.remove(&key.queue[0]);
@@ -296,12 +303,12 @@ impl Dispatcher {
             Some(_) => {}
             None => _ = key.queue.remove(key.queue.partition_point(|open| *open < sequence)),
         }
-        match key.queue.front() {
-            None => _ = self.keys.remove(&hash),
-            Some(first) if key.leased == 0 && self.open[first].state.phase == Phase::Waiting => {
-                self.ready.insert(*first);
-            }
-            Some(_) => {}
+        let Some(&first) = key.queue.front() else {
+            self.keys.remove(&hash);
+            return;
+        };
+        if key.leased == 0 && self.open[&first].state.phase == Phase::Waiting {
+            self.ready.insert(first);
         }
     }
 
@@ -317,20 +324,23 @@ impl Dispatcher {
         Delivery { attempt: deliveries, key }
     }
 
-    /// Returns the next event of a key, if this lease holds all earlier events of that key.
-    pub(super) fn follower(&self, key: u64, lease: u64) -> Option<Sequence> {
-        let key = self.keys.get(&key).filter(|key| key.leased > 0 && key.holder == lease)?;
-        let last = key.queue[key.leased - 1];
+    /// Returns the next event of a key, if it is waiting and this lease holds all earlier events of that key.
+    pub(super) fn follower(&self, hash: u64, lease: u64) -> Option<Sequence> {
+        let key = self.keys.get(&hash).filter(|key| key.leased > 0 && key.holder == lease)?;
+        let previous = key.queue[key.leased - 1];
         let next = *key.queue.get(key.leased)?;
-        // Most keys' events are neighbours, so one search finds both.
-        let mut later = self.open.range(last..);
+        let mut entries = self.open.range(previous..);
+        let (_, previous_entry) = entries.next()?;
         // If the key's first `leased` events aren't the leased ones, an earlier event is still waiting.
-        let is_last_leased = matches!(later.next()?.1.state.phase, Phase::Leased { .. });
-        let entry = match later.next() {
+        if !matches!(previous_entry.state.phase, Phase::Leased { .. }) {
+            return None;
+        }
+        // Most keys' events are neighbours, so one search finds both.
+        let next_entry = match entries.next() {
             Some((sequence, entry)) if *sequence == next => entry,
             _ => &self.open[&next],
         };
-        if is_last_leased && entry.state.phase == Phase::Waiting { Some(next) } else { None }
+        (next_entry.state.phase == Phase::Waiting).then_some(next)
     }
 
     /// Undoes [`lease`](Self::lease) for an event that no worker has received, if the event still has the
@@ -387,21 +397,26 @@ impl Dispatcher {
         };
         let leased =
             |until, is_acked| Some(State { phase: Phase::Leased { lease, until, is_acked }, ..state });
-        let has_event = own.is_none_or(|own| own == lease);
-        match (report, has_event) {
-            (Report::Extend { until }, true) => self.set(sequence, leased(until, is_acked)),
-            // An earlier worker's late ack has already counted, so this report only frees the key.
-            (_, true) if is_acked => self.set(sequence, None),
-            (Report::Ack, true) => self.acknowledge(sequence),
-            (Report::Nack { now, delay, reason }, true) => self.fail(sequence, state, now, delay, reason),
-            (Report::Reject { reason }, true) => self.give_up(sequence, state, reason.to_owned()),
-            // A late ack counts, although another worker has the event. That worker keeps the event's key.
-            (Report::Ack, false) if key.is_none() => self.acknowledge(sequence),
-            (Report::Ack, false) if !is_acked => {
-                self.counts.acknowledged += 1;
-                self.set(sequence, leased(until, true));
+        let is_with_other_worker = own.is_some_and(|own| own != lease);
+        if is_with_other_worker {
+            // Only a late ack counts, and only once. The other worker keeps the event's key.
+            match report {
+                Report::Ack if key.is_none() => self.acknowledge(sequence),
+                Report::Ack if !is_acked => {
+                    self.counts.acknowledged += 1;
+                    self.set(sequence, leased(until, true));
+                }
+                _ => return false,
             }
-            (_, false) => return false,
+            return true;
+        }
+        match report {
+            Report::Extend { until } => self.set(sequence, leased(until, is_acked)),
+            // An earlier worker's late ack has already counted, so this report only frees the key.
+            _ if is_acked => self.set(sequence, None),
+            Report::Ack => self.acknowledge(sequence),
+            Report::Nack { now, delay, reason } => self.fail(sequence, state, now, delay, reason),
+            Report::Reject { reason } => self.give_up(sequence, state, reason.to_owned()),
         }
         true
     }
@@ -414,14 +429,11 @@ impl Dispatcher {
     /// Handles a failed attempt: the event waits for another one, or becomes a dead letter after its last.
     /// The attempt counts only if no earlier event with the same key is open.
     fn fail(&mut self, sequence: Sequence, state: State, now: Millis, delay: Option<Millis>, reason: &str) {
-        let is_first = self.open[&sequence].key.is_none_or(|key| self.keys[&key].queue[0] == sequence);
-        let failures = state.failures.saturating_add(is_first.into());
-        if is_first && failures >= self.attempts {
-            return self.give_up(
-                sequence,
-                state,
-                format!("attempt {failures} of {failures} failed: {reason}"),
-            );
+        let is_counted = self.open[&sequence].key.is_none_or(|key| self.keys[&key].queue[0] == sequence);
+        let failures = state.failures.saturating_add(u32::from(is_counted));
+        if is_counted && failures >= self.attempts {
+            let reason = format!("attempt {failures} of {failures} failed: {reason}");
+            return self.give_up(sequence, state, reason);
         }
         let phase = match delay.unwrap_or(backoff(failures)) {
             0 => Phase::Waiting,

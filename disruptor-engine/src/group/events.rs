@@ -67,20 +67,28 @@ impl Letters {
     }
 }
 
-/// Loads the batch with this event into `consumer.batch`. `is_new` is false if the group reads the event
-/// again. If such an event is only a little ahead of the current batch, the consumer reads the batches in
-/// between, which is cheaper than searching the journal.
-fn load(consumer: &mut Consumer, sequence: Sequence, is_new: bool) -> Result<(), ConsumeError> {
+/// Loads the batch with this event into `consumer.batch`.
+fn load(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError> {
+    if consumer.batch.get(sequence).is_some() {
+        return Ok(());
+    }
+    consumer.next = sequence;
+    if let Err(error) = consumer.load() {
+        // The next attempt must not continue from the old batch, whose successors may be gone.
+        consumer.batch = Arc::default();
+        return Err(error);
+    }
+    Ok(())
+}
+
+/// Like `load`, but if the event is only a little ahead of the current batch, the consumer reads the batches
+/// in between, which is cheaper than searching the journal. If that fails, it searches after all.
+fn load_nearby(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError> {
     while consumer.batch.get(sequence).is_none() {
         let end = consumer.batch.end();
-        let is_near = !is_new && end > 0 && (end..end + MAX_GAP_EVENTS).contains(&sequence);
-        consumer.next = if is_near { end } else { sequence };
-        if let Err(error) = consumer.load() {
-            // The next attempt must not continue from the old batch, whose successors may be gone.
-            consumer.batch = Arc::default();
-            if !is_near {
-                return Err(error);
-            }
+        let is_near = end > 0 && (end..end + MAX_GAP_EVENTS).contains(&sequence);
+        if !is_near || load(consumer, end).is_err() {
+            return load(consumer, sequence);
         }
     }
     Ok(())
@@ -125,25 +133,37 @@ impl Events {
         let cached = self.cache.range(sequence + 1..).next().filter(|(_, batch)| batch.first() <= sequence);
         if let Some(end) = cached.map(|(end, _)| *end) {
             if is_new {
+                // The following events are then found without a search of the cache.
                 self.ahead.batch = Arc::clone(&self.cache[&end]);
                 self.ahead.next = sequence;
             }
             return Ok(&self.cache[&end]);
         }
-        let consumer = if is_new { &mut self.ahead } else { &mut self.behind };
-        match load(consumer, sequence, is_new) {
+        if is_new { self.load_new(sequence) } else { self.load_again(sequence) }
+    }
+
+    /// Loads and caches the batch of an event that the group reads for the first time, and reads ahead.
+    #[inline]
+    fn load_new(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
+        load(&mut self.ahead, sequence)?;
+        self.keep(Arc::clone(&self.ahead.batch));
+        self.read_ahead();
+        Ok(&self.ahead.batch)
+    }
+
+    /// Loads and caches the batch of an event that the group reads again.
+    #[inline]
+    fn load_again(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
+        if let Err(error) = load_nearby(&mut self.behind, sequence) {
             // Retention may have removed a retried event, whose dead letter still has a copy.
-            Err(ConsumeError::Gone { .. }) if !is_new && self.letters.load(&consumer.core, sequence)? => {
+            let is_gone = matches!(error, ConsumeError::Gone { .. });
+            if is_gone && self.letters.load(&self.behind.core, sequence)? {
                 return Ok(&self.letters.batch);
             }
-            loaded => loaded?,
+            return Err(error);
         }
-        let batch = Arc::clone(&consumer.batch);
-        self.keep(batch);
-        if is_new {
-            self.read_ahead();
-        }
-        Ok(if is_new { &self.ahead.batch } else { &self.behind.batch })
+        self.keep(Arc::clone(&self.behind.batch));
+        Ok(&self.behind.batch)
     }
 
     /// Caches the batches that follow the current batch of `self.ahead`, as long as the journal's file is
@@ -151,12 +171,11 @@ impl Events {
     fn read_ahead(&mut self) {
         let wanted_batch = Arc::clone(&self.ahead.batch);
         let wanted_next = self.ahead.next;
-        let is_new = true;
         let mut bytes = 0;
         while bytes < READ_AHEAD_BYTES && self.ahead.reads_files() && self.is_cached(&self.ahead.batch) {
             let next = self.ahead.batch.end();
             // An error is met again when the group reaches that event.
-            if next >= self.ahead.limit() || load(&mut self.ahead, next, is_new).is_err() {
+            if next >= self.ahead.limit() || load(&mut self.ahead, next).is_err() {
                 break;
             }
             bytes += self.ahead.batch.held_bytes();

@@ -177,38 +177,54 @@ impl Group {
         max: usize,
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
     ) -> Result<Pulled, GroupError> {
+        let mut pulled = self.lease_chosen(max, choose)?;
+        if let Some(range_lease) = self.0.lease_range(pulled.lease, &pulled.offers) {
+            pulled.lease = range_lease;
+            return Ok(pulled);
+        }
+        // Without a range lease, only the saved state shows what was delivered, and which worker has a key.
+        if !pulled.is_empty()
+            && let Err(error) = self.0.commit()
+        {
+            self.undo(&pulled);
+            return Err(error);
+        }
+        Ok(pulled)
+    }
+
+    /// Leases up to `max` events that `choose` takes, in one or more rounds. This doesn't save the state.
+    fn lease_chosen(
+        &self,
+        max: usize,
+        choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
+    ) -> Result<Pulled, GroupError> {
         let began = Instant::now();
         let mut lease = None;
         let mut taken = Vec::new();
-        let result = loop {
+        loop {
             let mut offers = Vec::new();
             let offered = self.0.change(|state| {
                 let lease = *lease.get_or_insert_with(|| state.new_lease());
                 state.offer(lease, max - taken.len(), &mut offers)
             });
             let Declined { returned, failed, has_stopped } = choose_among(offers, choose, &mut taken);
-            // Another round is useful if the pull is still empty, or if declined events can be replaced.
-            let wants_more = !has_stopped && (taken.is_empty() || returned.len() + failed.len() > 0);
             self.0.take_back(lease.unwrap_or(0), &returned);
-            let offered = offered.and(self.0.fail(lease, &failed));
-            let has_time = || began.elapsed() < MAX_PULL_TIME;
-            let goes_on = offered.is_ok() && wants_more && taken.len() < max && self.is_ready() && has_time();
-            if !goes_on {
+            let dead_lettered = self.0.fail(lease, &failed);
+            if let Err(error) = offered.and(dead_lettered) {
+                if taken.is_empty() {
+                    return Err(error);
+                }
                 // The next pull reports the error, after the events before it have been delivered.
-                break if taken.is_empty() { offered } else { Ok(()) };
+                break;
             }
-        };
-        result?;
-        let counted = lease.unwrap_or(0);
-        let range = self.0.lease_range(counted, &taken);
-        let pulled = Pulled { lease: range.unwrap_or(counted), offers: taken };
-        // Without a range lease, only the saved state shows what was delivered, and which worker has a key.
-        let must_save = range.is_none() && !pulled.is_empty();
-        if must_save && let Err(error) = self.0.commit() {
-            self.undo(&pulled);
-            return Err(error);
+            // Another round is useful if the pull is still empty, or if declined events can be replaced.
+            let is_round_useful = taken.is_empty() || !returned.is_empty() || !failed.is_empty();
+            let is_complete = has_stopped || taken.len() >= max || !is_round_useful;
+            if is_complete || !self.is_ready() || began.elapsed() >= MAX_PULL_TIME {
+                break;
+            }
         }
-        Ok(pulled)
+        Ok(Pulled { lease: lease.unwrap_or(0), offers: taken })
     }
 
     /// Makes events available again that were pulled but never reached a worker. This costs no attempt.

@@ -141,7 +141,8 @@ fn load(
     let Some(named) = core.consumers.get(&consumer) else { return Ok(None) };
     let (head, open) = match (saved::load(&core.consumers, &named)?, named.position()) {
         (Some((next, bytes)), _) => {
-            let decoded = stored::decode(&bytes, next.min(seal_at.unwrap_or(next)), SystemTime::now());
+            let end = seal_at.map_or(next, |seal_at| seal_at.min(next));
+            let decoded = stored::decode(&bytes, end, SystemTime::now());
             let reason = "a newer version wrote this group, or its format is invalid";
             decoded.ok_or(Error::Damaged { path: named.snapshot_path(), reason })?
         }
@@ -180,8 +181,10 @@ impl Stream {
         }
         options.check()?;
         check_writable(core)?;
-        if let Some(after) = options.after.clone().filter(|after| core.consumers.get(after).is_none()) {
-            return Err(GroupError::NoUpstream { after });
+        if let Some(after) = &options.after
+            && core.consumers.get(after).is_none()
+        {
+            return Err(GroupError::NoUpstream { after: after.clone() });
         }
         let _pause = core.pause_retention();
         let mut loaded = lock(&core.groups);
@@ -196,6 +199,7 @@ impl Stream {
                 let head = Head { options: options.clone(), frontier, run, ..Head::default() };
                 let consumer = format!("{GROUP_PREFIX}{name}");
                 let mut state = GroupState::new(core, name, head, Vec::new());
+                // The new state must be saved, although its options don't change below.
                 state.version += 1;
                 let shared = Arc::new(Shared::new(core, core.consumers.get_or_add(&consumer)?, name, state));
                 loaded.insert(consumer, Arc::clone(&shared) as _);

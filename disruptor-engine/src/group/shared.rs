@@ -70,6 +70,27 @@ struct SavedFrontier {
     frontier: Sequence,
 }
 
+/// A group's open events, counted as in the fields of `GroupInfo` with the same names.
+struct OpenCounts {
+    lag: u64,
+    pending: u64,
+    waiting: u64,
+}
+
+/// Counts the open events, including the stored ones that aren't in the dispatcher yet. `has_ready` says
+/// whether a pull may get one of them now.
+fn count_open(state: &GroupState, has_ready: bool) -> OpenCounts {
+    let tally = state.dispatcher.tally();
+    let lag = (state.dispatcher.open_events() + state.unresolved.len()) as u64 - tally.acked;
+    let is_pending = |phase| matches!(phase, Phase::Leased { is_acked: false, .. });
+    let unresolved_pending = state.unresolved.iter().filter(|(_, event)| is_pending(event.phase)).count();
+    let pending = tally.leased + unresolved_pending as u64;
+    // Events may be queued behind a delayed event, so no open event counts as waiting until the delay ends.
+    let is_paused = tally.delayed > 0 && !has_ready;
+    let waiting = if is_paused { 0 } else { lag - tally.delayed - pending };
+    OpenCounts { lag, pending, waiting }
+}
+
 /// An event that a pull has leased, but that no worker has received.
 pub(super) struct Returned {
     pub(super) sequence: Sequence,
@@ -160,34 +181,32 @@ impl Shared {
         })
     }
 
-    /// Updates the summary, and wakes the waiting workers if they have something to do.
+    /// Updates the summary, and wakes the waiting workers if they have something to do. An `error` of the
+    /// stream becomes the group's problem, and a change without such an error clears the problem.
     fn summarize(&self, state: &GroupState, error: Option<&GroupError>) {
         let dispatcher = &state.dispatcher;
-        let mut tally = state.dispatcher.tally();
-        let is_leased = |phase| matches!(phase, Phase::Leased { is_acked: false, .. });
-        tally.leased += state.unresolved.iter().filter(|(_, state)| is_leased(state.phase)).count() as u64;
-        let open = (dispatcher.open_events() + state.unresolved.len()) as u64 - tally.acked;
         let has_ready = dispatcher.first_ready().is_some() || !state.unresolved.is_empty();
+        let open = count_open(state, has_ready);
         let has_room = state.has_room();
         let next_due = state.next_due();
 
         let mut summary = lock(&self.summary);
-        let must_wake = (has_ready && !summary.has_ready)
-            || (has_room && !summary.has_room)
-            || next_due.is_some_and(|new| summary.next_due.is_none_or(|old| new < old))
-            || dispatcher.frontier < summary.frontier
-            || state.options != summary.info.options;
-        if state.options != summary.info.options {
+        let is_unblocked = (has_ready && !summary.has_ready) || (has_room && !summary.has_room);
+        let is_due_earlier = next_due.is_some_and(|new| summary.next_due.is_none_or(|old| new < old));
+        let is_rewound = dispatcher.frontier < summary.frontier;
+        let has_new_options = state.options != summary.info.options;
+        let must_wake = is_unblocked || is_due_earlier || is_rewound || has_new_options;
+
+        if has_new_options {
             summary.info.options = state.options.clone();
-        }
-        if let Some(error @ GroupError::Stream(_)) = error {
-            summary.info.problem = Some(error.to_string());
-        } else if summary.version != state.version {
-            summary.info.problem = None;
         }
         if summary.version != state.version {
             summary.version = state.version;
             summary.changed = Some(Instant::now());
+            summary.info.problem = None;
+        }
+        if let Some(error @ GroupError::Stream(_)) = error {
+            summary.info.problem = Some(error.to_string());
         }
         summary.frontier = dispatcher.frontier;
         summary.has_ready = has_ready;
@@ -196,12 +215,9 @@ impl Shared {
         let info = &mut summary.info;
         info.position = state.position();
         info.counts = dispatcher.counts;
-        info.pending = tally.leased;
-        // Events may be queued behind a delayed event, so no open event counts as waiting until the delay
-        // ends.
-        let is_paused = tally.delayed > 0 && !has_ready;
-        info.lag = open;
-        info.waiting = if is_paused { 0 } else { open - tally.delayed - tally.leased };
+        info.lag = open.lag;
+        info.pending = open.pending;
+        info.waiting = open.waiting;
         let has_workers = info.waiting_workers > 0;
         drop(summary);
         if must_wake && has_workers {
@@ -287,17 +303,20 @@ impl Shared {
         let SavedFrontier { run, frontier } = lock(&self.saving).confirmed?;
         let first = offers.first()?.sequence;
         let events = first..first + offers.len() as Sequence;
-        let is_range = offers.iter().zip(events.clone()).all(|(it, own)| it.is_plain && it.sequence == own);
+        let is_plain_range = offers
+            .iter()
+            .zip(events.clone())
+            .all(|(offer, sequence)| offer.is_plain && offer.sequence == sequence);
         let is_near = lease::run_of(counted) == run && events.end <= frontier + MAX_UNRECORDED_EVENTS;
-        if !is_range || !is_near {
+        if !is_plain_range || !is_near {
             return None;
         }
-        let range = lease::of_range(run, events.clone())?;
+        let range_lease = lease::of_range(run, events.clone())?;
         let mut state = lock(&self.state);
-        state.dispatcher.replace_lease(events, counted, range);
+        state.dispatcher.replace_lease(events, counted, range_lease);
         state.version += 1;
         self.summarize(&state, None);
-        Some(range)
+        Some(range_lease)
     }
 
     /// Waits until all earlier changes are on disk and replicated.
@@ -310,52 +329,70 @@ impl Shared {
     }
 
     /// Waits until all earlier changes are on disk. One thread saves at a time, and its sync covers the
-    /// changes of all threads that were waiting.
+    /// changes of all threads that were waiting. That thread also updates the group's problem, and stores the
+    /// position from time to time.
     fn save(&self) -> Result<(), GroupError> {
-        let wanted = lock(&self.summary).version;
-        let must_wait = |saving: &mut Saving| saving.is_busy && saving.version < wanted;
-        let saving = self.saved.wait_while(lock(&self.saving), must_wait);
-        let mut saving = saving.unwrap_or_else(PoisonError::into_inner);
-        if saving.version >= wanted {
+        if !self.begin_save() {
             return Ok(());
         }
-        saving.is_busy = true;
-        drop(saving);
         let written = self.write();
         if written.is_err() {
             // The disk may have the old or the new state, so the next save must write the whole state.
             lock(&self.state).dispatcher.changes = None;
         }
-        let mut saving = lock(&self.saving);
-        saving.is_busy = false;
-        if let Ok(version) = written {
-            saving.version = version;
-        }
-        let is_due = saving.position.is_none_or(|(_, stored)| stored.elapsed() >= POSITION_INTERVAL);
-        drop(saving);
-        self.saved.notify_all();
-        if let Ok(_) | Err(GroupError::Stream(_)) = written {
-            lock(&self.summary).info.problem = written.as_ref().err().map(GroupError::to_string);
+        let is_position_due = self.end_save(written.as_ref().ok().copied());
+        match &written {
+            Ok(_) => lock(&self.summary).info.problem = None,
+            Err(error @ GroupError::Stream(_)) => lock(&self.summary).info.problem = Some(error.to_string()),
+            Err(_) => {}
         }
         written?;
-        if is_due {
+        if is_position_due {
             self.store_position()?;
         }
         Ok(())
     }
 
-    /// Writes the state, and returns its version.
+    /// Waits for this thread's turn to save, which `end_save` ends. Returns false instead if all earlier
+    /// changes are on disk by then.
+    fn begin_save(&self) -> bool {
+        let wanted = lock(&self.summary).version;
+        let must_wait = |saving: &mut Saving| saving.is_busy && saving.version < wanted;
+        let saving = self.saved.wait_while(lock(&self.saving), must_wait);
+        let mut saving = saving.unwrap_or_else(PoisonError::into_inner);
+        if saving.version >= wanted {
+            return false;
+        }
+        saving.is_busy = true;
+        true
+    }
+
+    /// Ends this thread's turn to save, and wakes the others. `written_version` is `None` after a failure.
+    /// Returns whether it is time to store the position.
+    fn end_save(&self, written_version: Option<u64>) -> bool {
+        let mut saving = lock(&self.saving);
+        saving.is_busy = false;
+        if let Some(version) = written_version {
+            saving.version = version;
+        }
+        let is_position_due =
+            saving.position.is_none_or(|(_, stored_at)| stored_at.elapsed() >= POSITION_INTERVAL);
+        drop(saving);
+        self.saved.notify_all();
+        is_position_due
+    }
+
+    /// Writes the state, moves the group's consumer to the state's position, and returns the state's version.
     fn write(&self) -> Result<u64, GroupError> {
         let mut state = lock(&self.state);
         self.check()?;
         let version = state.version;
         let position = state.position();
-        let end = state.dispatcher.frontier;
-        let save = state.encode();
-        let saved = match state.options.after {
-            None => Some(SavedFrontier { run: state.run.id, frontier: end }),
-            Some(_) => None,
-        };
+        let frontier = state.dispatcher.frontier;
+        let encoded = state.encode();
+        let follows_consumer = state.options.after.is_some();
+        let saved_frontier =
+            if follows_consumer { None } else { Some(SavedFrontier { run: state.run.id, frontier }) };
         drop(state);
         if self.named.position().is_none_or(|old| position < old) {
             // After a rewind, retention must keep the earlier events before the state refers to them.
@@ -364,11 +401,12 @@ impl Shared {
         }
         files::point("group.save");
         // A replica applies the state only once it has all events below this sequence.
-        save.write(&self.core.consumers, &self.named, end.max(self.core.signal.committed()))?;
+        let next = frontier.max(self.core.signal.committed());
+        encoded.write(&self.core.consumers, &self.named, next)?;
         files::point("group.saved");
         self.named.move_to(position);
         self.core.notes.announce();
-        lock(&self.saving).saved = saved;
+        lock(&self.saving).saved = saved_frontier;
         Ok(version)
     }
 
@@ -376,14 +414,15 @@ impl Shared {
     pub(super) fn store_position(&self) -> Result<(), Error> {
         let Some(position) = self.named.position() else { return Ok(()) };
         let before = lock(&self.saving).position.replace((position, Instant::now()));
-        if before.is_none_or(|(stored, _)| stored != position) {
-            if let Err(error) = self.named.store() {
-                // Forget the position, so that the next call stores it again.
-                lock(&self.saving).position = None;
-                return Err(error);
-            }
-            self.core.update_retention();
+        if before.is_some_and(|(stored, _)| stored == position) {
+            return Ok(());
         }
+        if let Err(error) = self.named.store() {
+            // Forget the position, so that the next call stores it again.
+            lock(&self.saving).position = None;
+            return Err(error);
+        }
+        self.core.update_retention();
         Ok(())
     }
 
@@ -393,28 +432,33 @@ impl Shared {
         let summary = lock(&self.summary);
         // The leases of a group that was just loaded have no deadlines until it is refreshed.
         let has_unresolved_leases = summary.info.pending > 0 && summary.next_due.is_none();
-        let is_due = summary.next_due.is_some_and(|due| due <= Instant::now())
-            || summary.info.problem.is_some()
-            || has_unresolved_leases;
-        let changed = summary.changed;
+        let has_expired = summary.next_due.is_some_and(|due| due <= Instant::now());
+        let must_refresh = has_expired || has_unresolved_leases || summary.info.problem.is_some();
+        let last_change = summary.changed;
         drop(summary);
-        if is_due {
-            self.change(GroupState::refresh)?;
-        } else if changed.is_none() {
+        let is_unused = last_change.is_none();
+        if is_unused && !must_refresh {
             return Ok(());
+        }
+        if must_refresh {
+            self.change(GroupState::refresh)?;
         }
         self.save()?;
         self.store_position()?;
-        if changed.is_none_or(|changed| changed.elapsed() >= RELEASE_TIMEOUT) {
-            let mut state = lock(&self.state);
-            // Keep the buffers if a worker has changed the group meanwhile.
-            if lock(&self.summary).changed == changed {
-                state.release();
-                self.summarize(&state, None);
-                lock(&self.summary).changed = None;
-            }
+        if last_change.is_none_or(|time| time.elapsed() >= RELEASE_TIMEOUT) {
+            self.release_if_unchanged(last_change);
         }
         Ok(())
+    }
+
+    /// Frees the group's buffers, unless the group has changed again since `last_change`.
+    fn release_if_unchanged(&self, last_change: Option<Instant>) {
+        let mut state = lock(&self.state);
+        if lock(&self.summary).changed == last_change {
+            state.release();
+            self.summarize(&state, None);
+            lock(&self.summary).changed = None;
+        }
     }
 
     /// Makes all handles fail from now on, and waits for a save that is in progress.

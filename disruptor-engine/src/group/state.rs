@@ -350,50 +350,74 @@ impl GroupState {
         let upstream = self.upstream()?;
         let until = self.after(self.options.ack_wait);
         let limit = super::limit(&self.core, upstream.as_deref());
-        let mut events = 0;
-        let mut bytes = 0;
+        let mut read_events = 0;
+        let mut read_bytes = 0;
         let mut offered_bytes = 0;
         self.reading(|this| {
-            let mut key = None;
+            // The key of the event that was last read or leased.
+            let mut last_key = None;
             let mut just_read = None;
             // Each turn leases an open event if one is ready, and otherwise reads a new event.
             while offers.len() < max && offered_bytes < MAX_ROUND_BYTES {
-                let follower = key.and_then(|key| this.dispatcher.follower(key, lease));
+                let follower = last_key.and_then(|key| this.dispatcher.follower(key, lease));
                 if let Some(sequence) = follower.or_else(|| this.dispatcher.first_ready()) {
                     let batch = Arc::clone(this.events.batch(sequence)?);
-                    let is_same = offers.last().is_some_and(|last| Arc::ptr_eq(&last.batch, &batch));
-                    // An offer keeps its whole batch allocated, and the budget counts only cached batches.
-                    offered_bytes += if is_same || this.events.is_cached(&batch) {
-                        batch.get(sequence).map_or(0, <[u8]>::len)
+                    offered_bytes += this.bytes_of_offer(sequence, &batch, offers.last());
+                    // An event that was just read is known to be new, which saves a search.
+                    let is_plain = if just_read.take() == Some(sequence) {
+                        last_key.is_none()
                     } else {
-                        batch.size()
-                    };
-                    let is_plain = match just_read.take() {
-                        Some(read) if read == sequence => key.is_none(),
-                        _ => this.dispatcher.is_new_without_key(sequence),
+                        this.dispatcher.is_new_without_key(sequence)
                     };
                     let delivery = this.dispatcher.lease(sequence, lease, until);
-                    key = delivery.key;
+                    last_key = delivery.key;
                     offers.push(Offer { sequence, attempt: delivery.attempt, is_plain, batch });
                     this.version += 1;
-                } else if this.dispatcher.frontier >= limit {
+                    continue;
+                }
+                if this.dispatcher.frontier >= limit {
                     this.events.follow();
                     break;
-                } else if events < MAX_ROUND_EVENTS && bytes < 4 * MAX_ROUND_BYTES && this.make_room() {
-                    just_read = Some(this.dispatcher.frontier);
-                    let read = this.read_next(upstream.as_deref())?;
-                    key = read.key;
-                    events += 1;
-                    bytes += read.payload_bytes;
-                } else {
+                }
+                let has_read_enough = read_events >= MAX_ROUND_EVENTS || read_bytes >= 4 * MAX_ROUND_BYTES;
+                if has_read_enough || !this.make_room() {
                     break;
                 }
+                just_read = Some(this.dispatcher.frontier);
+                let event = this.read_next(upstream.as_deref())?;
+                last_key = event.key;
+                read_events += 1;
+                read_bytes += event.payload_bytes;
             }
             // Waiting workers sleep while the dispatcher has no room.
             this.make_room();
             this.events.forget_before(this.dispatcher.position());
             Ok(())
         })
+    }
+
+    /// Returns how much an offer of this event adds to the bytes of its round. An offer keeps its whole batch
+    /// allocated, and the budget counts only cached batches. So any other batch counts in full, unless the
+    /// `previous` offer already holds it.
+    #[inline]
+    fn bytes_of_offer(&self, sequence: Sequence, batch: &Arc<Batch>, previous: Option<&Offer>) -> usize {
+        let is_held = previous.is_some_and(|previous| Arc::ptr_eq(&previous.batch, batch));
+        if is_held || self.events.is_cached(batch) {
+            batch.get(sequence).map_or(0, <[u8]>::len)
+        } else {
+            batch.size()
+        }
+    }
+
+    /// Returns the sequence below which a lease counts. For a sealed run, later sequences may belong to other
+    /// events by now. The lease of an unknown run counts for no event.
+    fn lease_end(&self, lease: u64) -> Sequence {
+        let run = lease::run_of(lease);
+        match self.sealed_end(run) {
+            Some(end) => end,
+            None if run == self.run.id => Sequence::MAX,
+            None => 0,
+        }
     }
 
     /// Applies a worker's report about these events. Returns the events for which the report was ignored.
@@ -404,25 +428,18 @@ impl GroupState {
         report: Report<'_>,
     ) -> Result<Vec<Sequence>, GroupError> {
         self.refresh()?;
-        // The lease counts only for the events below `end`. For a sealed run, later sequences may belong to
-        // other events by now. The lease of an unknown run counts for no event.
-        let run = lease.map(lease::run_of);
-        let sealed_end = run.and_then(|run| self.sealed_end(run));
-        let is_current_run = run.is_none_or(|run| run == self.run.id);
-        let end = match sealed_end {
-            Some(end) => end,
-            None if is_current_run => Sequence::MAX,
-            None => 0,
-        };
+        let end = lease.map_or(Sequence::MAX, |lease| self.lease_end(lease));
+        let sealed_lease = lease.filter(|lease| self.sealed_end(lease::run_of(*lease)).is_some());
         let mut ignored = Vec::new();
         for &sequence in sequences {
-            if let Some(lease) = lease
-                && sealed_end.is_some()
-                && sequence < end
-            {
-                self.record_delivery(sequence, lease)?;
+            if sequence >= end {
+                ignored.push(sequence);
+                continue;
             }
-            if sequence < end && self.dispatcher.report(sequence, lease, report) {
+            if let Some(sealed_lease) = sealed_lease {
+                self.record_delivery(sequence, sealed_lease)?;
+            }
+            if self.dispatcher.report(sequence, lease, report) {
                 self.version += 1;
             } else {
                 ignored.push(sequence);
@@ -521,34 +538,22 @@ impl GroupState {
     }
 
     /// Encodes the state, or only its changes. If the result isn't written, the caller must clear
-    /// [`Dispatcher::changes`].
+    /// [`Dispatcher::changes`]. A large whole state becomes the base for the changes of later saves.
     pub(super) fn encode(&mut self) -> Save {
-        let dispatcher = &self.dispatcher;
         let now = self.now();
         let time = SystemTime::now();
-        let options = self.options.clone();
-        let sealed = self.sealed.clone();
-        let head =
-            Head { options, counts: dispatcher.counts, run: self.run, sealed, frontier: dispatcher.frontier };
-        // Save only the changes, unless all events that the last whole state had read are finished. That
-        // state would then only hold back retention, so it is replaced.
-        if let Some(changes) =
-            dispatcher.changes.as_ref().filter(|changes| dispatcher.position() < changes.frontier)
-            && !self.core.notes.saves_whole_groups()
-        {
-            let changed = stored::encode(&head, dispatcher.changed_states(changes), now, time);
-            let bytes = stored::encode_changes(self.base_hash, &changes.sequences, &changed);
-            if let Some(left) = self.change_bytes_left.checked_sub(bytes.len()) {
-                self.change_bytes_left = left;
-                return Save::Changes(bytes);
-            }
+        let head = Head {
+            options: self.options.clone(),
+            counts: self.dispatcher.counts,
+            run: self.run,
+            sealed: self.sealed.clone(),
+            frontier: self.dispatcher.frontier,
+        };
+        if let Some(bytes) = self.encode_changes(&head, now, time) {
+            return Save::Changes(bytes);
         }
-        let bytes = stored::encode(
-            &head,
-            dispatcher.states().chain(self.unresolved.iter().rev().copied()),
-            now,
-            time,
-        );
+        let open = self.dispatcher.states().chain(self.unresolved.iter().rev().copied());
+        let bytes = stored::encode(&head, open, now, time);
         self.dispatcher.changes = None;
         if bytes.len() > MAX_SMALL_STATE_BYTES && self.unresolved.is_empty() {
             self.base_hash = stored::hash(&bytes);
@@ -556,5 +561,20 @@ impl GroupState {
             self.dispatcher.track_changes();
         }
         Save::Whole(bytes)
+    }
+
+    /// Encodes the changes since the last whole state, and deducts their size from `change_bytes_left`.
+    /// Returns `None` if the whole state must be saved instead.
+    fn encode_changes(&mut self, head: &Head, now: Millis, time: SystemTime) -> Option<Vec<u8>> {
+        let changes = self.dispatcher.changes.as_ref()?;
+        // The last whole state only holds back retention once all events that it had read are finished.
+        let is_base_finished = self.dispatcher.position() >= changes.frontier;
+        if is_base_finished || self.core.notes.saves_whole_groups() {
+            return None;
+        }
+        let new_entries = stored::encode(head, self.dispatcher.changed_states(changes), now, time);
+        let bytes = stored::encode_changes(self.base_hash, &changes.sequences, &new_entries);
+        self.change_bytes_left = self.change_bytes_left.checked_sub(bytes.len())?;
+        Some(bytes)
     }
 }

@@ -76,56 +76,70 @@ pub(super) fn encode(
     now: Millis,
     time: SystemTime,
 ) -> Vec<u8> {
-    let Head { options, counts, .. } = head;
     let mut bytes = Vec::with_capacity(256);
-    let after = options.after.as_deref().unwrap_or_default();
-    put(&mut bytes, [FORMAT, unix_millis(time), options.ack_wait.as_nanos() as u64]);
-    put(&mut bytes, [options.attempts.into(), options.max_pending.into(), after.len() as u64]);
-    bytes.extend(after.as_bytes());
-    put(&mut bytes, [counts.acknowledged, counts.redeliveries, counts.dead, counts.filtered]);
-    put(&mut bytes, [counts.skipped, counts.expired, head.run.id, head.run.is_rerun.into()]);
-    put(&mut bytes, [head.frontier.unsigned_abs()]);
-    let mut open = open.peekable();
-    let mut end = 0;
-    let mut states = 0;
+    put_head(&mut bytes, head, time);
+    // States and extensions are numbered together, in the order in which they are written.
+    let mut next_index = 0;
     for SealedRun { id, end } in &head.sealed {
-        put_extension(&mut bytes, states, SEALED_RUN, [*id, end.unsigned_abs()]);
-        states += 1;
+        put_extension(&mut bytes, next_index, SEALED_RUN, [*id, end.unsigned_abs()]);
+        next_index += 1;
     }
-    let mut known = HashMap::new();
-    let mut last = None;
+    let mut indexes: HashMap<State, u64> = HashMap::new();
+    // Neighbouring ranges often have the same state, which then needn't be looked up.
+    let mut previous: Option<(State, u64)> = None;
+    let mut previous_end: Sequence = 0;
+    let mut open = open.peekable();
     while let Some((first, state)) = open.next() {
-        let mut length = 1;
-        while open.next_if_eq(&(first + length, state)).is_some() {
-            length += 1;
+        let mut end = first + 1;
+        while open.next_if_eq(&(end, state)).is_some() {
+            end += 1;
         }
-        let index = match last {
-            Some((last, index)) if last == state => index,
-            _ => *known.entry(state).or_insert_with(|| {
-                if let Some(letter) = state.retry_of {
-                    put_extension(&mut bytes, states, RETRY, [letter.into(), 0]);
-                    states += 1;
-                }
-                states
-            }),
+        let gap = first.abs_diff(previous_end);
+        let length = end.abs_diff(first);
+        previous_end = end;
+        let known_index = match previous {
+            Some((previous_state, index)) if previous_state == state => Some(index),
+            _ => indexes.get(&state).copied(),
         };
-        put(&mut bytes, [(first - end).unsigned_abs(), length.unsigned_abs(), index]);
-        if index == states {
-            states += 1;
-            let (phase, lease, until) = match state.phase {
-                // After a restart, a failed event gets one more attempt.
-                Phase::Waiting | Phase::Failed => (0, 0, 0),
-                Phase::Delayed { until } => (1, 0, until),
-                Phase::Leased { lease, until, is_acked } => (2 + u64::from(is_acked), lease, until),
-            };
-            let deliveries = state.deliveries.into();
-            let failures = state.failures.into();
-            put(&mut bytes, [phase, lease, until.saturating_sub(now), deliveries, failures]);
+        if let Some(index) = known_index {
+            put(&mut bytes, [gap, length, index]);
+            previous = Some((state, index));
+            continue;
         }
-        end = first + length;
-        last = Some((state, index));
+        if let Some(letter) = state.retry_of {
+            put_extension(&mut bytes, next_index, RETRY, [letter.into(), 0]);
+            next_index += 1;
+        }
+        put(&mut bytes, [gap, length, next_index]);
+        put(&mut bytes, state_fields(state, now));
+        indexes.insert(state, next_index);
+        previous = Some((state, next_index));
+        next_index += 1;
     }
     bytes
+}
+
+/// Appends the format, the time of the save, and the head without its sealed runs.
+fn put_head(bytes: &mut Vec<u8>, head: &Head, time: SystemTime) {
+    let Head { options, counts, .. } = head;
+    let after = options.after.as_deref().unwrap_or_default();
+    put(bytes, [FORMAT, unix_millis(time), options.ack_wait.as_nanos() as u64]);
+    put(bytes, [options.attempts.into(), options.max_pending.into(), after.len() as u64]);
+    bytes.extend(after.as_bytes());
+    put(bytes, [counts.acknowledged, counts.redeliveries, counts.dead, counts.filtered]);
+    put(bytes, [counts.skipped, counts.expired, head.run.id, head.run.is_rerun.into()]);
+    put(bytes, [head.frontier.unsigned_abs()]);
+}
+
+/// Returns the stored fields of an event's state. Its deadline becomes the time that is left at `now`.
+fn state_fields(state: State, now: Millis) -> [u64; 5] {
+    let (phase, lease, until) = match state.phase {
+        // After a restart, a failed event gets one more attempt.
+        Phase::Waiting | Phase::Failed => (0, 0, 0),
+        Phase::Delayed { until } => (1, 0, until),
+        Phase::Leased { lease, until, is_acked } => (2 + u64::from(is_acked), lease, until),
+    };
+    [phase, lease, until.saturating_sub(now), state.deliveries.into(), state.failures.into()]
 }
 
 /// Appends an extension, which is extra data that earlier versions skip. It is encoded as an empty range of
@@ -144,6 +158,46 @@ pub(super) fn decode(
     time: SystemTime,
 ) -> Option<(Head, Vec<(Sequence, State)>)> {
     let rest = &mut &*bytes;
+    let (mut head, saved_at) = take_head(rest)?;
+    let saved_frontier = head.frontier.unsigned_abs();
+    head.frontier = head.frontier.min(end);
+    // If the system clock has been set back, a lease lasts no longer than the time that it had left.
+    let elapsed = unix_millis(time).saturating_sub(saved_at);
+    let mut open = Vec::new();
+    let mut states: Vec<State> = Vec::new();
+    let mut previous_end = 0_u64;
+    // An extension sets this for the state that follows it.
+    let mut retry_of: Option<u32> = None;
+    while !rest.is_empty() {
+        let [gap, length, index] = take(rest)?;
+        let has_new_state = index == states.len() as u64;
+        let is_extension = has_new_state && length == 0;
+        if is_extension {
+            let [_, value, second_value, kind, _] = take(rest)?;
+            match kind {
+                SEALED_RUN => head.sealed.push(SealedRun { id: value, end: second_value.try_into().ok()? }),
+                RETRY => retry_of = Some(value.try_into().ok()?),
+                _ => {}
+            }
+            // An extension uses up an index, too.
+            states.push(State::default());
+            continue;
+        }
+        if has_new_state {
+            states.push(take_state(rest, elapsed, retry_of.take())?);
+        }
+        let state = *states.get(usize::try_from(index).ok()?)?;
+        let first = previous_end.checked_add(gap)?;
+        let range_end = first.checked_add(length).filter(|range_end| *range_end <= saved_frontier)?;
+        let kept = first as Sequence..head.frontier.min(range_end as Sequence);
+        open.extend(kept.map(|sequence| (sequence, state)));
+        previous_end = range_end;
+    }
+    Some((head, open))
+}
+
+/// Reads what `put_head` wrote. Returns the head, and the time of the save in milliseconds since 1970.
+fn take_head(rest: &mut &[u8]) -> Option<(Head, u64)> {
     let [FORMAT, saved_at, ack_wait, attempts, max_pending, length] = take(rest)? else { return None };
     let after = str::from_utf8(rest.split_off(..usize::try_from(length).ok()?)?).ok()?;
     let options = GroupOptions {
@@ -155,47 +209,26 @@ pub(super) fn decode(
     let [acknowledged, redeliveries, dead, filtered, skipped, expired, id, is_rerun, frontier] = take(rest)?;
     let run = Run { id, is_rerun: is_rerun == 1 };
     let counts = GroupCounts { acknowledged, redeliveries, dead, filtered, skipped, expired };
-    let mut head =
-        Head { options, counts, run, sealed: Vec::new(), frontier: end.min(frontier.try_into().ok()?) };
-    // If the system clock has been set back, a lease lasts no longer than the time that it had left.
-    let elapsed = unix_millis(time).saturating_sub(saved_at);
-    let mut open = Vec::new();
-    let mut known = Vec::new();
-    let mut next = 0_u64;
-    let mut retry_of = None;
-    while !rest.is_empty() {
-        let [gap, length, index] = take(rest)?;
-        if index == known.len() as u64 {
-            let [phase, lease, left, deliveries, failures] = take(rest)?;
-            // An empty range is an extension, whose fields `put_extension` describes.
-            if length == 0 {
-                match deliveries {
-                    SEALED_RUN => head.sealed.push(SealedRun { id: lease, end: left.try_into().ok()? }),
-                    RETRY => retry_of = Some(lease.try_into().ok()?),
-                    _ => {}
-                }
-                known.push(State::default());
-                continue;
-            }
-            let until = left.saturating_sub(elapsed);
-            let phase = match phase {
-                0 => Phase::Waiting,
-                1 => Phase::Delayed { until },
-                2 | 3 => Phase::Leased { lease, until, is_acked: phase == 3 },
-                _ => return None,
-            };
-            let deliveries = deliveries.try_into().ok()?;
-            let failures = failures.try_into().ok()?;
-            known.push(State { phase, deliveries, failures, retry_of: retry_of.take() });
-        }
-        let first = next.checked_add(gap)?;
-        let state = *known.get(usize::try_from(index).ok()?)?;
-        next = first.checked_add(length).filter(|next| *next <= frontier)?;
-        open.extend(
-            (first as Sequence..head.frontier.min(next as Sequence)).map(|sequence| (sequence, state)),
-        );
-    }
-    Some((head, open))
+    let frontier = Sequence::try_from(frontier).ok()?;
+    Some((Head { options, counts, run, sealed: Vec::new(), frontier }, saved_at))
+}
+
+/// Reads the `state_fields` of an event. `elapsed` is the time since they were saved.
+fn take_state(rest: &mut &[u8], elapsed: Millis, retry_of: Option<u32>) -> Option<State> {
+    let [phase, lease, time_left, deliveries, failures] = take(rest)?;
+    let until = time_left.saturating_sub(elapsed);
+    let phase = match phase {
+        0 => Phase::Waiting,
+        1 => Phase::Delayed { until },
+        2 | 3 => Phase::Leased { lease, until, is_acked: phase == 3 },
+        _ => return None,
+    };
+    Some(State {
+        phase,
+        deliveries: deliveries.try_into().ok()?,
+        failures: failures.try_into().ok()?,
+        retry_of,
+    })
 }
 
 /// Identifies an encoded state.
@@ -217,26 +250,29 @@ pub(super) fn encode_changes(hash: u64, changed: &BTreeSet<Sequence>, state: &[u
     bytes
 }
 
-/// Applies encoded changes to an encoded state. Returns `None` if they belong to another state.
+/// Applies encoded changes to an encoded state. Returns `None` if they belong to another state, or if either
+/// is malformed.
 pub(super) fn merge(state: &[u8], mut changes: &[u8]) -> Option<Vec<u8>> {
     let [base_hash, count] = take(&mut changes)?;
     if base_hash != hash(state) {
         return None;
     }
-    let mut changed = Vec::new();
+    let mut outdated = Vec::new();
     let mut last = 0_i64;
     for _ in 0..count {
         let [gap] = take(&mut changes)?;
         last = last.checked_add_unsigned(gap)?;
-        changed.push(last);
+        outdated.push(last);
     }
+    // The rest is an encoded state with only the new entries.
+    let new_state = changes;
+    let [_format, saved_at] = take(&mut changes)?;
     // With the time of the save, the same changes always give the same bytes.
-    let [_, saved_at] = take(&mut &*changes)?;
     let time = UNIX_EPOCH.checked_add(Duration::from_millis(saved_at))?;
-    let (head, new) = decode(changes, Sequence::MAX, time)?;
-    let (_, old) = decode(state, head.frontier, time)?;
-    let unchanged = old.into_iter().filter(|(sequence, _)| changed.binary_search(sequence).is_err());
-    let open: BTreeMap<_, _> = unchanged.chain(new).collect();
+    let (head, new_entries) = decode(new_state, Sequence::MAX, time)?;
+    let (_, old_entries) = decode(state, head.frontier, time)?;
+    let unchanged = old_entries.into_iter().filter(|(sequence, _)| outdated.binary_search(sequence).is_err());
+    let open: BTreeMap<_, _> = unchanged.chain(new_entries).collect();
     Some(encode(&head, open.into_iter(), 0, time))
 }
 

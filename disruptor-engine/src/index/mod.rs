@@ -102,36 +102,47 @@ fn frame_checksum(tail: &Tail, run: &Run) -> Result<Option<u32>, Error> {
     Ok(tail.open_segment(run.segment)?.and_then(|segment| segment.frame_checksum(run.last_frame).ok()))
 }
 
+/// Returns the runs that match the journal, whose oldest event is `first`, and removes all other files. Files
+/// that can't be read are ignored.
+fn read_runs(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<Run>, Error> {
+    let mut runs = Vec::new();
+    for path in list(directory).unwrap_or_default() {
+        let Ok(decoded) = Run::read(&path) else { continue };
+        if let Some(run) = decoded
+            && run.path(directory) == path
+            && (first..run.end).contains(&run.first)
+            && run.end <= tail.durable()
+            && frame_checksum(tail, &run)? == Some(run.frame_checksum)
+        {
+            runs.push(run);
+        } else {
+            let _ = fs::remove_file(path);
+        }
+    }
+    Ok(runs)
+}
+
+/// Removes the file of each run that overlaps an earlier one. Returns the other runs, the oldest first.
+fn remove_overlaps(directory: &Path, mut runs: Vec<Run>) -> Vec<Run> {
+    // A crash during a merge leaves both the merged run and its parts. The merged run sorts first.
+    runs.sort_unstable_by_key(|run| (run.first, -run.end));
+    let mut kept: Vec<Run> = Vec::new();
+    for run in runs {
+        if kept.last().is_none_or(|last| last.end <= run.first) {
+            kept.push(run);
+        } else {
+            let _ = fs::remove_file(run.path(directory));
+        }
+    }
+    kept
+}
+
 impl Index {
     /// Loads the runs that match the journal, and removes all other files. Files that can't be read are
     /// ignored.
     pub(crate) fn load(directory: PathBuf, tail: &Tail, memory: &Account) -> Result<Self, Error> {
         let first = tail.first_sequence()?;
-        let mut found = Vec::new();
-        for path in list(&directory).unwrap_or_default() {
-            match Run::read(&path) {
-                Ok(Some(run))
-                    if run.path(&directory) == path
-                        && (first..run.end).contains(&run.first)
-                        && run.end <= tail.durable()
-                        && frame_checksum(tail, &run)? == Some(run.frame_checksum) =>
-                {
-                    found.push(run)
-                }
-                Ok(_) => _ = fs::remove_file(path),
-                Err(_) => {}
-            }
-        }
-        // A crash during a merge leaves both the merged run and its parts. The merged run sorts first.
-        found.sort_unstable_by_key(|run| (run.first, -run.end));
-        let mut later: Vec<Run> = Vec::new();
-        for run in found {
-            if later.last().is_none_or(|last| last.end <= run.first) {
-                later.push(run);
-            } else {
-                let _ = fs::remove_file(run.path(&directory));
-            }
-        }
+        let mut later = remove_overlaps(&directory, read_runs(&directory, tail, first)?);
         later.reverse();
         let buffer = Run { first, end: first, ..Run::default() };
         let reservation = memory.empty(Use::Pipelines);
@@ -168,7 +179,8 @@ impl Index {
         Ok(tail.open_segment(self.runs.first().unwrap_or(&self.buffer).segment)?.is_none())
     }
 
-    /// Indexes more events below `limit`, but at most [`STEP_BYTES`].
+    /// Indexes more events below `limit`, but at most [`STEP_BYTES`]. It also stops after the first event of
+    /// another segment. If the buffer gets full or reaches the runs in `later`, it stops and writes it.
     ///
     /// # Errors
     /// The outer error comes from the journal. The inner error means that the index can't be written.
@@ -176,17 +188,12 @@ impl Index {
         let gap_end = self.later.last().map_or(Sequence::MAX, |run| run.first);
         let limit = limit.min(gap_end);
         let mut bytes = 0;
-        let mut ends_segment = false;
         let mut events = tail.follow_near(self.end(), self.buffer.segment, self.buffer.last_frame)?;
         while self.end() < limit && bytes < STEP_BYTES && !self.is_full() {
             let Some((event, location)) = events.next_located()? else { break };
-            // A run belongs to one segment, so the previous segment's buffer is written first.
-            if location.segment != self.buffer.segment && self.end() > self.first {
-                ends_segment = true;
-                let written = self.flush(tail).and_then(|()| self.merge(ends_segment));
-                if written.is_err() {
-                    return Ok(written);
-                }
+            let ends_segment = location.segment != self.buffer.segment && self.end() > self.first;
+            if ends_segment && let Err(error) = self.finish_segment(tail) {
+                return Ok(Err(error));
             }
             self.add(event.bytes, location);
             bytes += event.bytes.len();
@@ -197,6 +204,13 @@ impl Index {
         let held = self.entries.capacity() * size_of::<Entry>() + self.blocks.capacity() * size_of::<Block>();
         self.reservation.resize(held);
         Ok(if self.is_full() || self.end() == gap_end { self.flush(tail) } else { Ok(()) })
+    }
+
+    /// Writes the buffer, because a run belongs to one segment, and merges all runs of the buffer's segment.
+    fn finish_segment(&mut self, tail: &Tail) -> io::Result<()> {
+        self.flush(tail)?;
+        let ends_segment = true;
+        self.merge(ends_segment)
     }
 
     fn is_full(&self) -> bool {

@@ -114,20 +114,22 @@ impl Notes {
         self.followers.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the first sequence at or after `sequence` that is a latency sample or a control message.
+    /// Returns the first sequence at or after `sequence` that is a latency sample or a control message, or
+    /// `Sequence::MAX` if there is none.
     #[inline]
     pub(crate) fn next(&self, sequence: Sequence) -> Sequence {
-        let mut next = Sequence::MAX;
+        let mut next_sample = Sequence::MAX;
+        let mut next_control = Sequence::MAX;
         if self.last_sample.load(Ordering::Relaxed) >= sequence {
             let samples = lock(&self.samples);
             let index = samples.partition_point(|(noted, _)| *noted < sequence);
-            next = samples.get(index).map_or(next, |(sequence, _)| *sequence);
+            next_sample = samples.get(index).map_or(Sequence::MAX, |(noted, _)| *noted);
         }
         if self.last_control.load(Ordering::Relaxed) >= sequence {
-            let control = lock(&self.controls).range(sequence..).next().map(|(sequence, _)| *sequence);
-            next = next.min(control.unwrap_or(Sequence::MAX));
+            let controls = lock(&self.controls);
+            next_control = controls.range(sequence..).next().map_or(Sequence::MAX, |(noted, _)| *noted);
         }
-        next
+        next_sample.min(next_control)
     }
 
     /// Returns how long before `now` a message was published, if it was sampled.

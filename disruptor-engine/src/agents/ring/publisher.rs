@@ -112,15 +112,15 @@ impl<M: MessageType> MemoryPublisher<M> {
         message: &mut Option<M>,
         root: Option<&Root<'_>>,
     ) -> Result<Receipt, PublishError> {
-        let Some(Root::Sequence(root)) = root else {
-            let write = |slot: &mut M| *slot = message.take().expect("it is published once");
-            return match self.producer.try_publish(write) {
-                Ok(sequence) => Ok(Receipt::in_memory(sequence)),
-                Err(TryPublishError::Full) => Err(PublishError::Full),
-                Err(TryPublishError::Closed(_)) => Err(PublishError::Closed),
-            };
-        };
-        self.try_publish_noted(message, |notes, sequence| notes.add_root(sequence, *root))
+        if let Some(Root::Sequence(root)) = root {
+            return self.try_publish_noted(message, |notes, sequence| notes.add_root(sequence, *root));
+        }
+        let write = |slot: &mut M| *slot = message.take().expect("it is published once");
+        match self.producer.try_publish(write) {
+            Ok(sequence) => Ok(Receipt::in_memory(sequence)),
+            Err(TryPublishError::Full) => Err(PublishError::Full),
+            Err(TryPublishError::Closed(_)) => Err(PublishError::Closed),
+        }
     }
 
     /// Like [`try_publish`](Self::try_publish), for a message that may overtake an agent's backlog.
