@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use disruptor_journal::Follow;
+use disruptor_journal::{Follow, Tail};
 use disruptor_runtime::Sequence;
 
 use crate::dead::DeadLetters;
@@ -139,8 +139,9 @@ impl Scrub {
             }
         }
         // A part with events takes several steps, and is finished once none are left.
-        self.events.take_if(|events| events.left.is_empty());
-        if self.events.is_none() {
+        let is_finished = self.events.as_ref().is_none_or(|events| events.left.is_empty());
+        if is_finished {
+            self.events = None;
             self.parts.pop();
         }
         Ok(Some(scrubbed))
@@ -161,24 +162,33 @@ impl Scrub {
             }
         };
         let follow = events.follow.take().map_or_else(|| tail.scrub(events.left.start), Ok);
-        let mut scrubbed = follow.and_then(|follow| events.read(follow));
-        // After an error, read again from the oldest event that is still retained. The error counts only if
-        // it recurs although retention hasn't removed the events meanwhile.
-        while scrubbed.is_err() {
-            events.left.start = events.left.start.max(core.first_sequence()?);
-            if events.left.is_empty() {
-                return Ok(Scrubbed::default());
-            }
-            scrubbed = tail.scrub(events.left.start).and_then(|follow| events.read(follow));
-            if scrubbed.is_err() && core.first_sequence()? <= events.left.start {
-                break;
-            }
+        match follow.and_then(|follow| events.read(follow)) {
+            Ok(scrubbed) => Ok(scrubbed),
+            Err(_) => events.read_again(core, &tail),
         }
-        Ok(scrubbed?)
     }
 }
 
 impl Events {
+    /// Reads again after an error, from the oldest remaining event that is still retained. The error counts
+    /// only if it recurs although retention hasn't removed the events meanwhile.
+    fn read_again(&mut self, core: &StreamCore, tail: &Tail) -> Result<Scrubbed, Error> {
+        loop {
+            self.left.start = self.left.start.max(core.first_sequence()?);
+            if self.left.is_empty() {
+                return Ok(Scrubbed::default());
+            }
+            let error = match tail.scrub(self.left.start).and_then(|follow| self.read(follow)) {
+                Ok(scrubbed) => return Ok(scrubbed),
+                Err(error) => error,
+            };
+            let is_still_retained = core.first_sequence()? <= self.left.start;
+            if is_still_retained {
+                return Err(error.into());
+            }
+        }
+    }
+
     /// Reads about [`STEP_BYTES`] of the remaining events, and keeps `follow` for the next step. After an
     /// error, the same events remain.
     fn read(&mut self, mut follow: Follow) -> Result<Scrubbed, disruptor_journal::Error> {

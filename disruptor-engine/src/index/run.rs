@@ -185,39 +185,10 @@ impl Run {
             blocks: runs.iter().map(|run| run.blocks).sum(),
             ..runs[runs.len() - 1]
         };
-        let shift = |reader: &RunReader| (reader.run.first - merged.first) as u32;
         let mut readers = runs.iter().map(|run| run.open(directory)).collect::<io::Result<Vec<_>>>()?;
-        let entry = |reader: &mut RunReader, index: u32| -> io::Result<Option<Entry>> {
-            if index >= reader.run.entries {
-                return Ok(None);
-            }
-            let entry = reader.entry(index)?;
-            Ok(Some(Entry { number: entry.number + shift(reader), ..entry }))
-        };
         merged.write(directory, &mut |writer| {
-            let mut cursors = Vec::new();
-            for (run, reader) in readers.iter_mut().enumerate() {
-                if let Some(entry) = entry(reader, 0)? {
-                    cursors.push(Cursor { entry, run, index: 0 });
-                }
-            }
-            while let Some(least) = (0..cursors.len()).min_by_key(|at| cursors[*at].entry.order()) {
-                let Cursor { entry: next, run, index } = cursors[least];
-                writer.add_entry(next)?;
-                match entry(&mut readers[run], index + 1)? {
-                    Some(entry) => cursors[least] = Cursor { entry, run, index: index + 1 },
-                    None => _ = cursors.swap_remove(least),
-                }
-            }
-            let mut max_time = 0;
-            for reader in &mut readers {
-                for index in 0..reader.run.blocks {
-                    let block = reader.block(index)?;
-                    max_time = block.max_time.max(max_time);
-                    writer.add_block(Block { number: block.number + shift(reader), max_time, ..block })?;
-                }
-            }
-            Ok(())
+            merge_entries(&mut readers, merged.first, writer)?;
+            join_blocks(&mut readers, merged.first, writer)
         })?;
         Ok(merged)
     }
@@ -227,6 +198,48 @@ impl Run {
         let file = File::open(&path)?;
         Ok(RunReader { run: *self, head: self.to_bytes(), path, file, page: None, bytes: Vec::new() })
     }
+}
+
+/// Writes the entries of all runs in their sort order, and numbers their events from the sequence `first`.
+fn merge_entries(readers: &mut [RunReader], first: Sequence, writer: &mut RunWriter) -> io::Result<()> {
+    let read_entry = |reader: &mut RunReader, index: u32| -> io::Result<Option<Entry>> {
+        if index >= reader.run.entries {
+            return Ok(None);
+        }
+        let entry = reader.entry(index)?;
+        let earlier_events = (reader.run.first - first) as u32;
+        Ok(Some(Entry { number: entry.number + earlier_events, ..entry }))
+    };
+    let mut cursors = Vec::new();
+    for (run, reader) in readers.iter_mut().enumerate() {
+        if let Some(entry) = read_entry(reader, 0)? {
+            cursors.push(Cursor { entry, run, index: 0 });
+        }
+    }
+    while let Some(least) = (0..cursors.len()).min_by_key(|cursor| cursors[*cursor].entry.order()) {
+        let Cursor { entry, run, index } = cursors[least];
+        writer.add_entry(entry)?;
+        match read_entry(&mut readers[run], index + 1)? {
+            Some(next) => cursors[least] = Cursor { entry: next, run, index: index + 1 },
+            None => _ = cursors.swap_remove(least),
+        }
+    }
+    Ok(())
+}
+
+/// Writes the blocks of one run after the other, and numbers their events from the sequence `first`. Each
+/// block's `max_time` then also covers the earlier runs.
+fn join_blocks(readers: &mut [RunReader], first: Sequence, writer: &mut RunWriter) -> io::Result<()> {
+    let mut max_time = 0;
+    for reader in readers {
+        let earlier_events = (reader.run.first - first) as u32;
+        for index in 0..reader.run.blocks {
+            let block = reader.block(index)?;
+            max_time = block.max_time.max(max_time);
+            writer.add_block(Block { number: block.number + earlier_events, max_time, ..block })?;
+        }
+    }
+    Ok(())
 }
 
 /// Appends the records of a new run.

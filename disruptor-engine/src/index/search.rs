@@ -2,6 +2,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::path::Path;
 
 use disruptor_journal::{SegmentFile, Tail};
 use disruptor_runtime::Sequence;
@@ -25,6 +26,63 @@ pub(crate) struct Hit {
     entry: Entry,
 }
 
+impl Hit {
+    fn new(run: &Run, entry: Entry) -> Self {
+        Self { sequence: run.first + Sequence::from(entry.number), segment: run.segment, entry }
+    }
+}
+
+/// Collects up to `max_hits` events in `range` whose key has this hash.
+struct KeySearch {
+    hash: u32,
+    range: Range<Sequence>,
+    direction: Direction,
+    max_hits: usize,
+    hits: Vec<Hit>,
+}
+
+impl KeySearch {
+    /// Returns the part of the range that this run has, counted from the run's first event.
+    fn numbers_in(&self, run: &Run) -> Range<u32> {
+        let number = |sequence: Sequence| (sequence.clamp(run.first, run.end) - run.first) as u32;
+        number(self.range.start)..number(self.range.end)
+    }
+
+    /// Adds the hits among the buffer's `entries`, which must come in the direction of the search.
+    fn scan_buffer(&mut self, buffer: &Run, entries: impl Iterator<Item = Entry>) {
+        let numbers = self.numbers_in(buffer);
+        if numbers.is_empty() {
+            return;
+        }
+        let hash = self.hash;
+        let wanted = self.max_hits - self.hits.len();
+        let found = entries.filter(|entry| entry.hash == hash && numbers.contains(&entry.number));
+        self.hits.extend(found.take(wanted).map(|entry| Hit::new(buffer, entry)));
+    }
+
+    /// Adds the hits in a run's file. Its entries are sorted, so the hits are next to each other.
+    fn scan_run(&mut self, run: &Run, directory: &Path) -> io::Result<()> {
+        let numbers = self.numbers_in(run);
+        let wanted = self.max_hits - self.hits.len();
+        if numbers.is_empty() || wanted == 0 || run.entries == 0 {
+            return Ok(());
+        }
+        let mut reader = run.open(directory)?;
+        let candidates: &mut dyn Iterator<Item = u32> = match self.direction {
+            Direction::OldestFirst => &mut (reader.entries_before(self.hash, numbers.start)?..run.entries),
+            Direction::NewestFirst => &mut (0..reader.entries_before(self.hash, numbers.end)?).rev(),
+        };
+        for index in candidates.take(wanted) {
+            let entry = reader.entry(index)?;
+            if entry.hash != self.hash || !numbers.contains(&entry.number) {
+                break;
+            }
+            self.hits.push(Hit::new(run, entry));
+        }
+        Ok(())
+    }
+}
+
 /// Where the journal has the first event of a block.
 pub(crate) struct BlockStart {
     pub(crate) first: Sequence,
@@ -43,45 +101,23 @@ impl Index {
         max_hits: usize,
     ) -> io::Result<Vec<Hit>> {
         let hash = hash(key.as_bytes()) as u32;
-        let mut hits = Vec::new();
-        let is_reversed = direction == Direction::NewestFirst;
-        // The buffer has the newest events, so it counts as one more run, for which `stored` is `None`.
-        for step in 0..=self.runs.len() {
-            let stored = self.runs.get(if is_reversed { self.runs.len() - step } else { step });
-            let run: &Run = stored.unwrap_or(&self.buffer);
-            let number = |sequence: Sequence| (sequence.clamp(run.first, run.end) - run.first) as u32;
-            let numbers = number(range.start)..number(range.end);
-            let wanted = max_hits - hits.len();
-            if numbers.is_empty() || wanted == 0 || stored.is_some_and(|run| run.entries == 0) {
-                continue;
-            }
-            let is_hit = |entry: &Entry| entry.hash == hash && numbers.contains(&entry.number);
-            let hit = |entry: Entry| Hit {
-                sequence: run.first + Sequence::from(entry.number),
-                segment: run.segment,
-                entry,
-            };
-            if stored.is_none() {
-                let found = self.entries.iter().copied().filter(is_hit).map(hit);
-                if is_reversed {
-                    hits.extend(found.rev().take(wanted))
-                } else {
-                    hits.extend(found.take(wanted))
+        let mut search = KeySearch { hash, range, direction, max_hits, hits: Vec::new() };
+        // The buffer has the newest events.
+        match direction {
+            Direction::OldestFirst => {
+                for run in &self.runs {
+                    search.scan_run(run, &self.directory)?;
                 }
-                continue;
+                search.scan_buffer(&self.buffer, self.entries.iter().copied());
             }
-            let mut reader = run.open(&self.directory)?;
-            let start = reader.entries_before(hash, if is_reversed { numbers.end } else { numbers.start })?;
-            let available = if is_reversed { start } else { run.entries - start };
-            for step in (0..available).take(wanted) {
-                let entry = reader.entry(if is_reversed { start - 1 - step } else { start + step })?;
-                if !is_hit(&entry) {
-                    break;
+            Direction::NewestFirst => {
+                search.scan_buffer(&self.buffer, self.entries.iter().copied().rev());
+                for run in self.runs.iter().rev() {
+                    search.scan_run(run, &self.directory)?;
                 }
-                hits.push(hit(entry));
             }
         }
-        Ok(hits)
+        Ok(search.hits)
     }
 
     /// Returns the first block with an event at or after this time.

@@ -172,31 +172,38 @@ impl Accounting {
     /// already reserved, plus half of the bytes that the client has already reserved. A single client on a
     /// single pipeline can therefore use at most about half of a share, and the rest stays free for others.
     pub(super) fn has_room(&self, Resize { owners, purpose, from, to }: Resize) -> bool {
-        let share = self.share(purpose);
-        let used = self.used(purpose);
-        // New connections compete only with long-lived reservations. Otherwise a burst of requests or readers
-        // could use up the budget and lock out new connections, such as health checks.
-        let taken = match purpose {
-            Use::Connections => self.used(Use::Pipelines) + self.used(Use::Ids),
-            _ => self.total - used,
-        };
-        let room = self.limit.saturating_sub(taken).min(share).max(self.limit / GUARANTEE_DIVISOR);
+        // Neither of these sums includes the reservation itself.
+        let used_by_others = self.used(purpose) - from;
         let held_by = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
-        let others = used - from;
-        let held = owners.iter().flatten().map(held_by).sum::<usize>();
-        // Some work can't be split, so one large reservation may exceed the share. Such a reservation is
-        // granted only if half of the share is free, so two of them can't exist at the same time.
+        let held_by_owners = owners.iter().flatten().map(held_by).sum::<usize>();
         let needed = match purpose {
             // Always grant a queue's first reservation. Otherwise the stream could be unable to write at all,
             // and the publisher has already allocated these bytes anyway.
-            Use::Rings if held == 0 => return true,
-            Use::Inputs | Use::Readers | Use::Stages | Use::Filters if others == 0 => return true,
-            Use::Requests | Use::Inputs | Use::Readers | Use::Stages | Use::Filters => to.min(share / 2 + 1),
+            Use::Rings if held_by_owners == 0 => return true,
+            // Some work can't be split, so one large reservation may exceed the share. Such a reservation is
+            // granted only if half of the share is free, so two of them can't exist at the same time.
+            Use::Inputs | Use::Readers | Use::Stages | Use::Filters if used_by_others == 0 => return true,
+            Use::Requests | Use::Inputs | Use::Readers | Use::Stages | Use::Filters => {
+                to.min(self.share(purpose) / 2 + 1)
+            }
             // This memory is held for a long time, so one stage must leave room for the other pipelines.
             Use::Outcomes => to.saturating_add(to / 2),
             _ => to,
         };
-        needed.saturating_add(others + held / 2) <= room
+        let penalty = held_by_owners / 2;
+        needed.saturating_add(used_by_others + penalty) <= self.allowance(purpose)
+    }
+
+    /// Returns how much all reservations of a purpose may have together now: what the other purposes leave,
+    /// up to its share, but at least its guarantee.
+    fn allowance(&self, purpose: Use) -> usize {
+        // New connections compete only with long-lived reservations. Otherwise a burst of requests or readers
+        // could use up the budget and lock out new connections, such as health checks.
+        let taken = match purpose {
+            Use::Connections => self.used(Use::Pipelines) + self.used(Use::Ids),
+            _ => self.total - self.used(purpose),
+        };
+        self.limit.saturating_sub(taken).min(self.share(purpose)).max(self.limit / GUARANTEE_DIVISOR)
     }
 
     /// Counts a resize, whether or not it fits. If it frees memory, this grants the waiters that then fit.

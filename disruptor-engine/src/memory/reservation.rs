@@ -126,6 +126,7 @@ impl Future for Growth<'_> {
             None => accounting.grant_or_queue(resize, waker),
             Some(ticket) => accounting.is_queued(resize.purpose, ticket, waker).then_some(ticket),
         });
+        // No ticket is left once the resize is granted, and an unlimited budget never issues one.
         *ticket = queued.flatten();
         if ticket.is_some() {
             return Poll::Pending;

@@ -134,12 +134,11 @@ impl ConsumerFiles {
         let Some(position) = self.get(POSITION) else {
             return if self.get(OUTCOMES).is_some() { lost(POSITION, "is missing") } else { None };
         };
-        match (record::last_outcome(position), self.get(OUTCOMES)) {
-            (Some(_), None) => return lost(OUTCOMES, "is missing"),
-            (Some(last), Some(records)) if outcome::has_lost(records, last) => {
+        if let Some(last_outcome) = record::last_outcome(position) {
+            let Some(records) = self.get(OUTCOMES) else { return lost(OUTCOMES, "is missing") };
+            if outcome::has_lost(records, last_outcome) {
                 return lost(OUTCOMES, "is damaged");
             }
-            _ => {}
         }
         if let Err(error) = files::check_not_lost(&directory.join(SNAPSHOT)) {
             return Some(Flaw::State(error));

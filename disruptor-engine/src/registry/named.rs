@@ -224,16 +224,18 @@ impl Named {
     /// Whether the saved state includes events from `end` on. If that state turns out to be damaged, this
     /// reports the damage, makes retention keep all events, and returns false.
     pub(crate) fn has_state_beyond(&self, end: Sequence) -> bool {
-        if self.snapshot() <= Some(end) {
+        if self.snapshot().is_none_or(|next| next <= end) {
             return false;
         }
         // Opening the consumer may have read only the state's sequence, because a state may be large. So
         // verify the checksum before relying on that sequence.
-        let has_slots = self.is_group() || self.is_changes();
-        let error =
-            if has_slots { self.load_snapshot().err() } else { files::verify(&self.snapshot_path()).err() };
+        let verified = if self.has_slots() {
+            self.load_snapshot().map(drop)
+        } else {
+            files::verify(&self.snapshot_path()).map(drop)
+        };
         // After any other error, the state may still be loaded later, and then its sequence counts.
-        let Some(damage @ Error::Damaged { .. }) = error else { return true };
+        let Err(damage @ Error::Damaged { .. }) = verified else { return true };
         self.findings.notice(&damage);
         // The true sequence is unknown, so retention keeps all events for a replay.
         // Relaxed: as in `snapshot`.
@@ -270,22 +272,34 @@ impl Named {
     /// Returns the first event that the saved state doesn't include, and that state. Returns `None` if there
     /// is no saved state. Damage is also recorded in the stream's findings.
     pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
-        // A replica that ran an earlier version has stored a group's state in the usual file.
-        let has_slots = self.is_group() || self.is_changes();
-        let in_slots =
-            if has_slots { lock(&self.saving).as_ref().map_or(Ok(None), Slots::read) } else { Ok(None) };
-        let path = self.snapshot_path();
-        let loaded = in_slots.and_then(|contents| match contents {
-            Some(contents) => split_snapshot(path.clone(), contents),
-            None => load_snapshot(path.clone()),
-        });
+        let loaded = self.read_snapshot();
         match &loaded {
             Ok(Some(_)) => {}
-            // Deleting a snapshot is a way to make its consumer start over, so this is no error.
-            Ok(None) => files::check_not_lost(&path).unwrap_or_else(|error| self.findings.notice(&error)),
+            Ok(None) => {
+                // Deleting a snapshot is a way to make its consumer start over, so the load still succeeds.
+                if let Err(error) = files::check_not_lost(&self.snapshot_path()) {
+                    self.findings.notice(&error);
+                }
+            }
             Err(error) => self.findings.notice(error),
         }
         loaded
+    }
+
+    /// Reads the saved state from the slots, or else from the file `snapshot`.
+    fn read_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
+        if self.has_slots() {
+            let in_slots = lock(&self.saving).as_ref().map_or(Ok(None), Slots::read)?;
+            if let Some(contents) = in_slots {
+                return split_snapshot(self.snapshot_path(), contents);
+            }
+        }
+        // A replica that ran an earlier version has stored even a group's state in this file.
+        load_snapshot(self.snapshot_path())
+    }
+
+    fn has_slots(&self) -> bool {
+        self.is_group() || self.is_changes()
     }
 
     pub(crate) fn is_group(&self) -> bool {
@@ -347,30 +361,40 @@ impl Named {
     /// sealed first.
     pub(crate) fn cut(&self, events: Range<Sequence>) -> Result<(), Error> {
         let has_lost_state = !self.is_group() && self.has_state_beyond(events.end);
-        let mut has_moved = false;
-        if let Some((position, Counts { expired, .. })) = self.counts() {
-            // A consumer that has lost its state replays from the oldest event that hasn't expired for it.
-            let start = events.start.max(expired.cast_signed());
-            let to = if has_lost_state { start.min(events.end) } else { events.end };
-            if to < position {
-                // The counts can't be rolled back. Only `expired` stays, because a replay begins there.
-                self.advance(to, Counts { expired: expired.min(to.unsigned_abs()), ..Counts::default() });
-                has_moved = true;
-            }
-        }
+        let has_moved = self.move_back(&events, has_lost_state);
         lock(&self.exceptions).forget_from(events.end)?;
         // The position is stored first. After a crash, the state then still shows that the cut is incomplete.
         if has_moved {
             self.store()?;
         }
-        // Relaxed: the stream is closed, and only this thread uses it.
         if has_lost_state {
-            let path = self.snapshot_path();
-            let moved =
-                files::remove_witness(&path).and_then(|()| files::rename(&path, &path.with_extension("cut")));
-            moved.map_err(Error::io("move", &path))?;
-            self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
+            self.move_state_aside()?;
         }
+        Ok(())
+    }
+
+    /// Moves the position back to the end of the remaining `events`, or to their start if the state is lost.
+    /// Returns whether the position has changed.
+    fn move_back(&self, events: &Range<Sequence>, has_lost_state: bool) -> bool {
+        let Some((position, Counts { expired, .. })) = self.counts() else { return false };
+        // A consumer that has lost its state replays from the oldest event that hasn't expired for it.
+        let replay_start = events.start.max(expired.cast_signed()).min(events.end);
+        let to = if has_lost_state { replay_start } else { events.end };
+        if position <= to {
+            return false;
+        }
+        // The counts can't be rolled back. Only `expired` stays, because a replay begins there.
+        self.advance(to, Counts { expired: expired.min(to.unsigned_abs()), ..Counts::default() });
+        true
+    }
+
+    /// Renames the file of the saved state, so that the consumer has no state.
+    fn move_state_aside(&self) -> Result<(), Error> {
+        let path = self.snapshot_path();
+        files::remove_witness(&path).map_err(Error::io("move", &path))?;
+        files::rename(&path, &path.with_extension("cut")).map_err(Error::io("move", &path))?;
+        // Relaxed: the stream is closed, and only this thread uses it.
+        self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
         Ok(())
     }
 

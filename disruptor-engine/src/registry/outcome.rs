@@ -225,14 +225,14 @@ impl Exceptions {
 
     /// Makes the outcomes below this position durable. This must happen before the position is stored.
     pub(super) fn sync(&mut self, position: Sequence) -> Result<(), Error> {
-        // Rewrite the file if the disk may have wrong outcomes. That can fail on a full disk. The failure is
-        // ignored if all outcomes below `position` are trusted, so that the position can still be stored and
-        // retention can free the disk.
-        if self.trusted_below.is_some()
-            && let Err(error) = self.rewrite()
-            && self.trusted_below < Some(position)
-        {
-            return Err(error);
+        let needs_rewrite = self.trusted_below.is_some();
+        if needs_rewrite && let Err(error) = self.rewrite() {
+            // A rewrite can fail on a full disk. A position whose outcomes are all trusted may still be
+            // stored, so that retention can free the disk.
+            let is_trusted = self.trusted_below.is_some_and(|end| position <= end);
+            if !is_trusted {
+                return Err(error);
+            }
         }
         self.file.sync().inspect_err(|_| self.distrust_from(0))
     }

@@ -93,7 +93,8 @@ impl Record {
         self.rewrite_if_in_doubt()?;
         // The first position goes to both blocks. One damaged block then never makes a consumer start over,
         // and a consumer can advance on a full disk.
-        let last = (self.writes + 1).max(2);
+        let copies = if self.writes == 0 { 2 } else { 1 };
+        let last = self.writes + copies;
         for writes in self.writes + 1..=last {
             self.file.write_at(&stored.encode(writes), block_offset(writes))?;
         }

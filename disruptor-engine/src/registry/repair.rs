@@ -64,20 +64,27 @@ impl Consumers {
         let is_suspect = !matches!(inspect(&named.directory), Ok(None));
         // A file that was torn at the start is left alone, because a standby may still get the lost save from
         // another replica.
-        let flaw = if is_suspect && lock(&named.torn).is_none() { named.inspect_at_rest()? } else { None };
-        if let Some(Flaw::State(error)) = flaw {
-            return Err(error);
-        }
-        if let Some(Damage { path, .. }) = flaw.as_ref().and_then(Flaw::damage) {
-            let is_slot = SLOTS.iter().any(|slot| path.ends_with(slot));
-            if is_slot {
-                named.rewrite_slot()?;
-            } else {
-                named.rewrite()?;
-            }
-            self.findings.add_repair(format!("{} was damaged, and is rewritten", path.display()));
+        let needs_second_check = is_suspect && lock(&named.torn).is_none();
+        if needs_second_check && let Some(flaw) = named.inspect_at_rest()? {
+            self.repair_flaw(named, flaw)?;
         }
         files::verify(&named.snapshot_path())
+    }
+
+    /// Rewrites the damaged file, and records the repair. A state without an intact copy is an error.
+    fn repair_flaw(&self, named: &Named, flaw: Flaw) -> Result<(), Error> {
+        if let Flaw::State(error) = flaw {
+            return Err(error);
+        }
+        let Some(Damage { path, .. }) = flaw.damage() else { return Ok(()) };
+        let is_slot = SLOTS.iter().any(|slot| path.ends_with(slot));
+        if is_slot {
+            named.rewrite_slot()?;
+        } else {
+            named.rewrite()?;
+        }
+        self.findings.add_repair(format!("{} was damaged, and is rewritten", path.display()));
+        Ok(())
     }
 
     /// Returns the damage of a file of which one copy was unreadable when the stream was opened, if any.

@@ -23,13 +23,14 @@ pub(crate) fn read_positions(stream: &Path, prefix: &str) -> Result<Vec<(String,
     let mut positions = Vec::new();
     for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
         let entry = entry.map_err(Error::io("list", directory))?;
-        let name = entry.file_name().into_string();
+        let Ok(name) = entry.file_name().into_string() else { continue };
         let path = entry.path().join(POSITION);
-        if let Some(name) = name.ok().filter(|name| name.starts_with(prefix) && path.is_file()) {
-            let bytes = fs::read(&path).map_err(Error::io("read", &path))?;
-            if let (_, Some(position)) = record::current(&bytes) {
-                positions.push((name, position));
-            }
+        if !name.starts_with(prefix) || !path.is_file() {
+            continue;
+        }
+        let bytes = fs::read(&path).map_err(Error::io("read", &path))?;
+        if let (_, Some(position)) = record::current(&bytes) {
+            positions.push((name, position));
         }
     }
     Ok(positions)

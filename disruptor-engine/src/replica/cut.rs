@@ -38,6 +38,12 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     }
     Timers::open(&directory)?.cut(to)?;
     files::point("cut.positions");
+    cut_journal(&directory, options, to)
+}
+
+/// Removes the events starting at `to` from the journal of the stream in this directory.
+fn cut_journal(directory: &Path, options: &Options, to: Sequence) -> Result<(), ConsumeError> {
+    let path = directory.join("journal");
     let plan = Truncation::plan(&path, Some(to))?;
     // The journal can be truncated only at a batch boundary. If `to` lies inside a batch, copy that batch's
     // events before `to`, and append them again after the truncation.
@@ -52,7 +58,7 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     }
     plan.apply()?;
     files::point("cut.journal");
-    let mut journal = open_journal(options, &directory)?;
+    let mut journal = open_journal(options, directory)?;
     for (index, event) in kept.iter().enumerate() {
         let is_last = index + 1 == kept.len();
         // The events share a frame again, because they may include a conditional append.

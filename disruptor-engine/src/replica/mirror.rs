@@ -43,7 +43,8 @@ impl Mirror {
         read(&mut reader(&self.0, events.start)?, events.end, into, most)
     }
 
-    /// Returns the progress of every consumer.
+    /// Returns the progress of every consumer that has started, apart from groups and holds. If a consumer
+    /// has many outcomes, they begin at the position of the slowest consumer.
     #[must_use]
     pub fn progress(&self) -> Vec<Progress> {
         let mut all = self.0.consumers.all();
@@ -52,9 +53,9 @@ impl Mirror {
         all.retain(|named| !named.name.starts_with(HOLD_PREFIX) && !named.is_group());
         let slowest = all.iter().filter_map(|named| named.position()).min().unwrap_or(0);
         let export = |named: &Arc<Named>| {
-            // The first export only measures the outcomes. A consumer that has never started is left out.
-            let (first_outcomes, _) = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?;
-            let from = if first_outcomes.len() <= MAX_OUTCOME_BYTES { 0 } else { slowest };
+            let (sample, _) = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?;
+            let has_many_outcomes = sample.len() > MAX_OUTCOME_BYTES;
+            let from = if has_many_outcomes { slowest } else { 0 };
             let (outcomes, position) = named.export(from, Sequence::MAX, usize::MAX)?;
             Some(Progress { consumer: named.name.clone(), from, position, outcomes })
         };

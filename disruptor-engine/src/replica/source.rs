@@ -233,8 +233,8 @@ impl Source {
         let is_confirmer = self.consumer.core.is_confirmer(named);
         // The position may be at `next` while the commit is still behind. A new source begins at the oldest
         // retained event, and hasn't committed the events before it.
-        let commits = is_confirmer && self.consumer.core.signal.committed() < next;
-        if commits || named.position() != Some(next) {
+        let is_commit_behind = is_confirmer && self.consumer.core.signal.committed() < next;
+        if is_commit_behind || named.position() != Some(next) {
             if is_confirmer {
                 // Write the position before any event is acknowledged. After a crash, it shows which events
                 // were acknowledged, and which later events may be truncated.
@@ -272,19 +272,19 @@ impl Source {
             if named.name == own.name {
                 continue;
             }
-            let Some(actual) = named.position() else { continue };
-            let position = actual.min(limit);
+            let Some(position) = named.position() else { continue };
+            let reportable = position.min(limit);
             let told = self.told.get(&named.name).copied();
-            let is_rewound = told.is_some_and(|told| actual < told);
-            let has_advanced = told.is_none_or(|told| position > told);
+            let is_rewound = told.is_some_and(|told| position < told);
+            let has_advanced = told.is_none_or(|told| reportable > told);
             if !is_rewound && !has_advanced {
                 continue;
             }
-            let from = told.unwrap_or(0).min(position);
+            let from = told.unwrap_or(0).min(reportable);
             self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
-            let Some((outcomes, position)) = named.export(from, limit, most) else { continue };
-            self.told.insert(named.name.clone(), position);
-            changes.push(Progress { consumer: named.name.clone(), from, position, outcomes });
+            let Some((outcomes, end)) = named.export(from, limit, most) else { continue };
+            self.told.insert(named.name.clone(), end);
+            changes.push(Progress { consumer: named.name.clone(), from, position: end, outcomes });
         }
         changes
     }
@@ -365,13 +365,16 @@ impl Source {
         // that a replica never gets the changes of a state that it lacks.
         for named in self.consumer.core.consumers.all().into_iter().rev() {
             let save = SaveId::latest(&named);
-            if named.snapshot().is_some() && self.told_states.get(&named.name) != Some(&save) {
-                states.extend(saved_state(&named)?);
-                told.push((named.name.clone(), save));
-                // The consumer may be removed before its progress is reported.
-                if !named.is_note() {
-                    self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
-                }
+            let has_new_state =
+                named.snapshot().is_some() && self.told_states.get(&named.name) != Some(&save);
+            if !has_new_state {
+                continue;
+            }
+            states.extend(saved_state(&named)?);
+            told.push((named.name.clone(), save));
+            // The consumer may be removed before its progress is reported.
+            if !named.is_note() {
+                self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
             }
         }
         self.told_states.extend(told);

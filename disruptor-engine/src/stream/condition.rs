@@ -61,7 +61,7 @@ pub(super) struct Check<'a> {
     /// The last committed event of the condition's key, or else of the stream.
     actual: Option<Sequence>,
     /// The oldest retained sequence, if the condition has a key.
-    first: Sequence,
+    first_retained: Sequence,
     /// Whether uncommitted events were published before their keys were tracked.
     has_untracked: bool,
 }
@@ -88,12 +88,13 @@ impl<'a> Check<'a> {
         let untracked_end = tracked_from.min(queue.next_sequence()).max(queue.base);
         let has_untracked = committed < untracked_end;
         let actual = if committed > 0 { Some(committed - 1) } else { None };
-        let mut check = Self { core, queue, condition, committed, actual, first: 0, has_untracked };
+        // The value is built before the lookup, so that its `drop` ends the check if the lookup fails.
+        let mut check = Self { core, queue, condition, committed, actual, first_retained: 0, has_untracked };
         if let Some(key) = condition.key {
             let found = core.find_last(key, committed, 1);
             let found = found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
             check.actual = found.sequence;
-            check.first = found.first_retained;
+            check.first_retained = found.first_retained;
         }
         Ok(check)
     }
@@ -105,6 +106,24 @@ impl<'a> Check<'a> {
         self
     }
 
+    /// Checks that the condition holds for the committed events.
+    fn compare_with_committed(&self) -> Result<(), PublishError> {
+        let Condition { last, ignores_removed, .. } = self.condition;
+        if last.is_some_and(|last| (self.committed..self.queue.next_sequence()).contains(&last)) {
+            // The expected event isn't committed yet.
+            return Err(PublishError::Full);
+        }
+        let may_have_expired = self.actual.is_none() && self.first_retained > 0;
+        let asks_only_for_retained = ignores_removed && last.is_none();
+        if may_have_expired && !asks_only_for_retained {
+            return Err(PublishError::HistoryRemoved { first: self.first_retained });
+        }
+        if self.actual != last {
+            return Err(PublishError::Conflict { actual: self.actual });
+        }
+        Ok(())
+    }
+
     /// Appends encoded events if the condition holds. Returns [`PublishError::Full`] if the check must be
     /// repeated, because the result depends on uncommitted events or the queue has no room.
     pub(super) fn send(self, stored: &mut Vec<u8>, ends: &[usize]) -> Result<Sent, PublishError> {
@@ -113,32 +132,20 @@ impl<'a> Check<'a> {
         if bytes > MAX_APPEND_BYTES {
             return Err(PublishError::TooLarge { bytes, most: MAX_APPEND_BYTES });
         }
+        self.compare_with_committed()?;
         let core = self.core;
         let queue = &*self.queue;
-        let Condition { key, last, ignores_removed } = self.condition;
-        if last.is_some_and(|last| (self.committed..queue.next_sequence()).contains(&last)) {
-            // The expected event isn't committed yet.
-            return Err(PublishError::Full);
-        }
-        let may_have_expired = self.actual.is_none() && self.first > 0;
-        let asks_only_for_retained = ignores_removed && last.is_none();
-        if may_have_expired && !asks_only_for_retained {
-            return Err(PublishError::HistoryRemoved { first: self.first });
-        }
-        if self.actual != last {
-            return Err(PublishError::Conflict { actual: self.actual });
-        }
         let waits = false;
         // If the queue has closed, the next attempt joins the new queue, or reports the journal's failure.
         let mut appender =
             core.make_room_for(queue, Encoded::new(stored, ends), waits).or(Err(PublishError::Full))?;
-        let is_undecided = match key {
+        let depends_on_uncommitted = match self.condition.key {
             Some(key) => {
                 self.has_untracked || core.in_flight.records().has_key(key, queue.epoch, self.committed)
             }
             None => appender.next_sequence() != self.committed,
         };
-        if is_undecided {
+        if depends_on_uncommitted {
             return Err(PublishError::Full);
         }
         if ends.is_empty() {

@@ -74,6 +74,17 @@ pub(crate) struct StoredPrefix {
     pub(crate) last: Option<Sequence>,
 }
 
+impl Known {
+    /// Returns `KeyReused` unless a retried event has the same digest, and agrees about what follows it.
+    fn check_same(&self, digest: u64, next: Next) -> Result<(), PublishError> {
+        let ends_alike = self.next == next || [self.next, next].contains(&Next::Unknown);
+        if self.digest != digest || !ends_alike {
+            return Err(PublishError::KeyReused { sequence: self.sequence });
+        }
+        Ok(())
+    }
+}
+
 impl Entry {
     fn first(&self) -> &Known {
         self.events.front().expect("an entry has events")
@@ -167,14 +178,6 @@ impl Ids {
         digests: &[u64],
     ) -> Result<StoredPrefix, PublishError> {
         let entry = self.keys.get(key.key).filter(|entry| entry.origin != Origin::PlainInBatch);
-        // Earlier releases stored each part of a request as a separate key, `KEY-PART`. Look for that format
-        // too.
-        let is_marked =
-            entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == Position::FIRST);
-        let find_part = |part: u32| {
-            self.keys.get(format!("{}-{part}", key.key).as_str()).filter(|it| it.origin == Origin::Plain)
-        };
-        let plain_part = if is_marked { None } else { key.part.and_then(find_part) };
         // An empty request can't be the retry of a request that had events.
         if let Some(entry) = entry
             && digests.is_empty()
@@ -182,33 +185,48 @@ impl Ids {
         {
             return Err(PublishError::KeyReused { sequence: entry.first().sequence });
         }
+        // Earlier releases stored a request in plain parts, so look for that format too.
+        let is_marked =
+            entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == Position::FIRST);
+        let plain_part = if is_marked { None } else { self.find_plain_part(key.key, key.part) };
         let mut last = None;
         for (index, digest) in digests.iter().enumerate() {
             let event = key.of_event(index, digests.len());
-            let known = plain_part.and_then(|part| part.at(Position::in_first_part(event.first)));
-            let Some(known) = known.or_else(|| entry?.at(event.position())) else {
-                // This event isn't stored. But if the next part exists in the old format, the stored part was
-                // complete without this event. The request therefore differs from the original request.
-                if plain_part.is_some()
-                    && let Some(next) = key.part.and_then(|part| find_part(part.checked_add(1)?))
-                {
-                    return Err(PublishError::KeyReused { sequence: next.first().sequence });
+            let in_plain_part = plain_part.and_then(|part| part.at(Position::in_first_part(event.first)));
+            let Some(known) = in_plain_part.or_else(|| entry?.at(event.position())) else {
+                // This event isn't stored, so it must fit after those that are.
+                if plain_part.is_some() {
+                    self.check_no_later_plain_part(key)?;
                 }
                 if let Some(entry) = entry {
                     entry.check_new(event.position())?;
                 }
                 return Ok(StoredPrefix { events: index, last });
             };
-            let ends_alike = known.next == event.next || [known.next, event.next].contains(&Next::Unknown);
-            if known.digest != *digest || !ends_alike {
-                return Err(PublishError::KeyReused { sequence: known.sequence });
-            }
+            known.check_same(*digest, event.next)?;
             last = Some(known.sequence);
         }
         if let Some(index) = digests.len().checked_sub(1) {
             self.set_next(key.of_event(index, digests.len()));
         }
         Ok(StoredPrefix { events: digests.len(), last })
+    }
+
+    /// Returns a *plain part*: a part of a request that an earlier release has stored as a separate key,
+    /// `KEY-PART`. A request without parts has none.
+    fn find_plain_part(&self, key: &str, part: Option<u32>) -> Option<&Entry> {
+        let part = part?;
+        self.keys.get(format!("{key}-{part}").as_str()).filter(|entry| entry.origin == Origin::Plain)
+    }
+
+    /// Returns `KeyReused` if the next part of this request is stored as a plain part. This part was then
+    /// complete, so a request that adds an event to it differs from the original request.
+    fn check_no_later_plain_part(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
+        let next_part = key.part.and_then(|part| part.checked_add(1));
+        match self.find_plain_part(key.key, next_part) {
+            Some(next) => Err(PublishError::KeyReused { sequence: next.first().sequence }),
+            None => Ok(()),
+        }
     }
 
     /// Records whether more events follow this event. That wasn't known when the event was stored.
@@ -231,7 +249,8 @@ impl Ids {
         );
     }
 
-    /// Adds events with consecutive sequences to their key.
+    /// Adds events with consecutive sequences to their key. If they come after the key's last event, that
+    /// event learns what follows it. Otherwise, they replace the key's events.
     pub(crate) fn add_to_key(&mut self, key: IdempotencyKey<'_>, first: Sequence, digests: &[u64]) {
         let events = digests.iter().enumerate().map(|(index, &digest)| {
             let event = key.of_event(index, digests.len());
@@ -264,22 +283,29 @@ impl Ids {
         }
         let known = Known { position: Position::FIRST, sequence, digest, next: Next::Unknown };
         let is_same_call = self.last_plain.replace((sequence, time)) == Some((sequence - 1, time));
-        let mut origin = Origin::Plain;
-        // This event has no `Mark`, so its id `KEY/N` is ambiguous: it may be an independent id, or event `N`
-        // of the request `KEY`. Record it as both. The only hint is the timestamp, which all events of one
-        // publish call share.
-        if let Some((key, index @ 1..)) = split_number(id, '/')
-            && let Some(entry) = self.keys.get_mut(key).filter(|entry| entry.origin == Origin::Plain)
-            && let Some(last) =
-                entry.events.back_mut().filter(|last| last.position == Position::in_first_part(index - 1))
-        {
-            if is_same_call && last.sequence == sequence - 1 {
-                last.next = Next::Event;
-                origin = Origin::PlainInBatch;
-            }
-            self.extend(key, [Known { position: Position::in_first_part(index), ..known }]);
-        }
+        let origin = self.add_to_plain_key(id, known, is_same_call);
         self.insert(id, origin, [known]);
+    }
+
+    /// Adds an event with the plain id `KEY/N` to `KEY`, if that is a plain id whose last event has the
+    /// number `N - 1`. Returns the origin of the event's own id.
+    ///
+    /// The event has no `Mark`, so it may have an independent id, or be event `N` of the request `KEY`. It is
+    /// recorded as both. The only hint is `is_same_call`: whether the event before it has a plain id and the
+    /// same timestamp, which all events of one publish call share.
+    fn add_to_plain_key(&mut self, id: &str, known: Known, is_same_call: bool) -> Origin {
+        let Some((key, index @ 1..)) = split_number(id, '/') else { return Origin::Plain };
+        let entry = self.keys.get_mut(key).filter(|entry| entry.origin == Origin::Plain);
+        let Some(last) = entry.and_then(|entry| entry.events.back_mut()) else { return Origin::Plain };
+        if last.position != Position::in_first_part(index - 1) {
+            return Origin::Plain;
+        }
+        let is_in_batch = is_same_call && last.sequence == known.sequence - 1;
+        if is_in_batch {
+            last.next = Next::Event;
+        }
+        self.extend(key, [Known { position: Position::in_first_part(index), ..known }]);
+        if is_in_batch { Origin::PlainInBatch } else { Origin::Plain }
     }
 
     /// Adds a key with its first events. They replace any events that the key had.
@@ -324,7 +350,8 @@ impl Ids {
         while self.order.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
             let (oldest, key) = self.order.pop_front().expect("there is one");
             self.key_bytes -= key.len();
-            if self.keys.get(&key).is_some_and(|entry| entry.last().sequence == oldest) {
+            let is_last_of_key = self.keys.get(&key).is_some_and(|entry| entry.last().sequence == oldest);
+            if is_last_of_key {
                 self.events -= self.keys.remove(&key).map_or(0, |entry| entry.events.len());
             }
         }

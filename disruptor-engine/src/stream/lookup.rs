@@ -172,7 +172,24 @@ impl StreamCore {
         }
     }
 
-    /// Loads the index if necessary, and indexes some of the events below `target`.
+    /// Returns the index in `slot`. This loads it first if it is missing, or if retention has removed events
+    /// since it was loaded.
+    fn load_index<'a>(&self, slot: &'a mut Option<Box<Index>>, tail: &Tail) -> Result<&'a mut Index, Error> {
+        if let Some(index) = slot
+            && index.is_outdated(tail)?
+        {
+            index.save(tail);
+            *slot = None;
+        }
+        let index = match slot.take() {
+            Some(index) => index,
+            None => Box::new(Index::load(self.directory.join(index::DIRECTORY), tail, &self.options.memory)?),
+        };
+        Ok(slot.insert(index).as_mut())
+    }
+
+    /// Loads the index if necessary, and indexes some of the events below `target`. This empties `slot` if
+    /// the result is `Failed`, or if retention has overtaken the index.
     fn extend_index(
         &self,
         slot: &mut Option<Box<Index>>,
@@ -185,17 +202,7 @@ impl StreamCore {
             return Ok(Progress::Failed);
         }
         let extended = self.consumers.fence.guard(|| {
-            if let Some(index) = slot
-                && index.is_outdated(tail)?
-            {
-                index.save(tail);
-                *slot = None;
-            }
-            let directory = || self.directory.join(index::DIRECTORY);
-            let index = match &mut *slot {
-                Some(index) => index,
-                empty => empty.insert(Box::new(Index::load(directory(), tail, &self.options.memory)?)),
-            };
+            let index = self.load_index(slot, tail)?;
             if index.end() < target && index.extend(tail, target)?.is_err() {
                 return Ok(Progress::Failed);
             }
@@ -241,20 +248,20 @@ impl StreamCore {
             if is_behind && is_final.is_none() {
                 continue;
             }
-            match find(index) {
-                Ok(found) if !is_behind || is_final.is_some_and(|is_final| is_final(&found)) => {
-                    let indexed = index.first()..index.end().min(target).max(index.first());
-                    if self.is_idle() {
-                        self.unload_index(&mut slot);
-                    }
-                    return Ok(Lookup { found, indexed });
-                }
-                Ok(_) => {}
-                Err(_) => {
-                    *slot = None;
-                    failures += 1;
-                }
+            let Ok(found) = find(index) else {
+                *slot = None;
+                failures += 1;
+                continue;
+            };
+            let may_still_change = is_behind && !is_final.is_some_and(|is_final| is_final(&found));
+            if may_still_change {
+                continue;
             }
+            let indexed = index.first()..index.end().min(target).max(index.first());
+            if self.is_idle() {
+                self.unload_index(&mut slot);
+            }
+            return Ok(Lookup { found, indexed });
         }
         let first = self.tail().first_sequence()?;
         Ok(Lookup { found: T::default(), indexed: first..first })
@@ -286,7 +293,7 @@ impl StreamCore {
     /// Searches backwards from `end`, until it has found `left` events with this key or there are no more.
     /// The result has the oldest of the events found. The search begins with the `missing` events, which only
     /// a write-ahead log has because the journal can't be written.
-    fn try_find_last(&self, key: &str, mut end: Sequence, mut left: u64) -> Result<LastOfKey, ConsumeError> {
+    fn try_find_last(&self, key: &str, end: Sequence, mut left: u64) -> Result<LastOfKey, ConsumeError> {
         let missing = self.missing_after_write_through(end);
         let tail = self.tail();
         let mut oldest = None;
@@ -299,25 +306,39 @@ impl StreamCore {
                 }
             }
         }
-        end = missing.sequences.start;
+        let in_journal = self.find_last_in_journal(&tail, key, missing.sequences.start, left)?;
+        Ok(LastOfKey { sequence: in_journal.sequence.or(oldest), ..in_journal })
+    }
+
+    /// Like `try_find_last`, if the journal has all events below `end`.
+    fn find_last_in_journal(
+        &self,
+        tail: &Tail,
+        key: &str,
+        mut end: Sequence,
+        mut left: u64,
+    ) -> Result<LastOfKey, ConsumeError> {
+        let mut oldest = None;
         let mut reader = HitReader::default();
         loop {
             let max_hits = left.min(MAX_HITS as u64) as usize;
             let find = |index: &Index| index.find_key(key, 0..end, Direction::NewestFirst, max_hits);
             let Lookup { found: hits, indexed } = self.look_up(end, &find, None)?;
-            if indexed.end < end {
-                let found = scan_for_last(&tail, key, indexed.start..end, left)?;
+            let lacks_events = indexed.end < end;
+            if lacks_events {
+                let found = scan_for_last(tail, key, indexed.start..end, left)?;
                 return Ok(LastOfKey { sequence: found.or(oldest), first_retained: indexed.start });
             }
             for hit in &hits {
                 // The index has only hashes, so a hit may have another key.
-                if Event::key_of(reader.read(&tail, hit)?) == Some(key.as_bytes()) {
+                if Event::key_of(reader.read(tail, hit)?) == Some(key.as_bytes()) {
                     oldest = Some(hit.sequence);
                     left -= 1;
                 }
                 end = hit.sequence;
             }
-            if left == 0 || hits.len() < max_hits {
+            let has_no_more_hits = hits.len() < max_hits;
+            if left == 0 || has_no_more_hits {
                 return Ok(LastOfKey { sequence: oldest, first_retained: indexed.start });
             }
         }
@@ -377,11 +398,12 @@ fn scan_for_last(
         }
         Ok::<_, ConsumeError>((found, last))
     };
-    let (found, last) = scan(u64::MAX)?;
+    let (total, last) = scan(u64::MAX)?;
     if count <= 1 {
         return Ok(last);
     }
-    let (_, oldest) = scan(found.saturating_sub(count) + 1)?;
+    let unwanted = total.saturating_sub(count);
+    let (_, oldest) = scan(unwanted + 1)?;
     Ok(oldest)
 }
 

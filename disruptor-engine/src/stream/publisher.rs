@@ -1,8 +1,8 @@
 //! Publishers, which encode messages and deduplicate them by id.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use disruptor_runtime::Sequence;
@@ -50,6 +50,53 @@ struct NewId<'a> {
     /// The index of its event among those that the call publishes.
     index: usize,
     digest: u64,
+}
+
+/// The ids of the messages of one call.
+struct CallIds<'a> {
+    core: &'a StreamCore,
+    new: Vec<NewId<'a>>,
+    /// The stream's ids, which are locked from the first message that has an id. That prevents another
+    /// publisher from adding the same id before this event is published.
+    locked: Option<MutexGuard<'a, Ids>>,
+    /// The highest sequence among the events that the stream has already. It may have them in another order,
+    /// and the receipt must cover all of them.
+    last_duplicate: Option<Sequence>,
+}
+
+impl CallIds<'_> {
+    /// Returns whether the stream or an earlier message has this id, and updates `last_duplicate`.
+    #[inline]
+    fn check_duplicate(&mut self, id: &str) -> bool {
+        let core = self.core;
+        let found = self.locked.get_or_insert_with(|| lock(&core.ids)).find(id);
+        self.last_duplicate = found.max(self.last_duplicate);
+        found.is_some() || self.new.iter().any(|new| new.id == id)
+    }
+
+    /// Reserves memory for the new ids, if there are any.
+    #[inline]
+    fn make_room(&mut self) -> Result<(), PublishError> {
+        let core = self.core;
+        if let Some(ids) = &mut self.locked
+            && !self.new.is_empty()
+        {
+            ids.make_room(|| core.end_of_id_window())?;
+        }
+        Ok(())
+    }
+
+    /// Adds the new ids to the stream's. `first` is the first event that the call has published, if any.
+    #[inline]
+    fn add_and_unlock(self, first: Option<Sequence>) {
+        if let Some(mut ids) = self.locked
+            && let Some(first) = first
+        {
+            for NewId { id, index, digest } in self.new {
+                ids.add(id, first + index as Sequence, digest);
+            }
+        }
+    }
 }
 
 impl Clone for Publisher {
@@ -276,7 +323,8 @@ impl Publisher {
         let events = messages.len();
         assert!(events > 0, "an empty batch has no first event");
         let waits = false;
-        // The closure's outer result is the queue's answer, and its inner result is this call's.
+        // The closure returns `Err` if the queue refuses the events, and `Ok(Err(_))` if they can't be
+        // encoded or the budget has no room for them.
         let sent = inlet.with_queue(core, waits, previous, |queue: &Queue| {
             let mut appender = queue.try_append(events)?;
             let first = appender.next_sequence();
@@ -289,18 +337,19 @@ impl Publisher {
                 batch.push_with(|stored| append(&message, placeholder_time, max_bytes, stored))
             });
             let new = Encoded { stored: batch.bytes(), begin, ends: &batch.ends()[earlier_events..] };
-            match encoded.and_then(|()| core.reserve(queue, new, waits).map_err(|_| PublishError::Full)) {
-                Ok(reservation) => {
-                    core.in_flight.add(new, queue.epoch, first, &core.signal);
-                    appender.reservation = reservation;
-                    appender.leave_unstamped(events);
-                    Ok(Ok(appender.finish(events, Duration::ZERO)))
-                }
+            let reserved =
+                encoded.and_then(|()| core.reserve(queue, new, waits).map_err(|_| PublishError::Full));
+            let reservation = match reserved {
+                Ok(reservation) => reservation,
                 Err(error) => {
                     batch.truncate(first);
-                    Ok(Err(error))
+                    return Ok(Err(error));
                 }
-            }
+            };
+            core.in_flight.add(new, queue.epoch, first, &core.signal);
+            appender.reservation = reservation;
+            appender.leave_unstamped(events);
+            Ok(Ok(appender.finish(events, Duration::ZERO)))
         })?;
         let first = sent.first?;
         Receipt::replace(receipt, core, sent.epoch, first, events);
@@ -472,40 +521,28 @@ impl Publisher {
         stored.clear();
         ends.clear();
         let now = nanos(SystemTime::now());
-        // The lock is taken at the first message that has an id. It prevents another publisher from adding
-        // the same id before this event is published.
-        let mut ids = None;
-        let mut new_ids: Vec<NewId<'_>> = Vec::new();
-        let mut last_duplicate = None;
-        let mut max_bytes = core.admit()?;
-        if *fires_timers {
-            max_bytes = core.max_storable_bytes();
-        }
+        let admitted_bytes = core.admit()?;
+        let max_bytes = if *fires_timers { core.max_storable_bytes() } else { admitted_bytes };
+        let mut ids = CallIds { core, new: Vec::new(), locked: None, last_duplicate: None };
         for mut message in messages {
             if let Some(id) = message.id {
-                let found = ids.get_or_insert_with(|| lock(&core.ids)).find(id);
-                // The stream may have the events in another order, and the receipt must cover all of them.
-                last_duplicate = found.max(last_duplicate);
-                if found.is_some() || new_ids.iter().any(|new| new.id == id) {
+                if ids.check_duplicate(id) {
                     continue;
                 }
-                new_ids.push(NewId { id, index: ends.len(), digest: message.digest() });
+                ids.new.push(NewId { id, index: ends.len(), digest: message.digest() });
                 message = message.without_mark();
             }
             let max_bytes =
                 if message.due.is_some() { max_bytes.min(core.max_timer_bytes()) } else { max_bytes };
             ends.push(append(&message, now, max_bytes, stored)?);
         }
-        if let Some(ids) = &mut ids
-            && !new_ids.is_empty()
-        {
-            ids.make_room(|| core.end_of_id_window())?;
-        }
+        ids.make_room()?;
         if waits && ends.len() > core.options.ring {
             assert!(check.is_none(), "a conditional append never waits");
             let events = Encoded::new(stored, ends);
-            return send_in_parts(core, inlet, events, previous, ids.as_deref_mut(), &new_ids);
+            return send_in_parts(core, inlet, events, previous, ids.locked.as_deref_mut(), &ids.new);
         }
+        let last_duplicate = ids.last_duplicate;
         if last_duplicate.is_some() && ends.is_empty() {
             // All events are duplicates, so the condition isn't checked.
             check = None;
@@ -514,13 +551,7 @@ impl Publisher {
             Some(check) => check.send(stored, ends)?,
             None => inlet.send(core, stored, ends, waits, previous)?,
         };
-        if let Some(mut ids) = ids
-            && let Some(first) = first
-        {
-            for NewId { id, index, digest } in new_ids {
-                ids.add(id, first + index as Sequence, digest);
-            }
-        }
+        ids.add_and_unlock(first);
         Ok(Receipt::new(core, epoch, first, ends.len(), last_duplicate))
     }
 }
@@ -598,6 +629,7 @@ fn send_in_parts(
                 ids.add(new.id, offset + new.index as Sequence, new.digest);
             }
         }
+        // The receipt names the last event of this part, and counts the events of the earlier parts too.
         receipt = Some(Receipt::new(core, sent.epoch, Some(offset), sent_events, None));
     }
     Ok(receipt.expect("there are events"))

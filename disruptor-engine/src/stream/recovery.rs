@@ -46,7 +46,7 @@ impl StreamCore {
         mut activity: Option<Activity>,
         mut journal: Option<Suspended>,
     ) {
-        for epoch in epoch + 1.. {
+        for next_epoch in epoch + 1.. {
             let reason = match started.and_then(|writer| writer.run(activity.as_mut())) {
                 Ok(Stopped::Idle) => return,
                 Ok(Stopped::Closed) => break,
@@ -57,8 +57,8 @@ impl StreamCore {
             if let Some(activity) = &mut activity {
                 activity.settle();
             }
-            match self.recover(epoch, reason, journal.take()) {
-                Some(again) => started = Ok(again),
+            match self.recover(next_epoch, reason, journal.take()) {
+                Some(writer) => started = Ok(writer),
                 None => break,
             }
         }
@@ -85,26 +85,29 @@ impl StreamCore {
             if self.signal.wait_until(Some(Instant::now() + pause), || self.is_closed()) {
                 return None;
             }
-            let settled = match journal.take() {
-                Some(journal) => Ok(journal),
-                None => self.settle(epoch),
+            needs_room = false;
+            let settled = match journal.take().map_or_else(|| self.settle(epoch), Ok) {
+                Ok(settled) => settled,
+                Err(error) => {
+                    self.signal.doubt();
+                    self.set_unavailable(&error.to_string());
+                    continue;
+                }
             };
-            let was_settled = settled.is_ok();
-            let settled = settled.and_then(|journal| self.make_room(journal));
-            needs_room = settled.as_ref().is_ok_and(Suspended::needs_room);
-            if needs_room {
-                journal = settled.ok();
-                continue;
-            }
-            match settled.and_then(|journal| self.resume(journal, epoch)) {
+            let resumed = match self.make_room(settled) {
+                Ok(still_full) if still_full.needs_room() => {
+                    needs_room = true;
+                    journal = Some(still_full);
+                    continue;
+                }
+                Ok(with_room) => self.resume(with_room, epoch),
+                Err(error) => Err(error),
+            };
+            match resumed {
                 Ok(writer) => return Some(writer),
                 Err(error) => {
-                    if was_settled {
-                        // Take the lock again at once, so that no other writer gets in during the pause.
-                        journal = self.settle(epoch).ok();
-                    } else {
-                        self.signal.doubt();
-                    }
+                    // Take the lock again at once, so that no other writer gets in during the pause.
+                    journal = self.settle(epoch).ok();
                     self.set_unavailable(&error.to_string());
                 }
             }
@@ -123,8 +126,6 @@ impl StreamCore {
     /// Finds out which events of the epoch before `epoch` are stored, and tells their publishers. Returns the
     /// journal, which is locked but has no writer.
     fn settle(&self, epoch: usize) -> Result<Suspended, Error> {
-        // Refuse to continue if the journal was removed or replaced with an older backup. New events would
-        // otherwise reuse the sequences of acknowledged events.
         let path = self.directory.join("journal");
         let exists = path.try_exists().unwrap_or(true);
         let journal = if exists {
@@ -133,17 +134,20 @@ impl StreamCore {
             None
         };
         // A write-ahead log keeps all events that it has taken.
-        let logged = self.unwritten.as_ref().map(Unwritten::end);
+        let log_end = self.unwritten.as_ref().map(Unwritten::end);
+        // Refuse to continue if the journal was removed or replaced with an older backup. New events would
+        // otherwise reuse the sequences of acknowledged events.
         let Some(journal) = journal.filter(|journal| journal.next_sequence() >= self.written()) else {
-            self.signal.record_loss(epoch - 1, logged.unwrap_or(self.synced()));
+            self.signal.record_loss(epoch - 1, log_end.unwrap_or(self.synced()));
             let reason =
                 "its files were removed or replaced while the stream was open; restore them, and restart";
             return Err(Error::io("reopen", &path)(std::io::Error::other(reason)));
         };
-        let next = logged.unwrap_or(journal.next_sequence());
-        // Events from `next` on never reached the disk, and their sequences will be reused for new events. A
-        // standby's log goes on adding events meanwhile.
-        if logged.is_none() || !self.is_standby() {
+        let next = log_end.unwrap_or(journal.next_sequence());
+        // A standby's write-ahead log goes on adding events while the journal is down.
+        let is_still_growing = log_end.is_some() && self.is_standby();
+        if !is_still_growing {
+            // Events from `next` on never reached the disk, and new events will reuse their sequences.
             lock(&self.ids).forget_from(next);
             self.timers.forget_from(next);
         }

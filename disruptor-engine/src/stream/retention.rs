@@ -149,29 +149,36 @@ impl StreamCore {
         *lock(&self.retention.state)
     }
 
-    /// Tells the journal which events consumers, timers and other replicas still need.
+    /// Tells the journal which events consumers, timers and other replicas still need. A standby also hides
+    /// the events that its leader has let expire, and an idle stream sets its alarm again.
     pub(crate) fn update_retention(&self) {
         let State { leads, proposed, decided, .. } = self.shared_retention();
         // A standby with a full disk can be told directly which events its leader has removed.
         let forced = self.options.released.max(self.unwritten.as_ref().map_or(0, Unwritten::released));
         let released = decided.max(if self.is_standby() { forced } else { 0 });
-        // A standby's copies of the positions can lag, so `released` overrides them. The leader's own
-        // positions always count.
-        let needed =
-            |released| self.consumers.needed(if leads { 0 } else { released }).unwrap_or(Sequence::MAX);
         let tail = self.tail();
         let held = self.first_held().unwrap_or(Sequence::MAX);
-        tail.keep_from(needed(released).min(self.timers.needed()).min(held));
+        // A standby's copies of the positions can lag, so `released` overrides them. The leader's own
+        // positions always count.
+        let overridden_below = if leads { 0 } else { released };
+        let needed = self.consumers.needed(overridden_below).unwrap_or(Sequence::MAX);
+        tail.keep_from(needed.min(self.timers.needed()).min(held));
         tail.release_before(released);
         if self.options.shares_retention && !leads {
-            // A standby that runs a service may need earlier events for it.
-            let first = proposed.min(needed(proposed));
-            let mut state = lock(&self.retention.state);
-            if !state.leads && state.proposed == proposed {
-                state.first = first;
-            }
+            self.hide_on_standby(proposed);
         }
         self.update_alarm();
+    }
+
+    /// Hides the events below the leader's proposal from a standby's readers.
+    fn hide_on_standby(&self, proposed: Sequence) {
+        // A standby that runs a service may need earlier events for it.
+        let needed = self.consumers.needed(proposed).unwrap_or(Sequence::MAX);
+        let mut state = lock(&self.retention.state);
+        let is_still_current = !state.leads && state.proposed == proposed;
+        if is_still_current {
+            state.first = proposed.min(needed);
+        }
     }
 
     /// Returns the oldest event that readers get.
@@ -212,9 +219,10 @@ impl StreamCore {
         // What a standby has found expirable may be needed by a consumer that has arrived since.
         state.round += 1;
         if leads {
-            // A new leader replicates all its notes again.
             state.first = state.proposed;
-            state.notes = if state.proposed > state.decided { self.notes.announce() } else { 0 };
+            // A new leader replicates all its notes again, which decides an open proposal.
+            let has_open_proposal = state.proposed > state.decided;
+            state.notes = if has_open_proposal { self.notes.announce() } else { 0 };
         }
         drop(state);
         // Propose this replica's oldest event as the first to keep, because under an earlier release its

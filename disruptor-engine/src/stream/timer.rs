@@ -224,18 +224,19 @@ impl Timers {
         lock(&self.pending).new.retain(|timer| timer.sequence < next);
     }
 
-    /// Activates the new timers below this sequence, because their events are now committed.
+    /// Activates the new timers below this sequence, because their events are now committed. Wakes the timer
+    /// thread if there are such timers, or if the file now needs saving.
     pub(crate) fn commit(&self, committed: Sequence) {
         let mut pending = lock(&self.pending);
         let had_many_unsaved = pending.has_many_unsaved();
         pending.committed = pending.committed.max(committed);
         let new: Vec<_> = pending.new.extract_if(.., |timer| timer.sequence < committed).collect();
-        let is_changed = !new.is_empty() || pending.has_many_unsaved() != had_many_unsaved;
+        let has_new_work = !new.is_empty() || pending.has_many_unsaved() != had_many_unsaved;
         for timer in new {
             pending.set.insert(timer.sequence, timer.due, timer.stored);
         }
         drop(pending);
-        if is_changed {
+        if has_new_work {
             self.wake();
         }
     }
@@ -346,8 +347,8 @@ impl Work {
     }
 }
 
-/// Publishes timers when they are due. Exits when the stream is closed, or when a newer `generation` replaces
-/// this thread.
+/// Publishes timers when they are due, and keeps their file up to date. Exits after a last save when the
+/// stream is closed, or without one when a newer `generation` replaces this thread.
 pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     let is_retired = || core.timers.generation() != generation;
     let mut publisher = Publisher::for_timers(Arc::clone(core));
@@ -356,7 +357,8 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
         core.update_retention();
         let work = Work::of(core);
         let left = work.time_left(saved_at);
-        if left != Some(Duration::ZERO) {
+        let is_due = left == Some(Duration::ZERO);
+        if !is_due {
             let deadline = left.map(|left| Instant::now() + left.min(MAX_WAIT));
             let has_changed = || Work::of(core) != work || core.is_closed() || is_retired();
             wait_until(&core.timers.changed, deadline, has_changed);
@@ -367,11 +369,7 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
             return;
         }
         saved_at = Instant::now();
-        // A standby fires nothing, and only gets here to save the file.
-        let has_failed = !core.is_standby() && !fire(core, &mut publisher);
-        // A timer that can't fire must not keep the file from being saved, because retention waits for that.
-        let is_saved = core.timers.save_if_outdated().is_ok();
-        if has_failed || !is_saved {
+        if !fire_and_save(core, &mut publisher) {
             let deadline = Some(Instant::now() + RETRY_DELAY);
             wait_until(&core.timers.changed, deadline, || core.is_closed());
         }
@@ -380,6 +378,15 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
         // If saving fails, the next open just has to scan more events.
         let _ = core.timers.save();
     }
+}
+
+/// Fires the timers that are due, and saves the file if it is outdated. Returns whether both succeeded.
+fn fire_and_save(core: &StreamCore, publisher: &mut Publisher) -> bool {
+    // A standby fires nothing, and only gets here to save the file.
+    let has_fired_all = core.is_standby() || fire(core, publisher);
+    // A timer that can't fire must not keep the file from being saved, because retention waits for that.
+    let is_saved = core.timers.save_if_outdated().is_ok();
+    has_fired_all && is_saved
 }
 
 /// A timer whose event is published, but may still be lost.

@@ -57,12 +57,15 @@ impl Batches {
         self.held_bytes = 0;
     }
 
-    /// Evicts batches until the remaining batches fit into the memory budget.
+    /// Reserves the memory of the batches, and evicts the oldest ones until the rest fit into the budget. The
+    /// newest batch stays even without room, unless it is larger than `MIN_KEPT_BYTES`.
     fn reserve(&mut self) {
         loop {
             let bytes = self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES);
-            if self.list.len() <= 1 && self.bytes <= MIN_KEPT_BYTES {
-                return self.reservation.resize(bytes);
+            let must_keep_rest = self.list.len() <= 1 && self.bytes <= MIN_KEPT_BYTES;
+            if must_keep_rest {
+                self.reservation.resize(bytes);
+                return;
             }
             if self.reservation.try_resize(bytes) {
                 return;

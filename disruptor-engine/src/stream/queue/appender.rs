@@ -68,7 +68,7 @@ impl<'a> Appender<'a> {
     ///
     /// Their sync starts at once, unless they wait for further events: for up to `linger`, or without a
     /// linger, until a cork is dropped. They don't wait if several batches are waiting, or if the queue is
-    /// half full. With a linger, half full means both by the number of events and by their size.
+    /// half full.
     #[inline]
     pub(crate) fn finish(self, events: usize, linger: Duration) -> Sequence {
         let Self { queue, mut inner, reservation } = self;
@@ -78,17 +78,15 @@ impl<'a> Appender<'a> {
         debug_assert_eq!(inner.waiting.batches.last().map(Batch::end), Some(inner.next));
         let since = *inner.waiting.since.get_or_insert_with(Instant::now);
         inner.is_lingering = !linger.is_zero();
-        let unsynced_events = inner.next - inner.released;
-        let is_half_full = 2 * unsynced_events >= queue.capacity
-            && (linger.is_zero() || 2 * inner.waiting.bytes() >= queue.capacity_bytes());
         let has_several_batches = inner.waiting.batches.len() > 1;
-        if is_half_full || has_several_batches {
+        if queue.is_half_full(&inner) || has_several_batches {
             queue.wake(inner);
-        } else if linger.is_zero() {
-            if !cork::holds_back(&mut inner.has_cork, || queue.this.upgrade()) {
-                queue.wake(inner);
-            }
-        } else if inner.lingers_until.is_none() {
+            return first;
+        }
+        let is_delayed = inner.is_lingering || cork::holds_back(&mut inner.has_cork, || queue.this.upgrade());
+        if !is_delayed {
+            queue.wake(inner);
+        } else if inner.is_lingering && inner.lingers_until.is_none() {
             inner.lingers_until = since.checked_add(linger);
             // The journal's thread only has to learn the new deadline.
             queue.unpark(inner);

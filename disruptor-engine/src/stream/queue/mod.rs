@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Waker;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
 use disruptor_runtime::Sequence;
 use disruptor_runtime::wait::Idle;
@@ -209,6 +209,17 @@ impl Queue {
         inner.is_lingering && events <= free_bytes / SLOT_BYTES
     }
 
+    /// Whether the unsynced events take half of the slots. While events linger, the waiting ones must also
+    /// take half of the queue's memory.
+    #[inline]
+    fn is_half_full(&self, inner: &Inner) -> bool {
+        let unsynced_events = inner.next - inner.released;
+        if 2 * unsynced_events < self.capacity {
+            return false;
+        }
+        !inner.is_lingering || 2 * inner.waiting.bytes() >= self.capacity_bytes()
+    }
+
     /// Starts the sync of the waiting events now, even if a linger or a cork was delaying it.
     pub(super) fn hurry(&self) {
         let mut inner = lock(&self.inner);
@@ -270,21 +281,21 @@ impl Queue {
     /// will use. Events are due once they are urgent, or their linger has ended. Returns `Taken::Nothing` at
     /// the deadline, and `Taken::End` once the queue is closed and empty.
     pub(super) fn take(&self, empty: &mut Waiting, wait: WaitStrategy, deadline: Option<Instant>) -> Taken {
+        // Relaxed: as in `wake`.
+        let is_urgent = || self.is_urgent.load(Ordering::Relaxed);
+        let has_passed = |time: Option<Instant>| time.is_some_and(|time| time <= Instant::now());
         let mut polls = 0;
         loop {
-            // Relaxed: as in `wake`.
-            let is_urgent = || self.is_urgent.load(Ordering::Relaxed);
             let parks = !is_urgent() && matches!(wait.idle(polls), Idle::Park(_));
             // The count wraps to a high value, so that the strategy doesn't return to its first phase.
             polls = polls.checked_add(1).unwrap_or(1 << 31);
-            if !parks && !is_urgent() && polls % POLLS_PER_CLOCK_READ != 0 {
+            let keeps_polling = !parks && !is_urgent() && polls % POLLS_PER_CLOCK_READ != 0;
+            if keeps_polling {
                 continue;
             }
             let mut inner = lock(&self.inner);
-            let left = |time: Option<Instant>| time.map(|it| it.saturating_duration_since(Instant::now()));
-            if inner.waiting.since.is_some()
-                && (is_urgent() || left(inner.lingers_until) == Some(Duration::ZERO))
-            {
+            let has_events = inner.waiting.since.is_some();
+            if has_events && (is_urgent() || has_passed(inner.lingers_until)) {
                 // A closed queue stays urgent, so that the next call finds its end at once.
                 // Relaxed: as in `wake`.
                 self.is_urgent.store(!inner.is_open, Ordering::Relaxed);
@@ -296,21 +307,27 @@ impl Queue {
             if !inner.is_open {
                 return Taken::End;
             }
-            if left(deadline) == Some(Duration::ZERO) {
+            if has_passed(deadline) {
                 return Taken::Nothing;
             }
             if parks {
-                let timeout = left(deadline.into_iter().chain(inner.lingers_until).min());
-                inner.is_parked = true;
-                inner = match timeout {
-                    None => self.changed.wait(inner).unwrap_or_else(PoisonError::into_inner),
-                    Some(timeout) => {
-                        self.changed.wait_timeout(inner, timeout).unwrap_or_else(PoisonError::into_inner).0
-                    }
-                };
-                inner.is_parked = false;
+                self.park(inner, deadline);
             }
         }
+    }
+
+    /// Unlocks the queue, and sleeps until `unpark` is called, the linger ends or the deadline passes.
+    fn park(&self, mut inner: MutexGuard<'_, Inner>, deadline: Option<Instant>) {
+        let earliest = deadline.into_iter().chain(inner.lingers_until).min();
+        let timeout = earliest.map(|time| time.saturating_duration_since(Instant::now()));
+        inner.is_parked = true;
+        inner = match timeout {
+            None => self.changed.wait(inner).unwrap_or_else(PoisonError::into_inner),
+            Some(timeout) => {
+                self.changed.wait_timeout(inner, timeout).unwrap_or_else(PoisonError::into_inner).0
+            }
+        };
+        inner.is_parked = false;
     }
 
     /// Like [`take`](Self::take), for a task. If there is nothing to take, the task is woken once there is.
@@ -318,18 +335,20 @@ impl Queue {
         let mut inner = lock(&self.inner);
         // Taking the events ends the urgency, unless the queue is closed.
         // Relaxed: as in `wake`.
-        if inner.waiting.since.is_some() && self.is_urgent.swap(!inner.is_open, Ordering::Relaxed) {
-            std::mem::swap(&mut inner.waiting, empty);
-            // The next batch is likely as large, and shouldn't grow under the lock.
-            if let Some(last) = empty.batches.last()
-                && last.size() < FULL_BATCH_BYTES
-            {
-                inner.waiting.batches.push(Batch::recycle(None, last.size(), last.ends().len()));
-            }
-            return Taken::Events;
+        let is_due = inner.waiting.since.is_some() && self.is_urgent.swap(!inner.is_open, Ordering::Relaxed);
+        if !is_due {
+            inner.taker = Some(taker.clone());
+            return if inner.is_open { Taken::Nothing } else { Taken::End };
         }
-        inner.taker = Some(taker.clone());
-        if inner.is_open { Taken::Nothing } else { Taken::End }
+        std::mem::swap(&mut inner.waiting, empty);
+        let taken = empty;
+        // The next batch is likely as large, and shouldn't grow under the lock.
+        if let Some(last) = taken.batches.last()
+            && last.size() < FULL_BATCH_BYTES
+        {
+            inner.waiting.batches.push(Batch::recycle(None, last.size(), last.ends().len()));
+        }
+        Taken::Events
     }
 
     /// Moves a standby's empty queue past the events that have come from a write-ahead log.
@@ -351,6 +370,8 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
