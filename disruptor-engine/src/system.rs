@@ -36,15 +36,7 @@ impl Limit {
         match self {
             Self::Files => soft_limit("Max open files"),
             Self::Mappings => read_number("/proc/sys/vm/max_map_count"),
-            Self::Threads => {
-                let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-                let group = own.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/");
-                let groups = std::path::Path::new(group).ancestors();
-                let tasks =
-                    groups.map(|group| read_number(&format!("/sys/fs/cgroup{}/pids.max", group.display())));
-                let others = [soft_limit("Max processes"), read_number("/proc/sys/kernel/threads-max")];
-                tasks.chain(others).flatten().min()
-            }
+            Self::Threads => thread_limit(),
         }
     }
 
@@ -132,6 +124,19 @@ pub fn explain(error: &dyn Display) -> String {
         Some(advice) if !message.contains(&advice) => format!("{message}; {advice}"),
         _ => message,
     }
+}
+
+/// Returns the lowest limit on threads: that of the process's cgroup or a parent cgroup, the user's, or the
+/// machine's.
+fn thread_limit() -> Option<usize> {
+    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let own_cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/");
+    let cgroup_limits = std::path::Path::new(own_cgroup)
+        .ancestors()
+        .map(|cgroup| read_number(&format!("/sys/fs/cgroup{}/pids.max", cgroup.display())));
+    let user_limit = soft_limit("Max processes");
+    let machine_limit = read_number("/proc/sys/kernel/threads-max");
+    cgroup_limits.chain([user_limit, machine_limit]).flatten().min()
 }
 
 fn soft_limit(name: &str) -> Option<usize> {

@@ -170,11 +170,12 @@ impl Builder {
 
     /// Runs the subcommand `replay`. A program with only one service needs no `--service`.
     fn replay(self, ReplayArguments { data, service, state_at }: ReplayArguments) -> ExitCode {
-        let is_chosen = |name: &String| match &service {
-            Some(chosen) => chosen == name,
-            None => self.services.len() == 1,
+        let chosen = match &service {
+            Some(wanted) => self.services.iter().find(|(name, _)| name == wanted),
+            None if self.services.len() == 1 => self.services.first(),
+            None => None,
         };
-        let Some((name, backend)) = self.services.iter().find(|(name, _)| is_chosen(name)) else {
+        let Some((name, backend)) = chosen else {
             let names: Vec<_> = self.services.iter().map(|(name, _)| name.as_str()).collect();
             print(format_args!(
                 "error: choose one of this program's services with --service: {}",

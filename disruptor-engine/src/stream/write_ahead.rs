@@ -188,13 +188,14 @@ impl Unwritten {
             let is_closed = core.is_closed();
             let inner = self.lock();
             let committed = core.signal.committed();
-            if committed > inner.written && (is_closed || inner.is_due()) {
+            let has_unwritten = committed > inner.written;
+            if has_unwritten && (is_closed || inner.is_due()) {
                 batches.extend(inner.batches.iter().take_while(|it| it.end() <= committed).cloned());
                 return Some(Taken::Events);
             }
             let is_drained = |queue: &Arc<Queue>| !queue.is_open() && queue.next_sequence() <= committed;
-            let is_over = !inner.is_attached || inner.queue.as_ref().is_none_or(is_drained);
-            if is_closed && is_over { Some(Taken::End) } else { None }
+            let commits_no_more = !inner.is_attached || inner.queue.as_ref().is_none_or(is_drained);
+            if is_closed && commits_no_more { Some(Taken::End) } else { None }
         };
         wait(&self.changed, deadline, check).unwrap_or(Taken::Nothing)
     }
@@ -263,18 +264,7 @@ impl StreamCore {
             return Err(PublishError::Closed);
         }
         if batch.end() > inner.end {
-            if batch.first() > inner.end || !self.is_standby() {
-                let reason =
-                    format!("cannot add event {}, because the next one is {}", batch.first(), inner.end);
-                return Err(PublishError::Unavailable { reason });
-            }
-            let new =
-                if batch.first() == inner.end { Arc::clone(batch) } else { Arc::new(batch.rest(inner.end)) };
-            inner.push(Arc::clone(&new));
-            if let Some(queue) = &inner.queue {
-                queue.skip_to(new.end());
-            }
-            self.remember_ids_and_timers(&new);
+            self.add_leaders_events(&mut inner, batch)?;
         }
         if batch.end() <= self.signal.committed() {
             return Ok(());
@@ -283,20 +273,38 @@ impl StreamCore {
         if let Some(queue) = &inner.queue {
             queue.release(batch.end());
         }
-        let is_due = inner.is_due();
+        let is_write_due = inner.is_due();
         drop(inner);
         if let Some(confirmer) = &self.confirmer {
             confirmer.move_to(batch.end());
         }
         self.latencies.commit(batch.end());
         self.commit(batch.end());
-        if is_due && self.is_idle() {
+        if is_write_due && self.is_idle() {
             // If the stream may not wake now, the next commit or flush tries again.
             let _ = self.join_any();
         }
-        if is_due || self.is_closed() {
+        if is_write_due || self.is_closed() {
             unwritten.changed.notify(usize::MAX);
         }
+        Ok(())
+    }
+
+    /// Adds the events of `batch` that lie beyond the end of a standby's events. Fails on the leader, or if
+    /// that would leave a gap.
+    fn add_leaders_events(&self, inner: &mut Inner, batch: &Arc<Batch>) -> Result<(), PublishError> {
+        let leaves_gap = batch.first() > inner.end;
+        if leaves_gap || !self.is_standby() {
+            let reason = format!("cannot add event {}, because the next one is {}", batch.first(), inner.end);
+            return Err(PublishError::Unavailable { reason });
+        }
+        let new =
+            if batch.first() == inner.end { Arc::clone(batch) } else { Arc::new(batch.rest(inner.end)) };
+        inner.push(Arc::clone(&new));
+        if let Some(queue) = &inner.queue {
+            queue.skip_to(new.end());
+        }
+        self.remember_ids_and_timers(&new);
         Ok(())
     }
 
@@ -364,7 +372,8 @@ impl WriteAhead {
         std::future::poll_fn(|context| self.poll_take(context)).await
     }
 
-    /// Moves the queue's waiting batches to the unwritten ones, and returns them.
+    /// Moves the queue's waiting batches to the unwritten ones, registers their timers, and returns them. The
+    /// result is `None` once the stream is closed and has no more events.
     fn poll_take(&self, context: &Context<'_>) -> Poll<Option<Vec<Arc<Batch>>>> {
         let core = &self.0;
         let mut inner = self.unwritten().lock();

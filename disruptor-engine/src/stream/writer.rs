@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disruptor_journal::{Journal, Retention, Tail};
+use disruptor_runtime::Sequence;
 
 use super::batch::Batch;
 use super::idle::{Activity, Stopped};
@@ -96,13 +97,13 @@ impl Writer {
         let period = core.retention_period();
         // Retention runs at once, because that may be why the stream was woken, or the disk may be full.
         let mut retention_at = period.map(|_| Instant::now());
-        let mut check_at = activity.as_deref().map(Activity::next_check);
+        let mut idle_check_at = activity.as_deref().map(Activity::next_check);
         // If replicas share their retention, the journal only reports which events it would remove, and
         // `propose_retention` passes that on. `expirable` is the end of those events at the last report.
         let shared_tail = if core.options.shares_retention { Some(self.journal.tail()) } else { None };
         let mut expirable = 0;
         loop {
-            let deadline = retention_at.into_iter().chain(check_at).min();
+            let deadline = retention_at.into_iter().chain(idle_check_at).min();
             match self.write_next(&core, deadline) {
                 Ok(Taken::Events | Taken::Nothing) => {}
                 Ok(Taken::End) => return Ok(Stopped::Closed),
@@ -118,17 +119,11 @@ impl Writer {
             // The journal also checks its size whenever a segment is full, and may then find more to remove.
             let has_surplus = shared_tail.as_ref().is_some_and(|tail| tail.expirable() > expirable);
             if has_surplus || retention_at.is_some_and(|at| at <= now) {
-                let round = core.retention_round();
-                core.update_retention();
-                // An error can be ignored here. The next write then fails too, which reopens the journal.
-                let _ = self.journal.apply_retention();
-                expirable = shared_tail.as_ref().map_or(0, Tail::expirable);
-                core.propose_retention(expirable, round);
-                core.remove_expired_runs();
+                expirable = self.apply_retention(shared_tail.as_ref());
                 retention_at = period.map(|period| Instant::now() + period);
             }
             if let Some(activity) = activity.as_deref_mut()
-                && check_at.is_some_and(|at| at <= now)
+                && idle_check_at.is_some_and(|at| at <= now)
             {
                 if let Some(paused) = core.begin_suspension(activity, &self.journal) {
                     let Self { journal, queue, waiting, _memory, .. } = self;
@@ -137,9 +132,22 @@ impl Writer {
                     drop(shared_tail);
                     return core.suspend(paused, *journal, queue.epoch);
                 }
-                check_at = Some(activity.next_check());
+                idle_check_at = Some(activity.next_check());
             }
         }
+    }
+
+    /// Runs one round of retention. If replicas share their retention, returns the end of the events that the
+    /// journal would remove, as read from `shared_tail`, and otherwise 0.
+    fn apply_retention(&mut self, shared_tail: Option<&Tail>) -> Sequence {
+        let round = self.core.retention_round();
+        self.core.update_retention();
+        // An error can be ignored here. The next write then fails too, which reopens the journal.
+        let _ = self.journal.apply_retention();
+        let expirable = shared_tail.map_or(0, Tail::expirable);
+        self.core.propose_retention(expirable, round);
+        self.core.remove_expired_runs();
+        expirable
     }
 
     /// Waits until the deadline for events, and writes them.
@@ -159,13 +167,39 @@ impl Writer {
 
     /// Writes the waiting events with one sync, and hands their batches to the readers.
     fn write(&mut self) -> Result<(), String> {
-        let Self { core, queue, journal, waiting, index_trigger, .. } = self;
-        waiting.stamp();
+        self.waiting.stamp();
+        let first = self.journal.next_sequence();
+        let end = self.waiting.batches.last().map_or(first, Batch::end);
+        self.append_waiting(end)?;
+        let Self { core, queue, waiting, index_trigger, .. } = self;
         let Waiting { batches, reservations, since, .. } = waiting;
-        let first = journal.next_sequence();
+        reservations.clear();
+        // The next batch is likely as large as the last one.
+        let last_bytes = batches.last().map_or(0, Batch::size);
+        let last_events = batches.last().map_or(0, |batch| batch.ends().len());
+        let mut reusable = None;
+        for batch in batches.drain(..) {
+            let freed = if core.has_live_consumers() { core.window.push(batch) } else { Some(batch) };
+            reusable = freed.or(reusable);
+        }
+        core.latencies.sync(first..end, since.take().expect("events are waiting"), core.has_confirmer());
+        // Release first, so that a publisher that sees the sync finds the room.
+        queue.release(end);
+        core.sync_to(end);
+        if last_bytes < FULL_BATCH_BYTES {
+            // Leave an empty batch in `waiting`, as the buffer for the next events.
+            batches.push(Batch::recycle(reusable, last_bytes, last_events));
+        }
+        index_trigger.end_batch(core);
+        Ok(())
+    }
+
+    /// Appends the waiting events, which end at `end`, to the journal, and registers their timers. The last
+    /// event syncs the journal.
+    fn append_waiting(&mut self, end: Sequence) -> Result<(), String> {
+        let Self { core, journal, waiting, index_trigger, .. } = self;
         let is_standby = core.is_standby();
-        let end = batches.last().map_or(first, Batch::end);
-        for batch in batches.iter() {
+        for batch in &waiting.batches {
             assert_eq!(batch.first(), journal.next_sequence(), "the queue has no gaps");
             for (sequence, event) in (batch.first()..).zip(batch.iter()) {
                 // The timer is added first, because the event may turn out to be stored although its write
@@ -182,24 +216,6 @@ impl Writer {
             }
         }
         assert_eq!(journal.next_sequence(), end, "the journal has every event that is announced as synced");
-        reservations.clear();
-        // The next batch is likely as large as the last one.
-        let last_bytes = batches.last().map_or(0, Batch::size);
-        let last_events = batches.last().map_or(0, |batch| batch.ends().len());
-        let mut unused = None;
-        for batch in batches.drain(..) {
-            let freed = if core.has_live_consumers() { core.window.push(batch) } else { Some(batch) };
-            unused = freed.or(unused);
-        }
-        core.latencies.sync(first..end, since.take().expect("events are waiting"), core.has_confirmer());
-        // Release first, so that a publisher that sees the sync finds the room.
-        queue.release(end);
-        core.sync_to(end);
-        if last_bytes < FULL_BATCH_BYTES {
-            // Leave an empty batch in `waiting`, as the buffer for the next events.
-            batches.push(Batch::recycle(unused, last_bytes, last_events));
-        }
-        index_trigger.end_batch(core);
         Ok(())
     }
 
@@ -211,8 +227,9 @@ impl Writer {
         let Some(end) = batches.last().map(|batch| batch.end()) else { return Ok(taken) };
         for batch in &batches {
             // A journal that failed may have stored a part of the first batch.
-            let stored = usize::try_from(journal.next_sequence() - batch.first()).expect("there is no gap");
-            for (sequence, event) in (batch.first()..).zip(batch.iter()).skip(stored) {
+            let stored_count =
+                usize::try_from(journal.next_sequence() - batch.first()).expect("there is no gap");
+            for (sequence, event) in (batch.first()..).zip(batch.iter()).skip(stored_count) {
                 append_event(journal, event, batch.is_joined(sequence), sequence + 1 == end)
                     .map_err(|error| error.to_string())?;
                 index_trigger.add(event);

@@ -34,7 +34,8 @@ impl Tally {
 }
 
 impl<T: Task> Supervisor<T> {
-    /// Handles the next events. Returns false if there are none.
+    /// Offers the next events to the task, until it has taken `max_events`, is full or defers one, and then
+    /// finishes the batch. Returns false if there are no events.
     pub(super) fn handle_batch(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
         let begin = self.batch.begin;
         let max_events = if self.isolated.contains(&begin) { 1 } else { max_events };
@@ -73,10 +74,12 @@ impl<T: Task> Supervisor<T> {
                 break;
             }
         }
-        if self.consumer.next != begin {
-            self.finish_batch(tally)?;
-        } else if !is_deferred {
+        let has_advanced = self.consumer.next != begin;
+        if !has_advanced && !is_deferred {
             return Ok(false);
+        }
+        if has_advanced {
+            self.finish_batch(tally)?;
         }
         self.progress.end_batch();
         Ok(true)
@@ -156,7 +159,11 @@ impl<T: Task> Supervisor<T> {
         };
         let refused = self.task.finish()?;
         self.batch.suspect = Suspect::None;
-        for (sequence, outcome) in refused.into_iter().filter(|(sequence, _)| *sequence >= position) {
+        for (sequence, outcome) in refused {
+            let is_replayed = sequence < position;
+            if is_replayed {
+                continue;
+            }
             match &outcome {
                 Outcome::Dead(reason) => {
                     self.progress.set_error(reason.clone());
@@ -165,6 +172,7 @@ impl<T: Task> Supervisor<T> {
                 Outcome::Rejected(_) => tally.count_rejected(),
                 Outcome::Handled | Outcome::Withheld { .. } => continue,
             }
+            // The event was counted as passed when the task took it.
             tally.counts.passed -= 1;
             self.refuse(sequence, outcome)?;
         }

@@ -58,30 +58,9 @@ impl<T: Task> Supervisor<T> {
             Error::Damaged { reason, .. } => self.snapshot_error(reason, has_state),
             other => wait(other),
         })?;
-        if snapshot.is_none() && !has_state {
-            self.progress.set_replaying(0);
-            return Ok(None);
-        }
-        let next = snapshot.as_ref().map_or(self.origin(), |(next, _)| *next);
+        let Some((next, state)) = snapshot else { return self.restore_without_snapshot(has_state) };
         self.progress.set_replaying(position - next);
-        let Some((_, state)) = snapshot else {
-            let first = self.first_event()?;
-            if first > next {
-                return Err(self.gap_error(next, first));
-            }
-            // There is no snapshot yet, so save the empty state. That snapshot keeps retention from removing
-            // the events that a replay needs.
-            self.save_snapshot(next)?;
-            return Ok(Some(next));
-        };
-        let is_unsupported = |error: &BoxError| {
-            error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::Unsupported)
-        };
-        let loaded = catch(|| match self.task.load(&state) {
-            Err(error) if !has_state && is_unsupported(&error) => Ok(false),
-            loaded => loaded.map(|()| true),
-        });
-        let is_loaded = loaded.map_err(|reason| self.snapshot_error(&reason, has_state))?;
+        let is_loaded = self.load_state(&state, has_state)?;
         if !is_loaded {
             self.progress.set_replaying(0);
             return Ok(None);
@@ -92,6 +71,37 @@ impl<T: Task> Supervisor<T> {
             self.advance(Mark { position: next, counts: counts.fit(next) });
         }
         Ok(Some(next))
+    }
+
+    /// Like `restore`, if there is no snapshot. A task with state then replays every event from its origin.
+    fn restore_without_snapshot(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
+        if !has_state {
+            self.progress.set_replaying(0);
+            return Ok(None);
+        }
+        let origin = self.origin();
+        self.progress.set_replaying(self.handled.position - origin);
+        let first_retained = self.first_event()?;
+        if first_retained > origin {
+            return Err(self.gap_error(origin, first_retained));
+        }
+        // A snapshot of the empty state keeps retention from removing the events that a replay needs.
+        self.save_snapshot(origin)?;
+        Ok(Some(origin))
+    }
+
+    /// Passes a snapshot's state to the task. Returns false if the task has started without state, and
+    /// doesn't support snapshots.
+    fn load_state(&mut self, state: &[u8], has_state: bool) -> Result<bool, Failure> {
+        let is_unsupported = |error: &BoxError| {
+            error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::Unsupported)
+        };
+        let result = catch(|| match self.task.load(state) {
+            Ok(()) => Ok(true),
+            Err(error) if !has_state && is_unsupported(&error) => Ok(false),
+            Err(error) => Err(error),
+        });
+        result.map_err(|reason| self.snapshot_error(&reason, has_state))
     }
 
     /// Returns the first event that the task ever received. The events before it count as expired.

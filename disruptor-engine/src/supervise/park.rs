@@ -38,10 +38,10 @@ impl<T: Task> Supervisor<T> {
             self.run();
             return Poll::Ready(());
         };
-        let mut earliest = Instant::now();
+        let mut keeps_thread_until = Instant::now();
         if parking.wake_ups.take().is_some() {
             // The supervisor has just been woken, so it keeps this thread for a moment before it parks again.
-            earliest += MIN_THREAD_TIME;
+            keeps_thread_until += MIN_THREAD_TIME;
         }
         loop {
             let step = parking.step.take().unwrap_or_else(|| self.step());
@@ -56,35 +56,41 @@ impl<T: Task> Supervisor<T> {
             }
             let must_step = || if is_backoff { self.stopper.is_stopped() } else { self.has_work() };
             let is_due = || deadline.is_some_and(|deadline| deadline <= Instant::now());
-            let core = &self.consumer.core;
-            // Wait on this thread until there is work, or the stream is idle.
-            let may_park = core.signal.wait(deadline, || {
-                if must_step() {
-                    Some(false)
-                } else if core.is_idle() {
-                    Some(true)
-                } else {
-                    None
-                }
-            });
-            if may_park != Some(true) {
+            if !self.wait_for_idle_stream(deadline, must_step) {
                 continue;
             }
-            let parks_at = self.parks_at(parking, &policy).max(earliest);
-            core.signal.wait_until(Some(deadline.map_or(parks_at, |it| it.min(parks_at))), must_step);
+            let core = &self.consumer.core;
+            let parks_at = self.parks_at(parking, &policy).max(keeps_thread_until);
+            let wait_ends_at = deadline.map_or(parks_at, |it| it.min(parks_at));
+            core.signal.wait_until(Some(wait_ends_at), must_step);
             let mut listener = core.signal.listen();
             // Check again after registering the listener, so that a change that happened just before isn't
             // missed.
             if must_step() || is_due() {
                 continue;
             }
+            // The step's wait isn't over, so it continues in the next iteration or after the wake-up.
             parking.step = Some(step);
             if core.is_idle() && Pin::new(&mut listener).poll(&mut Context::from_waker(waker)).is_pending() {
-                parking.wake_ups = Some((listener, deadline.map(|it| policy.wake_at(it, waker.clone()))));
+                let alarm = deadline.map(|it| policy.wake_at(it, waker.clone()));
+                parking.wake_ups = Some((listener, alarm));
                 self.consumer.release();
                 return Poll::Pending;
             }
         }
+    }
+
+    /// Waits on this thread until the stream is idle. Returns false if `must_step` holds or the deadline
+    /// passes first.
+    fn wait_for_idle_stream(&self, deadline: Option<Instant>, must_step: impl Fn() -> bool) -> bool {
+        let core = &self.consumer.core;
+        let check = || {
+            if must_step() {
+                return Some(false);
+            }
+            if core.is_idle() { Some(true) } else { None }
+        };
+        core.signal.wait(deadline, check).unwrap_or(false)
     }
 
     /// Returns the time at which the supervisor may park. A supervisor with a backlog keeps its thread until

@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use disruptor_runtime::Sequence;
+
 use super::state::{Batch, Suspect};
 use super::{AgentState, Failure, Plan, Supervisor, Task, catch};
 use crate::registry::Outcome;
@@ -19,6 +21,14 @@ pub enum Step {
     Backoff(Instant),
     /// Never, because the supervisor has stopped or its stream has ended.
     Done,
+}
+
+/// What the supervisor reports and does after a failure.
+struct Reaction {
+    reason: String,
+    halts: bool,
+    /// Whether the next step waits for the retry policy's delay, rather than only the failure's minimum.
+    backs_off: bool,
 }
 
 impl<T: Task> Supervisor<T> {
@@ -60,11 +70,11 @@ impl<T: Task> Supervisor<T> {
         if self.window.is_full {
             return self.has_ended() || self.stopper.is_stopped();
         }
-        let Some(awaited) = self.awaited else {
-            return self.consumer.is_available(self.consumer.next).is_some();
-        };
-        let signal = &self.consumer.core.signal;
-        signal.committed() > awaited || signal.has_ended() || self.stopper.is_stopped()
+        if let Some(awaited) = self.awaited {
+            let is_committed = self.consumer.core.signal.committed() > awaited;
+            return is_committed || self.has_ended() || self.stopper.is_stopped();
+        }
+        self.consumer.is_available(self.consumer.next).is_some()
     }
 
     /// Whether the stream has ended, so that there is no point in running the supervisor again.
@@ -92,18 +102,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Starts the task if necessary, stores what is due, and carries out the task's next plan.
     fn work(&mut self) -> Result<Step, Failure> {
-        // A retry shows as running again at once, but a halted task only once it is past the failed event.
-        if std::mem::take(&mut self.is_retrying) && self.halted_at.is_none() {
-            self.progress.restart();
-        }
-        if self.has_state.is_none() {
-            self.start()?;
-            self.batch = Batch::at(self.consumer.next);
-        }
-        if self.halted_at.is_some_and(|sequence| self.consumer.next > sequence) {
-            self.halted_at = None;
-            self.progress.restart();
-        }
+        self.start_or_resume()?;
         let now = Instant::now();
         self.checkpoint_if_due(now)?;
         match self.task.begin()? {
@@ -137,8 +136,27 @@ impl<T: Task> Supervisor<T> {
             }
             Plan::End => return self.end(),
         }
-        let wake = self.task.wake_within().and_then(|time| now.checked_add(time));
-        Ok(Step::Idle(wake.into_iter().chain(self.store_deadline()).min()))
+        let task_deadline = self.task.wake_within().and_then(|time| now.checked_add(time));
+        let earliest_deadline = task_deadline.into_iter().chain(self.store_deadline()).min();
+        Ok(Step::Idle(earliest_deadline))
+    }
+
+    /// Starts the task if it isn't started, and reports it as running again once it has overcome a failure.
+    #[inline]
+    fn start_or_resume(&mut self) -> Result<(), Failure> {
+        // A retry shows as running again at once, but a halted task only once it is past the failed event.
+        if std::mem::take(&mut self.is_retrying) && self.halted_at.is_none() {
+            self.progress.restart();
+        }
+        if self.has_state.is_none() {
+            self.start()?;
+            self.batch = Batch::at(self.consumer.next);
+        }
+        if self.halted_at.is_some_and(|sequence| self.consumer.next > sequence) {
+            self.halted_at = None;
+            self.progress.restart();
+        }
+        Ok(())
     }
 
     fn end(&mut self) -> Result<Step, Failure> {
@@ -149,8 +167,6 @@ impl<T: Task> Supervisor<T> {
 
     /// Handles a failure of the current batch, rewinds to the start of that batch, and returns when to retry.
     ///
-    /// If the failure blames one of several events, they are retried one at a time. If it blames a single
-    /// event that has no attempts left, that event becomes a dead letter, or halts the task in a replay.
     /// Setting `has_state` to `None` makes the next step restart the task.
     fn recover(&mut self, failure: &Failure) -> Step {
         let batch = std::mem::take(&mut self.batch);
@@ -166,29 +182,7 @@ impl<T: Task> Supervisor<T> {
         if self.task.needs_restart() || (self.has_state == Some(true) && may_have_changed) {
             self.has_state = None;
         }
-        let mut halts = matches!(failure.cause(), Failure::Halt(_));
-        let mut reason = failure.reason().to_owned();
-        let mut waits = true;
-        match batch.suspect {
-            Suspect::Among(events) if failure.blames_event() => {
-                self.isolated = events;
-                waits = !failure.is_permanent();
-            }
-            Suspect::Event(sequence) if self.retry.gives_up(failure, sequence) => {
-                if sequence < self.handled.position {
-                    // The event has failed in a replay. It can't become a dead letter, because it passed the
-                    // first time and downstream consumers have already received it. Halt instead.
-                    halts = true;
-                    reason = self.replay_error(sequence, &reason);
-                } else if let Err(error) = self.refuse(sequence, Outcome::Dead(reason.clone())) {
-                    reason = format!("{reason}; it can't become a dead letter: {}", error.reason());
-                } else {
-                    waits = false;
-                    self.note_dead_letter(&reason);
-                }
-            }
-            _ => {}
-        }
+        let Reaction { reason, halts, backs_off } = self.blame(batch.suspect, failure);
         self.halted_at = if halts { Some(failed_at) } else { None };
         self.progress.fail(reason, halts);
         self.is_retrying = true;
@@ -197,8 +191,41 @@ impl<T: Task> Supervisor<T> {
             self.advance(self.stored);
             self.has_state = None;
         }
-        let delay = if waits { self.retry.delay(failure) } else { failure.min_delay() };
+        let delay = if backs_off { self.retry.delay(failure) } else { failure.min_delay() };
         if delay.is_zero() { Step::Busy } else { Step::Backoff(Instant::now() + delay) }
+    }
+
+    /// If the failure blames one of several events, has them retried one at a time. If it blames a single
+    /// event that has no attempts left, gives up on that event.
+    fn blame(&mut self, suspect: Suspect, failure: &Failure) -> Reaction {
+        let halts = matches!(failure.cause(), Failure::Halt(_));
+        let usual = Reaction { reason: failure.reason().to_owned(), halts, backs_off: true };
+        match suspect {
+            Suspect::Among(events) if failure.blames_event() => {
+                self.isolated = events;
+                Reaction { backs_off: !failure.is_permanent(), ..usual }
+            }
+            Suspect::Event(sequence) if self.retry.gives_up(failure, sequence) => {
+                self.give_up(sequence, usual)
+            }
+            _ => usual,
+        }
+    }
+
+    /// Makes the event a dead letter if possible, and adjusts the `usual` reaction to its failure.
+    fn give_up(&mut self, sequence: Sequence, usual: Reaction) -> Reaction {
+        let is_replay = sequence < self.handled.position;
+        if is_replay {
+            // The event can't become a dead letter, because it passed the first time and downstream consumers
+            // have already received it.
+            return Reaction { reason: self.replay_error(sequence, &usual.reason), halts: true, ..usual };
+        }
+        if let Err(error) = self.refuse(sequence, Outcome::Dead(usual.reason.clone())) {
+            let reason = format!("{}; it can't become a dead letter: {}", usual.reason, error.reason());
+            return Reaction { reason, ..usual };
+        }
+        self.note_dead_letter(&usual.reason);
+        Reaction { backs_off: false, ..usual }
     }
 
     fn note_dead_letter(&mut self, reason: &str) {

@@ -47,37 +47,24 @@ impl<T: Task> Supervisor<T> {
     /// deferred an event.
     fn fill_window(&mut self, max_events: usize) -> Result<bool, Failure> {
         let end = (self.handled.position + max_events as Sequence).min(self.consumer.next + MAX_READ_EVENTS);
-        // A task with a window has no state to rebuild.
-        let is_replay = false;
         let mut is_deferred = false;
-        while self.consumer.next < end && !is_deferred {
+        while self.consumer.next < end {
             // After a failure, only this event is read again.
             let sequence = self.consumer.next;
             self.batch = Batch::at(sequence);
-            let slot = match self.consumer.read_next(&self.named) {
+            let found = match self.consumer.read_next(&self.named) {
+                Ok(Some(found)) => found,
                 Ok(None) => break,
-                Ok(Some(Found::Withheld)) => Slot::Skipped,
-                Ok(Some(Found::Rejected)) => Slot::Rejected,
-                Ok(Some(Found::Dead)) => Slot::Dead,
-                Ok(Some(Found::Event)) => match self.take(sequence, is_replay)? {
-                    Taken::Passed => Slot::Unfinished,
-                    Taken::Skipped => Slot::Skipped,
-                    Taken::Filtered => Slot::Filtered,
-                    Taken::Rejected(reason) => {
-                        self.consumer.reject(reason).map_err(wait)?;
-                        Slot::Rejected
-                    }
-                    Taken::Deferred => {
-                        self.consumer.next = sequence;
-                        is_deferred = true;
-                        continue;
-                    }
-                },
                 Err(ConsumeError::Gone { first, .. }) if self.window.is_empty() => {
                     self.expire(first)?;
                     break;
                 }
                 Err(error) => return Err(wait(error)),
+            };
+            let Some(slot) = self.slot_for(sequence, found)? else {
+                self.consumer.next = sequence;
+                is_deferred = true;
+                break;
             };
             self.window.slots.push_back(slot);
         }
@@ -85,23 +72,49 @@ impl<T: Task> Supervisor<T> {
         Ok(is_deferred)
     }
 
+    /// Returns the slot for the event that was just read. An event without an outcome is offered to the task,
+    /// and the result is `None` if the task defers it.
+    #[inline]
+    fn slot_for(&mut self, sequence: Sequence, found: Found) -> Result<Option<Slot>, Failure> {
+        // A task with a window has no state to rebuild.
+        let is_replay = false;
+        let slot = match found {
+            Found::Withheld => Slot::Skipped,
+            Found::Rejected => Slot::Rejected,
+            Found::Dead => Slot::Dead,
+            Found::Event => match self.take(sequence, is_replay)? {
+                Taken::Passed => Slot::Unfinished,
+                Taken::Skipped => Slot::Skipped,
+                Taken::Filtered => Slot::Filtered,
+                Taken::Rejected(reason) => {
+                    self.consumer.reject(reason).map_err(wait)?;
+                    Slot::Rejected
+                }
+                Taken::Deferred => return Ok(None),
+            },
+        };
+        Ok(Some(slot))
+    }
+
+    #[inline]
+    fn set_slot(&mut self, sequence: Sequence, slot: Slot) {
+        self.window.slots[(sequence - self.handled.position) as usize] = slot;
+    }
+
     /// Applies the task's reports, and moves the position past the finished events at the front.
     fn apply_reports(&mut self) -> Result<(), Failure> {
+        // A report stays in the queue until it is applied, because writing a dead letter may fail.
         while let Some(report) = self.window.reports.front().cloned() {
-            let finished = match report {
-                Report::Handled(sequence) => Some((sequence, Slot::Passed)),
+            match report {
+                Report::Handled(sequence) => self.set_slot(sequence, Slot::Passed),
                 Report::Dead(sequence, reason) => {
                     self.refuse(sequence, Outcome::Dead(reason.clone()))?;
                     self.progress.count_error(reason);
-                    Some((sequence, Slot::Dead))
+                    self.set_slot(sequence, Slot::Dead);
                 }
                 Report::Failed(reason) => {
                     self.progress.count_error(reason);
-                    None
                 }
-            };
-            if let Some((sequence, slot)) = finished {
-                self.window.slots[(sequence - self.handled.position) as usize] = slot;
             }
             self.window.reports.pop_front();
         }

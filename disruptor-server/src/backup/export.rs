@@ -124,25 +124,26 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
     let mut inputs = read_inputs()?;
     let mut next = stream.committed();
     // An input stores a new file before it publishes the file's events. If the copy had these events but
-    // didn't know the file, the restored input would publish them again.
+    // didn't know the file, the restored input would publish them again. So `next` should be read between two
+    // equal readings of the inputs.
     for _ in 0..MAX_INPUT_ATTEMPTS {
-        let later = read_inputs()?;
-        if later == inputs {
+        let reread = read_inputs()?;
+        if reread == inputs {
             break;
         }
-        inputs = later;
+        inputs = reread;
         next = stream.committed();
     }
-    let inputs = inputs.into_iter().map(|(name, text)| encode(Kind::Input, &name, 0, &text));
+    let input_records = inputs.into_iter().map(|(name, text)| encode(Kind::Input, &name, 0, &text));
     let expired = Some(stream.expired_sequence()?);
     let defined_micros = defined_micros(pipeline.directory());
     let mut bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..history });
     if let (Some(service), Hold::End(from)) = (pipeline.service(), hold) {
-        let has_lasted = service.backend.release_channels(stream, from..next);
-        let has_lasted = has_lasted.map_err(|failure| unreadable(hosted, std::io::Error::other(failure)))?;
-        bounds.channels_moved = !has_lasted;
+        let released = service.backend.release_channels(stream, from..next);
+        let stood_still = released.map_err(|failure| unreadable(hosted, std::io::Error::other(failure)))?;
+        bounds.channels_moved = !stood_still;
     }
-    Ok(Box::new(inputs.chain([encode_bounds(&bounds)]).map(Ok)))
+    Ok(Box::new(input_records.chain([encode_bounds(&bounds)]).map(Ok)))
 }
 
 /// Which events a client asks for.
@@ -157,10 +158,12 @@ pub(crate) struct Wanted {
 /// Returns bounds, followed by the events within these bounds. The events continue after the client's last
 /// event if the stream has exactly that event. Otherwise they start at the oldest retained event.
 pub(crate) fn events(stream: &Stream, history: Bounds, wanted: Wanted) -> Result<Records, ConsumeError> {
-    let kind = if wanted.are_dead { Kind::DeadLetters } else { Kind::Events };
-    let first = if wanted.are_dead { 0 } else { stream.first_sequence()? };
-    let committed = if wanted.are_dead { stream.dead_letter_count()? } else { stream.committed() };
-    let next = wanted.to.map_or(committed, |to| to.clamp(first, committed.max(first)));
+    let (kind, oldest, committed) = if wanted.are_dead {
+        (Kind::DeadLetters, 0, stream.dead_letter_count()?)
+    } else {
+        (Kind::Events, stream.first_sequence()?, stream.committed())
+    };
+    let next = wanted.to.map_or(committed, |to| to.clamp(oldest, committed.max(oldest)));
     let open = |from| {
         if wanted.are_dead {
             Events::dead_letters(stream, from..next)
@@ -170,7 +173,7 @@ pub(crate) fn events(stream: &Stream, history: Bounds, wanted: Wanted) -> Result
     };
     let mut batch = Batch::default();
     let mut continued = None;
-    if let Some((last, checksum)) = wanted.last.filter(|(last, _)| (first..next).contains(last)) {
+    if let Some((last, checksum)) = wanted.last.filter(|(last, _)| (oldest..next).contains(last)) {
         let mut events = open(last)?;
         // A read stops once it has this many bytes, so it returns one event.
         let min_bytes = 1;
@@ -182,18 +185,21 @@ pub(crate) fn events(stream: &Stream, history: Bounds, wanted: Wanted) -> Result
     let continues = continued.is_some();
     let (first, mut events) = match continued {
         Some(continued) => continued,
-        None => (first, open(first)?),
+        None => (oldest, open(oldest)?),
     };
     let head = encode_bounds(&build!(Bounds { first, next, continues, ..history }));
-    let mut read = move || {
-        if !events.read(&mut batch, RECORD_BYTES)? {
-            return Ok(None);
-        }
-        let mut data = Vec::with_capacity(batch.size() + 4 * batch.ends().len());
-        for event in (batch.first()..batch.end()).filter_map(|sequence| batch.get(sequence)) {
-            push_item(&mut data, event);
-        }
-        Ok(Some(encode(kind, "", batch.first(), &data)))
-    };
-    Ok(Box::new(iter::once(Ok(head)).chain(iter::from_fn(move || read().transpose()))))
+    let records = iter::from_fn(move || read_record(&mut events, &mut batch, kind).transpose());
+    Ok(Box::new(iter::once(Ok(head)).chain(records)))
+}
+
+/// Reads the next events into `batch`, and returns them as one record, or `None` if there are no more.
+fn read_record(events: &mut Events, batch: &mut Batch, kind: Kind) -> Result<Option<Vec<u8>>, ConsumeError> {
+    if !events.read(batch, RECORD_BYTES)? {
+        return Ok(None);
+    }
+    let mut data = Vec::with_capacity(batch.size() + 4 * batch.ends().len());
+    for event in (batch.first()..batch.end()).filter_map(|sequence| batch.get(sequence)) {
+        push_item(&mut data, event);
+    }
+    Ok(Some(encode(kind, "", batch.first(), &data)))
 }

@@ -52,6 +52,18 @@ fn stream_failed(error: Error) -> Refusal {
     if matches!(error, Error::Name { .. }) { invalid(error) } else { failed(error) }
 }
 
+/// Appends a record's events to a stream that begins at `first`. The record must not leave a gap.
+fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> Result<(), Refusal> {
+    let events = record.events().map_err(invalid)?;
+    // A backup file may begin with events that retention had removed when the backup was taken.
+    let skipped = stream.next_sequence() - record.sequence;
+    let has_events = stream.next_sequence() > first;
+    if skipped > 0 && has_events {
+        return Err(invalid(format_args!("event {} occurs twice", record.sequence)));
+    }
+    stream.append(events.get(skipped as usize..).unwrap_or_default()).map_err(stream_failed)
+}
+
 impl Unpacker {
     /// Prepares to restore the pipeline with this name. No file is created for the first two records, the
     /// bounds and the definition, so the caller can check the definition first.
@@ -112,13 +124,7 @@ impl Unpacker {
                 return inputs::import_positions(&self.directory, name, data).map_err(failed);
             }
             Kind::Events if sequence <= stream.next_sequence() => {
-                // A backup file may begin with events that retention had removed when the backup was taken.
-                let events = record.events().map_err(invalid)?;
-                let skipped = stream.next_sequence() - sequence;
-                if skipped > 0 && stream.next_sequence() > first {
-                    return Err(invalid(format_args!("event {sequence} occurs twice")));
-                }
-                stream.append(events.get(skipped as usize..).unwrap_or_default())
+                return append_events(stream, record, first);
             }
             Kind::DeadLetters if sequence == self.dead_letters => {
                 let letters = record.events().map_err(invalid)?;

@@ -52,10 +52,12 @@ pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Op
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             Err(peers_unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged")))
         }
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        // Only a server that has run on Raft has a replica of the list.
-        Err(_) if directory.join("list").exists() => Err(peers_unknown(&"it has no peers")),
-        Err(_) => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            // Only a server that has run on Raft has a replica of the list.
+            let has_run_on_raft = directory.join("list").exists();
+            if has_run_on_raft { Err(peers_unknown(&"it has no peers")) } else { Ok(None) }
+        }
+        Err(error) => Err(error),
     }
 }
 

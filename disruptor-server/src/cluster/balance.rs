@@ -72,17 +72,19 @@ impl Steadiness {
     /// to this server. The pipeline must have had one leader and no problem for `MIN_STABLE_TIME`. A standby
     /// must also have caught up, and the delay after its last request to lead must be over.
     fn is_movable(&mut self, status: &Status, now: Instant) -> bool {
-        let is_current = status.next >= self.goal;
+        let has_caught_up = status.next >= self.goal;
         self.goal = status.next.saturating_add_unsigned(status.lag);
         if status.problem.is_some() || status.leader.is_none() {
             self.calm = None;
         } else if self.calm.is_none_or(|calm| calm.epoch != status.epoch) {
             self.calm = Some(Calm { epoch: status.epoch, since: now });
         }
-        let may_ask = self.asked.as_ref().is_none_or(|asked| now >= asked.time + asked.delay);
         let is_stable = self.calm.is_some_and(|calm| now >= calm.since + MIN_STABLE_TIME);
-        let may_take_over = is_current && may_ask;
-        is_stable && (status.role == Role::Leader || may_take_over)
+        if status.role == Role::Leader {
+            return is_stable;
+        }
+        let may_ask = self.asked.as_ref().is_none_or(|asked| now >= asked.time + asked.delay);
+        is_stable && has_caught_up && may_ask
     }
 
     /// Records a request for the leadership, and lengthens the delay before the next one. The backoff starts
@@ -153,7 +155,8 @@ impl Balancer {
 }
 
 impl Cluster {
-    /// Publishes this server's role in each pipeline by gossip.
+    /// Publishes by gossip this server's role in each pipeline, and whether the balancer may move it. Also
+    /// updates each replica's `steadiness`, and forgets promotions that no longer hold.
     pub(super) fn register(&self) {
         let now = Instant::now();
         for (name, Replica { replication, record, steadiness, .. }) in lock(&self.replicas).iter_mut() {

@@ -74,11 +74,16 @@ impl<'a> Comparison<'a> {
         let mut equal = vec![cluster.node().to_owned()];
         let mut different = Vec::new();
         for voter in others {
-            match self.ask(&voter, &request) {
-                Some(checksum) if checksum != own.checksum => different.push(voter),
-                Some(_) if different.is_empty() => return Verdict::Same,
-                Some(_) => equal.push(voter),
-                None => {}
+            let Some(checksum) = self.ask(&voter, &request) else { continue };
+            let agrees = checksum == own.checksum;
+            let is_first_response = different.is_empty();
+            if agrees && is_first_response {
+                return Verdict::Same;
+            }
+            if agrees {
+                equal.push(voter);
+            } else {
+                different.push(voter);
             }
         }
         if different.is_empty() {

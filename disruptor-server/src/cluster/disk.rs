@@ -73,17 +73,17 @@ impl Record {
     /// known id.
     fn read(directory: &Path) -> Option<Self> {
         let stored = Self::stored(directory);
-        // Earlier releases don't write the record, so it may be missing or stale. In that case, rebuild it
-        // from the replica's other files.
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
-        match definition.zip(copy_id(&directory.join(STREAM))) {
-            Some((definition, id)) if stored.as_ref().is_none_or(|stored| stored.listing.id != id) => {
-                let mut listing = Listing::of_replica(id, &crate::stages::to_stored(&definition).ok()?);
-                listing.has_events = !was_never_led(directory);
-                Some(Self::new(listing))
-            }
-            _ => stored,
+        let id = copy_id(&directory.join(STREAM));
+        let (Some(definition), Some(id)) = (definition, id) else { return stored };
+        if stored.as_ref().is_some_and(|it| it.listing.id == id) {
+            return stored;
         }
+        // Earlier releases don't write the record, so it may be missing or stale. Rebuild it from the
+        // replica's other files.
+        let mut listing = Listing::of_replica(id, &crate::stages::to_stored(&definition).ok()?);
+        listing.has_events = !was_never_led(directory);
+        Some(Self::new(listing))
     }
 
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {

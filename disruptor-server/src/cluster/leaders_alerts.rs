@@ -32,7 +32,8 @@ impl Cluster {
         [vec![wire::ALERTS], serde_json::to_vec(&alerts).expect("it has only texts as keys")].concat()
     }
 
-    /// Adds what the leaders report about their pipelines, unless this server has the same alert.
+    /// Adds what the leaders report about their pipelines, unless this server has the same alert, and an
+    /// alert for each leader that doesn't respond. Then sorts the alerts, and updates the overview's status.
     pub(crate) fn add_leaders_alerts(&self, overview: &mut Overview, overrides: &AlertOverrides) {
         let led = self.pipelines_by_other_leader();
         let subject = |alert: &Alert| (alert.kind, alert.pipeline.clone(), alert.stage.clone());
@@ -40,12 +41,8 @@ impl Cluster {
         let request =
             [vec![wire::ALERTS], serde_json::to_vec(overrides).expect("it has only numbers")].concat();
         for (leader, pipelines) in led {
-            let alerts: Vec<Alert> = match self.backend().request(&leader, request.clone(), TIMEOUT) {
-                Ok(Some(response)) if response.first() == Some(&wire::ALERTS) => {
-                    serde_json::from_slice(&response[1..]).unwrap_or_default()
-                }
-                // The leader has just gone, or runs an earlier release.
-                Ok(_) => continue,
+            let alerts = match self.fetch_alerts(&leader, request.clone()) {
+                Ok(alerts) => alerts,
                 Err(error) => {
                     overview.alerts.push(unanswered(&leader, &error));
                     continue;
@@ -61,6 +58,15 @@ impl Cluster {
         }
         overview.alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
         overview.status = HealthStatus::of(&overview.alerts);
+    }
+
+    fn fetch_alerts(&self, leader: &str, request: Vec<u8>) -> Result<Vec<Alert>, disruptor_cluster::Error> {
+        let response = self.backend().request(leader, request, TIMEOUT)?;
+        match response.as_deref() {
+            Some([wire::ALERTS, json @ ..]) => Ok(serde_json::from_slice(json).unwrap_or_default()),
+            // The leader has just gone, or runs an earlier release.
+            _ => Ok(Vec::new()),
+        }
     }
 
     /// Returns the pipelines that each other server leads. A service's leader also runs its outputs.

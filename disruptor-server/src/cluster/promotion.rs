@@ -37,18 +37,24 @@ impl Cluster {
     fn ask_until_leader(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let service = self.pipelines.kinds().services.get(name).cloned();
         let start = Instant::now();
-        let mut asked = None::<Instant>;
+        let mut asked_at = None::<Instant>;
         loop {
             // Ask repeatedly, because the replication thread forgets the request if it reopens its replica.
-            if asked.is_none_or(|asked| asked.elapsed() >= INTERVAL) {
-                asked = Some(Instant::now());
+            if asked_at.is_none_or(|time| time.elapsed() >= INTERVAL) {
+                asked_at = Some(Instant::now());
                 self.with_replication(name, |replication| replication.ask_to_lead(INTERVAL));
             }
             let mut status = self.status(name).unwrap_or_default();
-            status.problem = status.problem.or_else(|| service.as_ref()?.readiness(false).reason());
+            if status.problem.is_none()
+                && let Some(service) = &service
+            {
+                let leads = false;
+                status.problem = service.readiness(leads).reason();
+            }
             let result = status.promoted(limit);
-            let is_final = !lock(&self.replicas).get(name)?.steadiness.was_offered();
-            if result.is_ok() && is_final || start.elapsed() >= limit {
+            let may_be_taken_over = lock(&self.replicas).get(name)?.steadiness.was_offered();
+            let leads_for_good = result.is_ok() && !may_be_taken_over;
+            if leads_for_good || start.elapsed() >= limit {
                 return Some(result);
             }
             thread::sleep(POLL_INTERVAL);

@@ -42,26 +42,36 @@ impl Relay for Weak<Cluster> {
     }
 
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError> {
-        let retry = |reason: String| InletError::Remote { reason, is_lasting: false };
-        let cluster = self.upgrade().ok_or_else(|| retry("the server is stopping".to_owned()))?;
-        let leader =
-            cluster.other_leader(pipeline).ok_or_else(|| retry("no server leads it now".to_owned()))?;
+        let cluster = self.upgrade().ok_or_else(|| temporary_error("the server is stopping".to_owned()))?;
+        let Some(leader) = cluster.other_leader(pipeline) else {
+            return Err(temporary_error("no server leads it now".to_owned()));
+        };
         let mut last = -1;
         for request in requests(pipeline, events, cluster.backend().max_request_bytes()) {
-            let response = cluster.backend().request(&leader, request, TIMEOUT);
-            let response = response.map_err(|error| retry(error.to_string()))?.ok_or_else(|| {
-                retry(format!("its leader `{leader}` is down, or has an older version that must be upgraded"))
-            })?;
-            let response: Response = postcard::from_bytes(&response).map_err(|error| {
-                retry(format!("the response of its leader `{leader}` is invalid: {error}"))
-            })?;
-            last = response.map_err(|(reason, is_lasting)| InletError::Remote {
-                reason: format!("at its leader `{leader}`: {reason}"),
-                is_lasting,
-            })?;
+            last = send(&cluster, &leader, request)?;
         }
         Ok(last)
     }
+}
+
+/// Sends one request to the pipeline's leader, and returns the sequence of the request's last event.
+fn send(cluster: &Cluster, leader: &str, request: Vec<u8>) -> Result<Sequence, InletError> {
+    let result = cluster.backend().request(leader, request, TIMEOUT);
+    let Some(bytes) = result.map_err(|error| temporary_error(error.to_string()))? else {
+        let reason = format!("its leader `{leader}` is down, or has an older version that must be upgraded");
+        return Err(temporary_error(reason));
+    };
+    let response: Response = postcard::from_bytes(&bytes).map_err(|error| {
+        temporary_error(format!("the response of its leader `{leader}` is invalid: {error}"))
+    })?;
+    response.map_err(|(reason, is_lasting)| InletError::Remote {
+        reason: format!("at its leader `{leader}`: {reason}"),
+        is_lasting,
+    })
+}
+
+fn temporary_error(reason: String) -> InletError {
+    InletError::Remote { reason, is_lasting: false }
 }
 
 /// Splits events into requests of at most `max_bytes`. An event larger than that is sent in a separate

@@ -53,12 +53,13 @@ impl Cluster {
     fn save_record(&self, name: &str) {
         let Some(record) = self.record(name) else { return };
         let is_saved = lock(&self.replicas).get(name).is_some_and(|it| it.saved.as_ref() == Some(&record));
+        if is_saved {
+            return;
+        }
         // Ignore a failed write. The next round retries it, and if the disk is full, the pipeline's stream
         // reports that.
-        if !is_saved
-            && record.write(&self.pipelines.directory().join(name)).is_ok()
-            && let Some(replica) = lock(&self.replicas).get_mut(name)
-        {
+        let is_written = record.write(&self.pipelines.directory().join(name)).is_ok();
+        if is_written && let Some(replica) = lock(&self.replicas).get_mut(name) {
             replica.saved = Some(record);
         }
     }
@@ -83,34 +84,38 @@ impl Cluster {
             replica.replication.is_some()
         };
         self.save_record(name);
-        if is_running {
-            return Ok(());
-        }
+        if is_running { Ok(()) } else { self.start_replica(name, &listing, has_led) }
+    }
+
+    /// Starts the replication of a replica that has none, and stores it in the replica. `has_led` says
+    /// whether this server led the pipeline until it was stopped for a restart.
+    fn start_replica(&self, name: &str, listing: &Listing, has_led: bool) -> Result<(), Refusal> {
         // An earlier replication thread may still use the directory.
         self.halt(name, Duration::ZERO)?;
         // The new thread owns `alive`, so the weak reference tells when that thread has exited.
         let alive = Arc::new(());
         let thread = Arc::downgrade(&alive);
-        match self.start_replication(name, &listing, alive) {
-            Ok(replication) => {
-                if has_led {
-                    // This server led before the restart, so it asks to lead again. Servers on NATS, and
-                    // those of an earlier release, don't wait for a restarting leader, and may have taken
-                    // over.
-                    replication.ask_to_lead(HANDOVER_TIMEOUT);
-                }
-                let mut replicas = lock(&self.replicas);
-                // Check for a shutdown while holding the lock. Either the shutdown runs later and stops this
-                // replication, or it has already begun and the replication is dropped here.
-                self.ensure_running()?;
-                if let Some(replica) = replicas.get_mut(name) {
-                    replica.replication = Some(replication);
-                    replica.thread = thread;
-                }
+        let replication = match self.start_replication(name, listing, alive) {
+            Ok(replication) => replication,
+            Err(problems) => {
+                // Record the failure, but don't return an error. Other servers may be able to run the
+                // pipeline, and this server retries in the next round.
+                self.pipelines.fail(name, problems);
+                return Ok(());
             }
-            // Record the failure, but don't return an error. Other servers may be able to run the pipeline,
-            // and this server retries in the next round.
-            Err(problems) => self.pipelines.fail(name, problems),
+        };
+        if has_led {
+            // Servers on NATS, and those of an earlier release, don't wait for a restarting leader, and may
+            // have taken over.
+            replication.ask_to_lead(HANDOVER_TIMEOUT);
+        }
+        let mut replicas = lock(&self.replicas);
+        // Check for a shutdown while holding the lock. Either the shutdown runs later and stops this
+        // replication, or it has already begun and the replication is dropped here.
+        self.ensure_running()?;
+        if let Some(replica) = replicas.get_mut(name) {
+            replica.replication = Some(replication);
+            replica.thread = thread;
         }
         Ok(())
     }

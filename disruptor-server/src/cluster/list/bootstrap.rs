@@ -49,10 +49,11 @@ impl Cluster {
     /// highest count so far. While a configured service waits to be created on NATS, this also stores how
     /// many servers are a majority, which may block on DNS.
     pub(super) fn count_servers(&self) -> usize {
-        // A member's version arrives with the first chunk of its pipeline list.
         let has_announced = |it: &&Member| {
-            let is_settled = !it.since.elapsed().is_ok_and(|known| known < ANNOUNCEMENT_DELAY);
-            it.name != self.node() && it.is_active() && !it.version.is_empty() && is_settled
+            // A member's version arrives with the first chunk of its pipeline list.
+            let has_begun = !it.version.is_empty();
+            let may_send_more = it.since.elapsed().is_ok_and(|elapsed| elapsed < ANNOUNCEMENT_DELAY);
+            it.name != self.node() && it.is_active() && has_begun && !may_send_more
         };
         let heard = 1 + self.membership.members().iter().filter(has_announced).count();
         let wants_service = !self.is_raft() && lock(&self.state).wanted.iter().any(|it| it.service.is_some());
@@ -86,26 +87,30 @@ impl Cluster {
             return self.ask_raft_peers(definition, creator);
         }
         let Bootstrap { heard, majority, .. } = lock(&self.state).bootstrap;
+        let is_service = definition.service.is_some();
+        let all_servers = self.settings.seeds.len() + 1;
         // Released versions let the first server create ordinary pipelines alone, and deployments rely on it.
-        let default =
-            if definition.service.is_some() { majority.unwrap_or(self.settings.seeds.len() + 1) } else { 1 };
-        let expected = self.options.bootstrap_expect.unwrap_or(default);
+        let expected_by_default = if is_service { majority.unwrap_or(all_servers) } else { 1 };
+        let expected = self.options.bootstrap_expect.unwrap_or(expected_by_default);
         tracing::debug!(pipeline = definition.name, heard, expected, "counted the servers before a creation");
-        if heard.max(1) >= expected {
-            // Released versions let an operator create an ordinary pipeline beside a local one.
-            let must_ask = definition.service.is_some() || creator == Creator::Configuration;
-            return if must_ask { self.ask_members(definition) } else { Ok(()) };
+        // This server counts even before the first round has counted it.
+        if heard.max(1) < expected {
+            let text = format!(
+                "this server creates the pipeline only after {expected} servers have joined the cluster, \
+                 because another server may already have the pipeline"
+            );
+            let help =
+                "start the other servers, or lower `server.cluster.bootstrap_expect` if no server has data";
+            return Err(Refusal::Later(Problem::new(text).help(help)));
         }
-        let text = format!(
-            "this server creates the pipeline only after {expected} servers have joined the cluster, because \
-             another server may already have the pipeline"
-        );
-        let help =
-            "start the other servers, or lower `server.cluster.bootstrap_expect` if no server has data";
-        Err(Refusal::Later(Problem::new(text).help(help)))
+        // Released versions let an operator create an ordinary pipeline beside a local one.
+        let must_ask = is_service || creator == Creator::Configuration;
+        if must_ask { self.ask_members(definition) } else { Ok(()) }
     }
 
-    /// Fails if a peer has the pipeline's data, or if a peer that may have it doesn't respond.
+    /// Fails if a peer has the pipeline's data, or if a peer that may have it doesn't respond. A pipeline
+    /// from the configuration needs an answer from every voter and every connected server. An operator's
+    /// needs one only from the connected servers that aren't known to be down.
     fn ask_raft_peers(&self, definition: &Definition, creator: Creator) -> Result<(), Refusal> {
         let voters = self.backend().list_details().map(|it| it.voters).unwrap_or_default();
         let mut peers = BTreeSet::from_iter(self.backend().connected_nodes());

@@ -44,15 +44,18 @@ impl Cluster {
         self.backend().create_log(name, listing.id).map_err(Refusal::from).map_err(discard_log)?;
         self.pipelines.stop_local(&local, limit).map_err(discard_log)?;
         let directory = self.pipelines.directory().join(name);
+        let stream = local.pipeline.stream();
         // The next leader may be another server, and only notes are replicated.
-        let shared = share_positions(&directory, &old, local.pipeline.stream())
-            .and_then(|()| forget_progress(local.pipeline.stream()).map_err(io::Error::other));
-        local.pipeline.stream().clone().close();
-        let local_end = local.pipeline.stream().committed();
+        let prepared = share_positions(&directory, &old, stream)
+            .and_then(|()| forget_progress(stream).map_err(io::Error::other));
+        // The stream is closed even after an error, because undoing the conversion opens it again.
+        stream.clone().close();
+        let local_end = stream.committed();
         drop(local);
-        let led = shared
-            .map_err(|error| Refusal::cannot_write_to(&directory, &error))
-            .and_then(|()| self.lead_alone(name, &listing));
+        let led = match prepared {
+            Ok(()) => self.lead_alone(name, &listing),
+            Err(error) => Err(Refusal::cannot_write_to(&directory, &error)),
+        };
         let refusal = match led {
             Ok(()) => {
                 // If the list doesn't respond, the pipeline may have been declared anyway, so the conversion
@@ -81,12 +84,15 @@ impl Cluster {
     ) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let reported_end = self.status(name).map_or(0, |status| status.next);
-        let replica = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
+        let stream = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
         self.halt(name, Duration::ZERO)?;
-        let end = replica.map_or(0, |stream| stream.committed()).max(reported_end);
+        let committed_end = stream.map_or(0, |it| it.committed());
+        let end = committed_end.max(reported_end);
         // While this server led alone, it may have acknowledged events that only Raft's log has, because the
         // disk is full. The journal can't be opened at `end` then.
-        if end > local_end && Reader::open(self.pipelines.stream_directory(name), end).is_err() {
+        let journal_lacks_events =
+            end > local_end && Reader::open(self.pipelines.stream_directory(name), end).is_err();
+        if journal_lacks_events {
             let problem =
                 Problem::new("the conversion has failed, and can't be undone while the journal lacks events");
             return Err(Refusal::Later(problem.help("free some disk space; the server then tries again")));

@@ -40,12 +40,7 @@ impl Cluster {
     /// can read it. The second result has warnings that say why pipelines may be missing. If this server
     /// lacks a replica of a listed pipeline, it first tries to open one.
     pub(crate) fn all_pipelines(&self) -> (BTreeMap<String, Option<Definition>>, Vec<String>) {
-        let deadline = Instant::now() + LIST_TIMEOUT;
-        let mut list = self.read_list(None);
-        while list.is_err() && Instant::now() < deadline {
-            thread::sleep(INTERVAL);
-            list = self.read_list(None);
-        }
+        let list = self.wait_for_list();
         // A replica that the list lacks is about to restore its entry.
         let own = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.clone());
         let mut listings: BTreeMap<_, _> = lock(&self.replicas).iter().map(own).collect();
@@ -66,10 +61,24 @@ impl Cluster {
             )),
         }
         warnings.extend(lock(&self.state).findings.unfollowed.iter().map(Warning::to_string));
-        (listings.into_iter().map(|(name, it)| (name, definition_of(&it).ok())).collect(), warnings)
+        let definitions = listings.into_iter().map(|(name, it)| (name, definition_of(&it).ok())).collect();
+        (definitions, warnings)
     }
 
-    /// Reconciles the whole list with this server. An error in one pipeline doesn't hold up the others.
+    /// Reads the whole list, and retries after errors for up to `LIST_TIMEOUT`.
+    fn wait_for_list(&self) -> Result<List, Refusal> {
+        let deadline = Instant::now() + LIST_TIMEOUT;
+        let mut list = self.read_list(None);
+        while list.is_err() && Instant::now() < deadline {
+            thread::sleep(INTERVAL);
+            list = self.read_list(None);
+        }
+        list
+    }
+
+    /// Reconciles the whole list with this server. An error in one pipeline doesn't hold up the others, and
+    /// the first error is returned. Also records the names that have failed, and those that this server can't
+    /// follow.
     pub(in crate::cluster) fn reconcile(&self) -> Result<(), Refusal> {
         self.save_records();
         let list = self.read_list(None)?;
@@ -92,11 +101,10 @@ impl Cluster {
                 Step::Foreign => unfollowed.push(Warning::Foreign { pipeline: name }),
                 _ => {
                     let _one_at_a_time = self.pipelines.lock_changes();
-                    let settled = self.settle(&name).map(drop);
-                    if settled.is_err() {
+                    if let Err(refusal) = self.settle(&name) {
                         unsettled.insert(name);
+                        result = result.and(Err(refusal));
                     }
-                    result = result.and(settled);
                 }
             }
         }
@@ -140,16 +148,17 @@ impl Cluster {
                     self.fence_local(name, is_listed);
                     return Ok(slot);
                 }
-                Step::Resume(record) => {
-                    self.follow(name, record)?;
-                    return Ok(slot);
-                }
                 Step::Follow(listing) => {
                     let known = self.record(name).unwrap_or_else(|| Record::new(listing.clone()));
                     let seen_micros = slot.written_micros;
                     self.follow(name, Record { listing, seen_micros, is_converting: false, ..known })?;
                     return Ok(slot);
                 }
+                Step::Resume(record) => {
+                    self.follow(name, record)?;
+                    return Ok(slot);
+                }
+                // The next three steps change the list or the replica, so the entry is then read again.
                 Step::Restore(listing) => self.restore(name, &listing, &slot)?,
                 Step::Delete(id) => self.erase(name, id)?,
                 Step::MoveAside => self.move_aside(name)?,
@@ -175,15 +184,17 @@ impl Cluster {
             fingerprints: &self.fingerprints,
             is_deleted: &|id| lock(&self.tombstones).has(name, id),
         };
-        match (facts.step(), own) {
-            // A pipeline that is being converted is written to the list only once this server leads it.
-            // Otherwise another server could lead it with an empty history.
-            (Step::Restore(_), Some(own)) if own.is_converting && !self.leads(name) => {
-                let is_running = self.status(name).is_some();
-                if is_running { Step::Nothing } else { Step::Resume(own) }
-            }
-            (step, _) => step,
+        let step = facts.step();
+        // A pipeline that is being converted is written to the list only once this server leads it. Otherwise
+        // another server could lead it with an empty history.
+        if matches!(step, Step::Restore(_))
+            && let Some(converting) = own.filter(|it| it.is_converting)
+            && !self.leads(name)
+        {
+            let is_running = self.status(name).is_some();
+            return if is_running { Step::Nothing } else { Step::Resume(converting) };
         }
+        step
     }
 
     /// Makes the local pipeline with this name refuse events if `is_listed`, which means that the cluster has

@@ -49,10 +49,11 @@ impl Cluster {
         self.backend().wait_for_connection("create the pipeline")?;
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
-            let problem =
-                Problem::new(format!("this server has a local pipeline `{name}` that can't be opened"));
-            let refusal = Refusal::Conflict(problem.help("choose another name, or delete it"));
-            return self.pipelines.get(name).map(Created::Other).ok_or(refusal);
+            if let Some(local) = self.pipelines.get(name) {
+                return Ok(Created::Other(local));
+            }
+            let text = format!("this server has a local pipeline `{name}` that can't be opened");
+            return Err(Refusal::Conflict(Problem::new(text).help("choose another name, or delete it")));
         }
         let Declared { listing, is_new } = self.declare(definition, Creator::Operator)?;
         drop(one_at_a_time);
@@ -83,15 +84,22 @@ impl Cluster {
             }
             self.ensure_bootstrapped(definition, creator)?;
             self.ensure_unused(name, &slot)?;
-            // Create the log first, so that nothing is declared if NATS has no room for the log.
-            let created = self.backend().create_log(name, new.id);
-            let declared = created.and_then(|()| self.backend().put_listing(name, &new, &slot));
-            if !matches!(declared, Ok(true)) {
-                lock(&self.state).unused_logs.insert((name.clone(), new.id));
-            }
-            // Whichever server has written the entry, the next iteration reads it back.
-            declared?;
+            // Whichever server writes the entry, the next iteration reads it back.
+            self.try_declare(name, &new, &slot)?;
         }
+    }
+
+    /// Creates a new pipeline's log, and writes its entry unless the slot has changed since it was read. If
+    /// the entry isn't known to be stored, the log is queued for removal.
+    fn try_declare(&self, name: &str, new: &Listing, slot: &Slot) -> Result<(), Error> {
+        // Create the log first, so that nothing is declared if NATS has no room for the log.
+        let created = self.backend().create_log(name, new.id);
+        let written = created.and_then(|()| self.backend().put_listing(name, new, slot));
+        let is_stored = matches!(written, Ok(true));
+        if !is_stored {
+            lock(&self.state).unused_logs.insert((name.to_owned(), new.id));
+        }
+        written.map(|_| ())
     }
 
     /// Returns the list entry for a new pipeline. It has the fingerprints of this server's secrets, which
@@ -102,25 +110,27 @@ impl Cluster {
         listing
     }
 
-    /// Rejects the name if a server still has a replica with that name. That server is about to restore
-    /// the missing list entry.
+    /// Rejects the name if this server still has a replica with that name, or if the slot is vacant and an
+    /// active member has one. That server is about to restore the missing list entry.
     pub(super) fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
-        let members = self.membership.members();
-        let other = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some());
-        let holder = if self.has(name) {
-            self.node()
-        } else if let Some(member) = other
-            && slot.content == Content::Vacant
-        {
-            member.name.as_str()
-        } else {
-            return Ok(());
+        let held_by = |holder: &str| {
+            let text = format!(
+                "`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list"
+            );
+            let help = "retry once that server has restored the list entry; if the server runs an earlier \
+                        release, upgrade it first";
+            Refusal::Later(Problem::new(text).help(help))
         };
-        let text =
-            format!("`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list");
-        let help = "retry once that server has restored the list entry; if the server runs an earlier \
-                    release, upgrade it first";
-        Err(Refusal::Later(Problem::new(text).help(help)))
+        let members = self.membership.members();
+        if self.has(name) {
+            return Err(held_by(self.node()));
+        }
+        if slot.content == Content::Vacant
+            && let Some(member) = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some())
+        {
+            return Err(held_by(member.name.as_str()));
+        }
+        Ok(())
     }
 
     /// Changes a pipeline's definition on all servers, and waits for its leader. `original` is the definition
@@ -191,12 +201,11 @@ impl Cluster {
         // Also wait until enough replicas are voters, so that even the first events are replicated to a
         // majority. Stop waiting for them after `VOTERS_TIMEOUT`, because a server may be slow.
         let alive = self.membership.members().iter().filter(|it| it.state == State::Alive).count();
-        let deadline = Instant::now() + VOTERS_TIMEOUT;
-        let is_ready = |status: &Status| {
-            let has_voters = |it: Details| it.is_available && it.voters.len() >= alive.min(3);
-            status.leader.is_some()
-                && (self.details(name).is_some_and(has_voters) || Instant::now() >= deadline)
-        };
+        let voters_deadline = Instant::now() + VOTERS_TIMEOUT;
+        let has_voters = |it: Details| it.is_available && it.voters.len() >= alive.min(3);
+        let is_done_with_voters =
+            || self.details(name).is_some_and(has_voters) || Instant::now() >= voters_deadline;
+        let is_ready = |status: &Status| status.leader.is_some() && is_done_with_voters();
         self.wait_for(name, is_ready).map_err(|reason| {
             let problem = Problem::new(format!("the pipeline has this definition, but {reason}"));
             Refusal::Later(problem.help("retry the request to check whether it is ready"))

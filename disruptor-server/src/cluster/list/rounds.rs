@@ -30,10 +30,11 @@ impl Cluster {
     fn report_round(&self, result: Result<(), Refusal>) {
         let mut problem = result.err().map(|refusal| describe(&refusal.problems()));
         let has_default_nats = !self.is_raft() && self.settings.nats.is_empty();
+        let was_list_never_read = || lock(&self.state).unsettled.is_none();
         // If the list has never been read from the default address, the operator may not have meant NATS.
         if let Some(problem) = &mut problem
             && has_default_nats
-            && lock(&self.state).unsettled.is_none()
+            && was_list_never_read()
         {
             problem
                 .push_str("; to replicate without NATS, use `--node` and `--peers` instead of `--cluster`");

@@ -105,38 +105,48 @@ impl Facts<'_> {
         merged
     }
 
-    /// Chooses the step for a name of which this server has a replica, whose record is `own`. The first arm
-    /// that matches decides. If the list lacks the name, this server restores the entry, unless it knows that
-    /// the pipeline was deleted.
+    /// Chooses the step for a name of which this server has a replica, whose record is `own`. If the list
+    /// lacks the name, this server restores the entry, unless it knows that the pipeline was deleted.
     fn step_with_replica(&self, own: &Record) -> Step {
-        let restore = || Step::Restore(own.listing.clone());
+        if (self.is_deleted)(own.listing.id) {
+            return Step::Delete(own.listing.id);
+        }
         match self.listed {
-            _ if (self.is_deleted)(own.listing.id) => Step::Delete(own.listing.id),
             Content::Declared(listed) if listed.id == own.listing.id => {
                 let merged = self.merge(&own.listing, listed);
                 if merged == *listed { Step::Follow(merged) } else { Step::Restore(merged) }
             }
-            Content::Declared(listed) if (self.is_deleted)(listed.id) => restore(),
-            // Two pipelines have this name. This server's pipeline wins if only it has events. The exception
-            // is an entry from an earlier release: such releases don't report whether they have events, and
-            // they erase their replica when its id is removed from the list.
-            Content::Declared(listed) if own.listing.has_events && !listed.has_events && !self.is_legacy => {
-                restore()
-            }
-            Content::Declared(listed) if self.is_foreign(listed) => Step::Foreign,
-            Content::Declared(_) => Step::MoveAside,
-            // An earlier release deleted a pipeline with this name, but didn't record its id. Use the
-            // timestamps to decide whether the deleted pipeline was this server's.
-            Content::Deleted(None) => match own.seen_micros {
-                // The marker is older than the pipeline, or than an entry in which this server saw it.
-                0 if self.written_micros < own.listing.changed_micros => restore(),
-                seen if self.written_micros < seen => restore(),
-                // The marker follows the pipeline's entry in the same list.
-                seen if seen > 0 && seen >= self.created_micros => Step::Delete(own.listing.id),
-                _ => Step::MoveAside,
-            },
-            _ => restore(),
+            Content::Declared(namesake) => self.step_for_namesake(&own.listing, namesake),
+            Content::Deleted(None) => self.step_for_marker(own),
+            _ => Step::Restore(own.listing.clone()),
         }
+    }
+
+    /// Chooses the step if the list has another pipeline with the same name. This server's pipeline wins if
+    /// the other is deleted, or if it alone has events.
+    fn step_for_namesake(&self, own: &Listing, namesake: &Listing) -> Step {
+        // Earlier releases don't report whether they have events, and they erase their replica when its id is
+        // removed from the list.
+        let namesake_may_have_events = namesake.has_events || self.is_legacy;
+        let only_own_has_events = own.has_events && !namesake_may_have_events;
+        if (self.is_deleted)(namesake.id) || only_own_has_events {
+            return Step::Restore(own.clone());
+        }
+        if self.is_foreign(namesake) { Step::Foreign } else { Step::MoveAside }
+    }
+
+    /// Chooses the step if an earlier release has marked the name as deleted, without recording an id. The
+    /// timestamps tell whether the deleted pipeline was this server's.
+    fn step_for_marker(&self, own: &Record) -> Step {
+        let was_seen_listed = own.seen_micros > 0;
+        let existed_micros = if was_seen_listed { own.seen_micros } else { own.listing.changed_micros };
+        let is_marker_older = self.written_micros < existed_micros;
+        if is_marker_older {
+            return Step::Restore(own.listing.clone());
+        }
+        // Only a marker that follows the pipeline's entry in the same list is certainly about this pipeline.
+        let was_in_same_list = was_seen_listed && own.seen_micros >= self.created_micros;
+        if was_in_same_list { Step::Delete(own.listing.id) } else { Step::MoveAside }
     }
 }
 

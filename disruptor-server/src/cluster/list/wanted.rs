@@ -29,14 +29,14 @@ impl Cluster {
         result
     }
 
-    /// Declares one configured pipeline. After a success, the pipeline is no longer wanted.
+    /// Declares one configured pipeline. If it is local here, it stays local, unless it is a service's log,
+    /// which is converted. After a success, the pipeline is no longer wanted.
     fn declare_configured(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
         let is_service = definition.service.is_some();
         let one_at_a_time = self.pipelines.lock_changes();
-        let declared = if !self.has_local(name) {
-            let declared = self.declare(definition, Creator::Configuration);
-            declared.map(|declared| log_if_changed(definition, &declared.listing))
+        let result = if !self.has_local(name) {
+            self.declare(definition, Creator::Configuration).map(|it| log_if_changed(definition, &it.listing))
         } else if let Some(local) = self.pipelines.get(name)
             && is_service
         {
@@ -56,7 +56,7 @@ impl Cluster {
             ));
             Ok(())
         };
-        declared.map_err(|refusal| postponed(name, refusal))?;
+        result.map_err(|refusal| postponed(name, refusal))?;
         lock(&self.state).wanted.retain(|wanted| wanted != definition);
         Ok(())
     }

@@ -32,28 +32,33 @@ impl Cluster {
     /// Accepts a divergence. Only a leader can record that decision. If the service has no leader, the
     /// diverged replica therefore becomes the leader first.
     pub(crate) fn accept_divergence(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
-        let accept = || {
-            host.backend.operate(Action::AcceptDivergence(sequence))?;
-            self.announce_acceptance(host).map_err(|error| {
-                let reason = format!(
-                    "the other replicas can't be told of the acceptance: {error}; repeat this once a majority \
-                     responds. If it is then refused, the acceptance stands, and all replicas copy the `{}` of \
-                     this server, or of the next leader",
-                    outputs_name(&host.name)
-                );
-                log(format_args!("service `{}`: {reason}", host.name));
-                Error::Rejected { reason }
-            })
-        };
         let failure = host.backend.status().failure;
         let has_diverged_there =
             failure.is_some_and(|it| it.kind == FailureKind::Diverged && it.sequence == Some(sequence));
-        if !has_diverged_there || self.is_available(&host.name) {
-            return accept();
+        let must_lead_first = has_diverged_there && !self.is_available(&host.name);
+        if !must_lead_first {
+            return self.accept_and_announce(host, sequence);
         }
-        host.replica.overrule(|| match self.promote(&host.name, ELECTION_TIMEOUT) {
-            Some(Err(error)) => Err(Error::Rejected { reason: error.to_string() }),
-            _ => accept(),
+        host.replica.overrule(|| {
+            if let Some(Err(error)) = self.promote(&host.name, ELECTION_TIMEOUT) {
+                return Err(Error::Rejected { reason: error.to_string() });
+            }
+            self.accept_and_announce(host, sequence)
+        })
+    }
+
+    /// Has the service accept the divergence, and then tells the other replicas.
+    fn accept_and_announce(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
+        host.backend.operate(Action::AcceptDivergence(sequence))?;
+        self.announce_acceptance(host).map_err(|error| {
+            let reason = format!(
+                "the other replicas can't be told of the acceptance: {error}; repeat this once a majority \
+                 responds. If it is then refused, the acceptance stands, and all replicas copy the `{}` of \
+                 this server, or of the next leader",
+                outputs_name(&host.name)
+            );
+            log(format_args!("service `{}`: {reason}", host.name));
+            Error::Rejected { reason }
         })
     }
 

@@ -17,6 +17,7 @@
 //! A request is [`wire::BACKFILL`] and a [`Request`], and a response is that byte and a [`Response`], both
 //! encoded with `postcard`. Earlier releases respond with an error that begins with another byte.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use disruptor_engine::replica::{Batch, Mirror, Replica};
@@ -166,13 +167,16 @@ impl Backfill {
         let best =
             offers.into_iter().min_by_key(|(node, offer)| (offer.first, Some(node) != leader.as_ref()));
         let can_compute_all = leads && self.computable == 0;
+        // A silent voter may have the only copy.
+        let must_wait = is_anyone_silent && !can_compute_all;
         let filled = match best {
+            // A stream's first sequence is fixed, so the stream is created again where the source begins.
             Some((_, offer)) if is_empty && offer.first != next => Filled::BeginAt(offer.first),
             Some((node, _)) => {
                 self.source = Some(node);
                 Filled::More
             }
-            None if is_anyone_silent && !can_compute_all => Filled::Waiting,
+            None if must_wait => Filled::Waiting,
             None if is_empty && has_hole => Filled::BeginAt(self.computable),
             None => Filled::Done,
         };
@@ -227,41 +231,33 @@ impl Cluster {
     /// Returns `None` if the server doesn't send such a batch now.
     fn fetch(&self, node: &str, service: &str, from: Sequence) -> Option<Fetched> {
         let mut bytes = Vec::new();
-        loop {
+        let source_end = loop {
             let request = Request { service, wanted: Some((from, bytes.len())) };
             let Response::Outputs(offer) = self.ask(node, &request, COPY_TIMEOUT)? else { return None };
             bytes.extend(offer.part);
             if offer.is_last_part {
-                let (first, events): (Sequence, Vec<&[u8]>) = postcard::from_bytes(&bytes).ok()?;
-                if first != from {
-                    return None;
-                }
-                let mut batch = Batch::default();
-                batch.begin(first);
-                for event in events {
-                    batch.push(event);
-                }
-                return Some(Fetched { batch, source_end: offer.next });
+                break offer.next;
             }
+        };
+        let (first, events): (Sequence, Vec<&[u8]>) = postcard::from_bytes(&bytes).ok()?;
+        if first != from {
+            return None;
         }
+        let mut batch = Batch::default();
+        batch.begin(first);
+        for event in events {
+            batch.push(event);
+        }
+        Some(Fetched { batch, source_end })
     }
 
     /// Sends a request to a server. Silence counts as [`Response::Later`]. Returns `None` if the server runs
     /// an earlier release.
     fn ask(&self, node: &str, request: &Request<'_>, timeout: Duration) -> Option<Response> {
-        match self
-            .backend()
-            .request(node, wire::message(wire::BACKFILL, request), timeout)
-            .ok()
-            .flatten()
-            .as_deref()
-        {
-            Some([wire::BACKFILL, response @ ..]) => {
-                Some(postcard::from_bytes(response).unwrap_or(Response::Later))
-            }
-            Some(_) => None,
-            None => Some(Response::Later),
-        }
+        let result = self.backend().request(node, wire::message(wire::BACKFILL, request), timeout);
+        let Ok(Some(bytes)) = result else { return Some(Response::Later) };
+        let [wire::BACKFILL, response @ ..] = bytes.as_slice() else { return None };
+        Some(postcard::from_bytes(response).unwrap_or(Response::Later))
     }
 
     /// Responds to another server's request, which is given without its first byte.
@@ -290,19 +286,26 @@ impl Cluster {
         }
         let first = outputs.first_sequence().ok()?;
         let next = outputs.committed();
-        let mut offer = Offer { first, next, part: Vec::new(), is_last_part: true };
-        if let Some((from, offset)) = request.wanted {
-            // A list of several outputs fills only half a part, so it is never split. A list that is split
-            // has one output, and is therefore the same for each part.
-            let size = MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2);
-            let mut batch = Batch::default();
-            Mirror::new(outputs).read(from..next, &mut batch, size / 2).ok()?;
-            let events: Vec<_> = (batch.first()..batch.end()).filter_map(|it| batch.get(it)).collect();
-            let list = wire::encode(&(batch.first(), events));
-            let rest = list.get(offset..)?;
-            offer.part = rest[..rest.len().min(size)].to_vec();
-            offer.is_last_part = rest.len() <= size;
-        }
-        Some(Response::Outputs(offer))
+        let (part, is_last_part) = match request.wanted {
+            Some((from, offset)) => self.read_part(outputs, from..next, offset)?,
+            None => (Vec::new(), true),
+        };
+        Some(Response::Outputs(Offer { first, next, part, is_last_part }))
+    }
+
+    /// Encodes the first few `wanted` outputs as a list. Returns the part of that list that begins at the
+    /// byte `offset`, and whether it is the last part.
+    fn read_part(&self, outputs: &Stream, wanted: Range<Sequence>, offset: usize) -> Option<(Vec<u8>, bool)> {
+        // A list of several outputs fills only half a part, so it is never split. A list that is split has
+        // one output, and is therefore the same for each part.
+        let part_bytes = MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2);
+        let mut batch = Batch::default();
+        Mirror::new(outputs).read(wanted, &mut batch, part_bytes / 2).ok()?;
+        let events: Vec<_> = (batch.first()..batch.end()).filter_map(|it| batch.get(it)).collect();
+        let list = wire::encode(&(batch.first(), events));
+        let rest = list.get(offset..)?;
+        let is_last_part = rest.len() <= part_bytes;
+        let part = if is_last_part { rest } else { &rest[..part_bytes] };
+        Some((part.to_vec(), is_last_part))
     }
 }

@@ -248,9 +248,16 @@ impl Keeper {
             self.host.set_first_output(first_output(turn.log)?);
             return Ok(Condition::Misfit { reason });
         }
+        // Older outputs are copied only before the service runs.
         if turn.state != LogState::Restored {
             return Ok(Condition::Usable);
         }
+        self.examine_filling(turn)
+    }
+
+    /// Takes the next step of copying older outputs, if any are missing, and returns the condition of the
+    /// outputs after that step.
+    fn examine_filling(&mut self, turn: &Turn<'_>) -> Result<Condition, BoxError> {
         Ok(match self.fill(turn)? {
             Filled::Done => {
                 self.open.backfill = None;
@@ -271,31 +278,40 @@ impl Keeper {
 
     /// Lets the service use the outputs, and runs their stages if this server leads.
     fn serve(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
-        if turn.is_replicated {
-            let (_, failure) = self.host.backend.phase();
-            let is_wrong = failure == Some(FailureKind::Diverged) || self.open.damage.is_some();
-            let state = if is_wrong { OutputsState::Wrong } else { OutputsState::Complete };
-            self.host.replica.set_outputs(state);
+        if !turn.is_replicated {
+            self.serve_local(turn);
+            return Ok(());
         }
+        let (_, failure) = self.host.backend.phase();
+        let is_wrong = failure == Some(FailureKind::Diverged) || self.open.damage.is_some();
+        let state = if is_wrong { OutputsState::Wrong } else { OutputsState::Complete };
+        self.host.replica.set_outputs(state);
         self.host.advance_log(LogState::Restored, LogState::Usable);
         let takes_over = turn.leads && !self.host.replica.runs_stages();
-        if turn.is_replicated {
-            self.copy_progress(turn, takes_over)?;
-        } else {
-            // A local service has no replica that must get the notes first.
-            turn.mirror.confirm_notes(turn.mirror.saved_notes());
-        }
+        self.copy_progress(turn, takes_over)?;
         if takes_over {
-            tracing::debug!(service = self.host.name, "taking over the stages of the outputs");
-            turn.mirror.lead_retention(true);
-            self.host.replica.set_runs_stages(true);
-            turn.outputs.resume();
+            self.take_over_stages(turn);
         }
-        if turn.is_replicated {
-            self.look_for_older_outputs(turn)?;
-            self.finish_acceptance(turn)?;
+        self.look_for_older_outputs(turn)?;
+        self.finish_acceptance(turn)
+    }
+
+    /// Like `serve`, for a service that isn't replicated.
+    fn serve_local(&self, turn: &Turn<'_>) {
+        self.host.advance_log(LogState::Restored, LogState::Usable);
+        let takes_over = turn.leads && !self.host.replica.runs_stages();
+        // A local service has no replica that must get the notes first.
+        turn.mirror.confirm_notes(turn.mirror.saved_notes());
+        if takes_over {
+            self.take_over_stages(turn);
         }
-        Ok(())
+    }
+
+    fn take_over_stages(&self, turn: &Turn<'_>) {
+        tracing::debug!(service = self.host.name, "taking over the stages of the outputs");
+        turn.mirror.lead_retention(true);
+        self.host.replica.set_runs_stages(true);
+        turn.outputs.resume();
     }
 
     /// Writes the log's note for an accepted divergence, if that note is missing. It is missing if the
@@ -319,12 +335,14 @@ impl Keeper {
 
     /// Replicates the progress of the stages that read the outputs, once per `COPY_INTERVAL`. The leader
     /// stores that progress in the log's notes, and a standby applies those notes. A new leader that
-    /// `takes_over` the stages applies the notes at once, before its stages start.
+    /// `takes_over` the stages applies the notes at once, before its stages start. A standby also records
+    /// in `missing` whether a stage needs an output from before its first one.
     fn copy_progress(&mut self, turn: &Turn<'_>, takes_over: bool) -> Result<(), BoxError> {
         let Turn { log, outputs, mirror, leads, .. } = *turn;
         let open = &mut self.open;
         if takes_over || is_due(open.copied, COPY_INTERVAL) {
-            if leads && !takes_over {
+            let runs_stages = leads && !takes_over;
+            if runs_stages {
                 let notes = mirror.saved_notes();
                 open.progress.export(log, outputs.stream())?;
                 export_groups(log, outputs)?;
@@ -382,35 +400,49 @@ impl Keeper {
         }
         let open = &mut self.open;
         let marker = outputs.directory().join(DIVERGED);
-        match self.host.backend.phase() {
-            (_, Some(FailureKind::OutputsBehind)) => return Ok(Some("it ends before the oldest snapshot")),
+        let (phase, failure) = self.host.backend.phase();
+        if failure == Some(FailureKind::OutputsBehind) {
+            return Ok(Some("it ends before the oldest snapshot"));
+        }
+        if failure == Some(FailureKind::Diverged) {
             // Don't replace the outputs of a diverged replica until an operator has resolved the divergence.
             // Only record that they may be wrong.
-            (_, Some(FailureKind::Diverged)) => {
-                if !open.has_wrong_outputs && outputs.next_sequence() > open.outputs_at_start {
-                    files::replace(&marker, b"")?;
-                    open.has_wrong_outputs = true;
-                }
-                return Ok(None);
+            if !open.has_wrong_outputs && outputs.next_sequence() > open.outputs_at_start {
+                files::replace(&marker, b"")?;
+                open.has_wrong_outputs = true;
             }
-            // An operator has accepted the divergence, so these outputs count as correct.
-            (Phase::Recovering | Phase::Live, _) if open.has_wrong_outputs && leads => {
-                fs::remove_file(marker)?;
-                open.has_wrong_outputs = false;
-            }
-            _ if open.has_wrong_outputs => return Ok(Some("it was written by a replica that diverged")),
-            _ => {}
+            return Ok(None);
         }
+        if open.has_wrong_outputs {
+            // If an operator has accepted the divergence, these outputs count as correct.
+            let is_accepted = leads && matches!(phase, Phase::Recovering | Phase::Live);
+            if !is_accepted {
+                return Ok(Some("it was written by a replica that diverged"));
+            }
+            fs::remove_file(marker)?;
+            open.has_wrong_outputs = false;
+        }
+        self.misfit_among_replicas(turn)
+    }
+
+    /// Returns why another server's outputs must replace these, if they must. Also updates `is_outdated`,
+    /// once per `DONOR_INTERVAL`.
+    fn misfit_among_replicas(&mut self, turn: &Turn<'_>) -> Result<Option<&'static str>, BoxError> {
+        let outputs = turn.outputs.stream();
+        let open = &mut self.open;
         if is_due(open.checked_acceptance, DONOR_INTERVAL) {
             open.checked_acceptance = Some(Instant::now());
-            open.is_outdated = acceptance::is_outdated(log.directory(), outputs.directory())?
-                && cluster.has_other_outputs(&self.host.name);
+            open.is_outdated = acceptance::is_outdated(turn.log.directory(), outputs.directory())?
+                && turn.cluster.has_other_outputs(&self.host.name);
         }
         // A leader hands over first.
-        if open.is_outdated && !leads {
+        if turn.leads {
+            return Ok(None);
+        }
+        if open.is_outdated {
             return Ok(Some("another replica's divergence was accepted"));
         }
-        if open.lacks_outputs && !leads {
+        if open.lacks_outputs {
             return Ok(Some("another server has earlier outputs"));
         }
         Ok(None)
