@@ -89,39 +89,55 @@ impl Config {
         }
         let file: ConfigFile = document.get()?;
         let ServerParts { server, options, cluster_options } = file.server.split();
-        let mut config = Self { server, options, cluster_options, pipelines: Vec::new() };
+        let pipelines = file.pipelines.into_iter().map(|it| it.with_defaults(&file.defaults)).collect();
+        let mut config = Self { server, options, cluster_options, pipelines };
         if has_badbatch_defaults {
+            // BadBatch applies its defaults to all new pipelines, and not only to those in the file.
             let Defaults { size, producers, wait_strategy, .. } = file.defaults;
             config.options.defaults = build!(Defaults { size, producers, wait_strategy });
         }
+        let problems = config.permit_and_check(&file.allow, kinds);
+        if problems.is_empty() { Ok(config) } else { Err(document.place_all(problems).into()) }
+    }
+
+    /// Applies the allowlist to `kinds`, and returns all problems of the configuration.
+    fn permit_and_check(&self, allow: &Allowed, kinds: &mut StageKinds) -> Vec<Problem> {
         let mut problems = Vec::new();
         let mut add = |found: Vec<Problem>, place: &str| {
             problems.extend(found.into_iter().map(|problem| problem.within(place)));
         };
-        add(crate::memory::check(config.options.memory).into_iter().collect(), "/server/memory");
-        add(crate::auth::check_scopes(&config.options.grants), "/server/tokens");
-        add(crate::tickets::check_secret(config.options.ticket_secret.as_ref()), "/server/ticket_secret");
-        if file.pipelines.is_empty() {
+        add(crate::memory::check(self.options.memory).into_iter().collect(), "/server/memory");
+        add(crate::auth::check_scopes(&self.options.grants), "/server/tokens");
+        add(crate::tickets::check_secret(self.options.ticket_secret.as_ref()), "/server/ticket_secret");
+        if self.pipelines.is_empty() {
             // No pipeline of the file would reveal invalid defaults, so check them on a made-up pipeline.
-            let new = Definition::new("new").with_defaults(&config.options.defaults);
+            let new = Definition::new("new").with_defaults(&self.options.defaults);
             add(crate::pipeline::own_problems(&new), "/defaults");
         }
-        add(kinds.permit(&file.allow).err().unwrap_or_default(), "/allow");
-        for (index, definition) in file.pipelines.into_iter().enumerate() {
-            let definition = definition.with_defaults(&file.defaults);
-            let place = format!("/pipelines/{index}");
-            add(Pipeline::validate(&definition, kinds).err().unwrap_or_default(), &place);
-            if config.pipelines.iter().any(|other| other.name == definition.name) {
-                let text = format!("there are two pipelines called `{}`", definition.name);
-                add(vec![Problem::new(text).at("/name").help("give one of them another name")], &place);
-            }
-            config.pipelines.push(definition);
-        }
-        for (index, problem) in check_together(&config.pipelines) {
-            add(vec![problem], &format!("/pipelines/{index}"));
-        }
-        if problems.is_empty() { Ok(config) } else { Err(document.place_all(problems).into()) }
+        add(kinds.permit(allow).err().unwrap_or_default(), "/allow");
+        problems.extend(check_pipelines(&self.pipelines, kinds));
+        problems
     }
+}
+
+/// Returns the problems of a configuration's pipelines, each alone and all together.
+fn check_pipelines(pipelines: &[Definition], kinds: &StageKinds) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut add =
+        |index: usize, problem: Problem| problems.push(problem.within(&format!("/pipelines/{index}")));
+    for (index, definition) in pipelines.iter().enumerate() {
+        for problem in Pipeline::validate(definition, kinds).err().unwrap_or_default() {
+            add(index, problem);
+        }
+        if pipelines[..index].iter().any(|earlier| earlier.name == definition.name) {
+            let text = format!("there are two pipelines called `{}`", definition.name);
+            add(index, Problem::new(text).at("/name").help("give one of them another name"));
+        }
+    }
+    for (index, problem) in check_together(pipelines) {
+        add(index, problem);
+    }
+    problems
 }
 
 #[cfg(test)]

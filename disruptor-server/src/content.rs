@@ -66,16 +66,15 @@ fn is_cloud_event(data: &[u8]) -> bool {
 /// CloudEvent.
 pub(crate) fn content_type<'a>(event: &Event<'a>) -> Option<&'a str> {
     let declared = event.attribute(Attributes::CONTENT_TYPE)?;
-    if declared == CLOUD_EVENT && !is_cloud_event(event.payload()) {
-        if event.is_json() { Some(JSON) } else { None }
-    } else if !event.is_json() {
-        Some(declared)
-    } else if !declares_json(declared) {
-        Some(JSON)
-    } else {
-        // JSON is converted to UTF-8 when it is published.
-        Some(if has_foreign_charset(declared) { essence(declared) } else { declared })
+    let is_former_cloud_event = declared == CLOUD_EVENT && !is_cloud_event(event.payload());
+    if !event.is_json() {
+        return if is_former_cloud_event { None } else { Some(declared) };
     }
+    if is_former_cloud_event || !declares_json(declared) {
+        return Some(JSON);
+    }
+    // JSON is converted to UTF-8 when it is published, so another charset no longer applies.
+    Some(if has_foreign_charset(declared) { essence(declared) } else { declared })
 }
 
 impl<'a> Data<'a> {

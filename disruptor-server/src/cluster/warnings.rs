@@ -125,17 +125,26 @@ impl Cluster {
             lock(&self.state).findings.strangers.clear();
             return;
         }
-        let details = |it: &Replica| Some(it.replication.as_ref()?.details().voters);
-        let mut voters: BTreeSet<_> = lock(&self.replicas).values().filter_map(details).flatten().collect();
-        let members = self.membership.members();
-        // A server without seeds may not use gossip at all.
-        let has_seeds = !self.settings.seeds.is_empty();
-        voters.retain(|voter| has_seeds && members.iter().all(|member| member.name != *voter));
+        let unknown = self.voters_unknown_to_gossip();
         let strangers = &mut lock(&self.state).findings.strangers;
-        strangers.retain(|name, _| voters.contains(name));
-        for voter in voters {
+        strangers.retain(|voter, _| unknown.contains(voter));
+        for voter in unknown {
             strangers.entry(voter).or_insert_with(Instant::now);
         }
+    }
+
+    /// Returns the voters of this server's replicas that aren't members. A server without seeds finds none,
+    /// because it may not use gossip at all.
+    fn voters_unknown_to_gossip(&self) -> BTreeSet<String> {
+        let voters_of = |it: &Replica| Some(it.replication.as_ref()?.details().voters);
+        let mut voters: BTreeSet<String> =
+            lock(&self.replicas).values().filter_map(voters_of).flatten().collect();
+        let members = self.membership.members();
+        if self.settings.seeds.is_empty() {
+            return BTreeSet::new();
+        }
+        voters.retain(|voter| members.iter().all(|member| member.name != *voter));
+        voters
     }
 
     /// Returns why no pipeline on this server can store events, if the disk is the cause.

@@ -120,7 +120,7 @@ impl Translation<'_> {
     }
 
     /// Removes BadBatch's keys that turn clustering on or off (`SWITCHES`). A key that is true becomes an
-    /// empty table `server.cluster`, which turns clustering on here.
+    /// empty table `server.cluster`, which turns clustering on here. If that table exists, it stays as it is.
     fn apply_switches(&mut self) -> Result<(), ConfigError> {
         for key in SWITCHES {
             match self.written.pointer(key) {
@@ -141,33 +141,43 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// Renames each key of [`ALIASES`] to its equivalent, and converts its value.
+    /// Renames each key of [`ALIASES`] to its equivalent, and converts its value. A key that is unset is
+    /// removed instead, and so is a key of the cluster while clustering is off.
     fn rename_aliases(&mut self) -> Result<(), ConfigError> {
         let mut current: Value = self.document.get()?;
         let is_clustered = current.pointer(CLUSTER).is_some_and(Value::is_object);
-        for Alias { key, equivalent, convert } in ALIASES {
-            let Some(value) = current.pointer(key).cloned() else { continue };
+        for alias in &ALIASES {
+            let Some(value) = current.pointer(alias.key) else { continue };
             // BadBatch writes unset keys as `null` or as an empty list.
-            if value.is_null() || value == json!([]) {
-                self.document.remove(key);
-                continue;
+            if value.is_null() || *value == json!([]) {
+                self.document.remove(alias.key);
+            } else if alias.equivalent.starts_with(CLUSTER) && !is_clustered {
+                self.ignore(alias.key, "`server.cluster_mode` isn't true");
+                self.document.remove(alias.key);
+            } else {
+                self.rename_alias(alias, value, current.pointer(alias.equivalent))?;
+                current = self.document.get()?;
             }
-            if equivalent.starts_with(CLUSTER) && !is_clustered {
-                self.ignore(key, "`server.cluster_mode` isn't true");
-                self.document.remove(key);
-                continue;
-            }
-            let converted = convert(&value);
-            if let Some(converted) = &converted {
-                self.document.replace(key, &converted.to_string())?;
-            }
-            let is_renamed = self.document.rename(key, equivalent);
-            let wanted = converted.unwrap_or(value);
-            let is_overridden = !is_renamed && current.pointer(equivalent) != Some(&wanted);
-            if is_overridden {
-                self.ignore(key, &format!("{} is set by another key", name(equivalent)));
-            }
-            current = self.document.get()?;
+        }
+        Ok(())
+    }
+
+    /// Converts and renames one key. `existing` is the value that its equivalent already has. That value
+    /// wins, with a warning if the two differ.
+    fn rename_alias(
+        &mut self,
+        alias: &Alias,
+        value: &Value,
+        existing: Option<&Value>,
+    ) -> Result<(), ConfigError> {
+        let converted = (alias.convert)(value);
+        if let Some(converted) = &converted {
+            self.document.replace(alias.key, &converted.to_string())?;
+        }
+        let is_renamed = self.document.rename(alias.key, alias.equivalent);
+        let wanted = converted.as_ref().unwrap_or(value);
+        if !is_renamed && existing != Some(wanted) {
+            self.ignore(alias.key, &format!("{} is set by another key", name(alias.equivalent)));
         }
         Ok(())
     }
@@ -196,6 +206,8 @@ fn join_host_and_port(document: &mut Document, written: &Value) -> Result<(), Co
     if !has_right_types {
         return Ok(());
     }
+    // This removes the key `port`, and leaves a key `host` if the file has either. If it has neither,
+    // `replace` finds nothing to change.
     document.rename("/server/port", "/server/host");
     let host = host.as_str().unwrap_or("127.0.0.1");
     let port = port.as_u64().unwrap_or(8080);

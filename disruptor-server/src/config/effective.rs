@@ -46,11 +46,9 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
     let mut add = |name: &str, pointer: &str, value: &Value, listed: Listed| {
         leaves(name, pointer, value, &written, &mut |name, pointer, value| {
             let is_written = written.pointer(pointer).is_some();
-            let place = document.place_all(vec![Problem::default().at(pointer)]).remove(0);
-            let place = place.file.zip(place.line).map(|(file, line)| format!("{file}:{line}"));
             let has_listed_default = listed == Listed::WithDefaults && !value.is_null();
             if is_written || has_listed_default {
-                let place = if is_written { place } else { None };
+                let place = if is_written { place_of(&document, pointer) } else { None };
                 all.push(ConfigSetting { name: name.to_owned(), value: without_passwords(value), place });
             }
         });
@@ -63,6 +61,13 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
         add(&name, &format!("/pipelines/{index}"), &json!(pipeline), Listed::OnlyWritten);
     }
     Ok(all)
+}
+
+/// Returns where the file has the value at a JSON pointer, as `FILE:LINE`.
+fn place_of(document: &Document, pointer: &str) -> Option<String> {
+    // A document locates only problems, so this makes one up.
+    let located = document.place_all(vec![Problem::default().at(pointer)]).remove(0);
+    Some(format!("{}:{}", located.file?, located.line?))
 }
 
 /// Returns the `server` table with its defaults, and without its secrets.
@@ -108,9 +113,9 @@ pub(super) fn without_passwords(value: &Value) -> Value {
         Value::Array(all) => all.iter().map(without_passwords).collect(),
         Value::String(text) => {
             let Some((scheme, rest)) = text.split_once("://") else { return value.clone() };
-            let host = &rest[..rest.find('/').unwrap_or(rest.len())];
-            let Some(at) = host.rfind('@') else { return value.clone() };
-            format!("{scheme}://***{}", &rest[at..]).into()
+            let before_path = &rest[..rest.find('/').unwrap_or(rest.len())];
+            let Some(credentials_end) = before_path.rfind('@') else { return value.clone() };
+            format!("{scheme}://***{}", &rest[credentials_end..]).into()
         }
         other => other.clone(),
     }
@@ -125,20 +130,22 @@ fn leaves(
     written: &Value,
     call: &mut impl FnMut(&str, &str, &Value),
 ) {
-    match value {
-        Value::Object(inside) if !inside.is_empty() => {
-            for (key, value) in inside {
-                // A renamed key is listed under the name that the file uses.
-                let is_written = |key: &str| written.pointer(&format!("{pointer}/{key}")).is_some();
-                let key = key.as_str();
-                let key = match renamed::new_name(key) {
-                    Some(new) if is_written(new) && !is_written(key) => new,
-                    _ => key,
-                };
-                let escaped = key.replace('~', "~0").replace('/', "~1");
-                leaves(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), value, written, call);
-            }
-        }
-        _ => call(name, pointer, value),
+    let Some(table) = value.as_object().filter(|table| !table.is_empty()) else {
+        return call(name, pointer, value);
+    };
+    for (key, inner) in table {
+        let key = listed_key(key, pointer, written);
+        let escaped = key.replace('~', "~0").replace('/', "~1");
+        leaves(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), inner, written, call);
+    }
+}
+
+/// Returns the name under which a key of the table at `pointer` is listed. A renamed key is listed under its
+/// new name if the file uses only that name.
+fn listed_key<'a>(key: &'a str, pointer: &str, written: &Value) -> &'a str {
+    let is_written = |key: &str| written.pointer(&format!("{pointer}/{key}")).is_some();
+    match renamed::new_name(key) {
+        Some(new) if is_written(new) && !is_written(key) => new,
+        _ => key,
     }
 }

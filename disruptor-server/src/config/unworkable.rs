@@ -61,12 +61,8 @@ impl Config {
     fn listeners(&self, http: &str) -> Vec<Listener> {
         let mut all = Vec::new();
         all.extend(Listener::parse(http, "/server/bind".to_owned(), "the API".to_owned()));
-        // Without `peers`, the cluster's port is only for UDP.
-        if let (Some(cluster), Some(peers)) = (&self.server.cluster, &self.cluster_options.peers) {
-            let named = cluster.node.as_ref().and_then(|node| peers.get(node)).cloned();
-            if let Some(address) = cluster.bind.map(|it| it.to_string()).or(named) {
-                all.extend(Listener::parse(&address, "/server/cluster".to_owned(), "the cluster".to_owned()));
-            }
+        if let Some(address) = self.raft_address() {
+            all.extend(Listener::parse(&address, "/server/cluster".to_owned(), "the cluster".to_owned()));
         }
         for (index, pipeline) in self.pipelines.iter().enumerate() {
             for (name, input) in &pipeline.inputs {
@@ -77,5 +73,17 @@ impl Config {
             }
         }
         all
+    }
+
+    /// Returns the address on which the cluster listens for TCP: its `bind`, or else this server's entry in
+    /// `peers`.
+    fn raft_address(&self) -> Option<String> {
+        let cluster = self.server.cluster.as_ref()?;
+        // Without `peers`, the cluster's port is only for UDP.
+        let peers = self.cluster_options.peers.as_ref()?;
+        match cluster.bind {
+            Some(bind) => Some(bind.to_string()),
+            None => peers.get(cluster.node.as_ref()?).cloned(),
+        }
     }
 }

@@ -12,7 +12,7 @@ use disruptor_api::Code;
 
 use super::access::{Access, Caller};
 use super::conditions::Conditions;
-use super::forward::{self, Detour};
+use super::forward::{self, Detour, Leader};
 use super::headers::WARNING;
 use super::lookup::suggest_pipelines;
 use super::problem::ApiError;
@@ -33,7 +33,7 @@ where
     B: Into<Body>,
     F: Future<Output = Response>,
 {
-    let line = if app.logs() { Some(logged_line(&request)) } else { None };
+    let line_to_log = if app.logs() { Some(logged_line(&request)) } else { None };
     let span = traces::request_span(&request);
     // Only a server of the cluster may speak for another client. It has already admitted that client's
     // request.
@@ -42,14 +42,14 @@ where
         _ => None,
     };
     let caller = Caller { address: forwarded_for.unwrap_or(client.address) };
-    let rate_limited = if forwarded_for.is_none() { Some(client) } else { None };
+    let client_to_admit = if forwarded_for.is_none() { Some(client) } else { None };
     let mut access = Access { grant: None };
     // The responses to reads and to forwarded pulls may be large, so they are counted against the memory
     // budget below.
     let mut may_be_large = request.method().is_safe();
     guard::move_ticket_to_header(&mut request);
     let mut amendments = Amendments::of(&request);
-    let checked = guard::check(app, rate_limited, &request, started, &mut access);
+    let checked = guard::check(app, client_to_admit, &request, started, &mut access);
     let mut response = match checked {
         Err(failure) => rejection(failure, request.uri().path()),
         Ok(warnings) => {
@@ -59,11 +59,7 @@ where
                 Some(Detour::Forward(leader)) => {
                     may_be_large |= forward::is_pull(request.uri());
                     // Box this future, so that the futures of all other requests stay small.
-                    let forwarded = Box::pin(async {
-                        let (head, body) = request.into_parts();
-                        let body = body::reserve_forwarded(app, caller, body.into())?;
-                        leader.forward(app, caller, Request::from_parts(head, body)).await
-                    });
+                    let forwarded = Box::pin(forward_to(leader, app, caller, request));
                     forwarded.await.unwrap_or_else(IntoResponse::into_response)
                 }
                 None => route(request, caller, access.clone()).await,
@@ -81,11 +77,23 @@ where
     }
     let status = response.status().as_u16();
     app.counters.count_answers(status, 1);
-    if let Some(line) = line {
+    if let Some(line) = line_to_log {
         let ms = started.elapsed().as_secs_f64() * 1e3;
         log(format_args!("{} {} {line} {status} {ms:.1} ms", caller.address, logged_name(&access)));
     }
     traces::end_with(span, response)
+}
+
+/// Reserves the memory for forwarding a request, and returns the leader's response.
+async fn forward_to<B: Into<Body>>(
+    leader: Leader,
+    app: &Shared,
+    caller: Caller,
+    request: Request<B>,
+) -> Result<Response, ApiError> {
+    let (head, body) = request.into_parts();
+    let body = body::reserve_forwarded(app, caller, body.into())?;
+    leader.forward(app, caller, Request::from_parts(head, body)).await
 }
 
 /// Returns the response to a request that the guard has rejected.

@@ -11,7 +11,7 @@ use axum::http::StatusCode;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::backup::{BackupSource, BackupSources, Bounds, FORMAT, Kind, MEDIA_TYPE, Record};
-use disruptor_api::{PipelineDetails, build};
+use disruptor_api::{Definition, PipelineDetails, build};
 use disruptor_engine::Sequence;
 use disruptor_engine::memory::{Reservation, Use};
 use serde::Deserialize;
@@ -30,6 +30,7 @@ use super::problem::{ApiError, OtherResponses, json};
 use crate::backup::export::{self, Hold, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
 use crate::pipeline::read_definition;
+use crate::pipelines::Hosted;
 use crate::util::log;
 
 /// A record is in memory up to three times: as it was read, as its data, and encoded.
@@ -58,26 +59,9 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
     app.pipelines.opened().await;
     let sources = blocking(move || {
         let (replicated, warnings) = app.cluster.as_ref().map(|it| it.all_pipelines()).unwrap_or_default();
-        // With this lock, a pipeline that is being changed can't be missing from both lists. A failover
-        // doesn't take the lock, so the failures are read both before and after the open pipelines.
+        // With this lock, a pipeline that is being changed is either among the open ones or among the failed.
         let _one_at_a_time = app.pipelines.lock_changes();
-        let mut failures = app.pipelines.failures();
-        let open = app.pipelines.list();
-        failures.extend(app.pipelines.failures());
-        let mut all: BTreeMap<_, _> = open
-            .iter()
-            .map(|it| (it.pipeline.spec().name.clone(), export::targets(it.pipeline.spec())))
-            .collect();
-        for (name, definition) in replicated {
-            all.entry(name).or_insert_with(|| definition.map(|it| export::targets(&it)).unwrap_or_default());
-        }
-        // A name with a dot belongs to a copy of a directory, not to a pipeline.
-        for name in failures.into_keys().filter(|name| !name.contains('.')) {
-            all.entry(name).or_insert_with_key(|name| {
-                let definition = read_definition(&app.pipelines.directory().join(name));
-                definition.map(|it| export::targets(&it)).unwrap_or_default()
-            });
-        }
+        let all = targets_by_pipeline(&app, replicated);
         let services = app.pipelines.kinds().services.clone();
         let pipelines = all.into_iter().map(|(name, mut targets)| {
             targets.extend(services.get(&name).into_iter().flat_map(|host| host.backend.receivers()));
@@ -86,6 +70,35 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
         build!(BackupSources { pipelines: pipelines.collect(), warnings })
     });
     Ok(json(StatusCode::OK, &sources.await?))
+}
+
+/// Returns the targets of each pipeline that is open, is among the cluster's `replicated` ones, or has failed
+/// to open. The first of these three sources that has the pipeline counts. The caller holds the change lock.
+fn targets_by_pipeline(
+    app: &Shared,
+    replicated: BTreeMap<String, Option<Definition>>,
+) -> BTreeMap<String, Vec<String>> {
+    // A failover doesn't take the lock, so the failures are read both before and after the open pipelines.
+    let mut failures = app.pipelines.failures();
+    let open = app.pipelines.list();
+    failures.extend(app.pipelines.failures());
+
+    let mut all = BTreeMap::new();
+    for hosted in &open {
+        let definition = hosted.pipeline.spec();
+        all.insert(definition.name.clone(), export::targets(definition));
+    }
+    for (name, definition) in replicated {
+        all.entry(name).or_insert_with(|| definition.map(|it| export::targets(&it)).unwrap_or_default());
+    }
+    // A name with a dot belongs to a copy of a directory, not to a pipeline.
+    for name in failures.into_keys().filter(|name| !name.contains('.')) {
+        all.entry(name).or_insert_with_key(|name| {
+            let definition = read_definition(&app.pipelines.directory().join(name));
+            definition.map(|it| export::targets(&it)).unwrap_or_default()
+        });
+    }
+    all
 }
 
 /// Export the definition, snapshots, positions and timers of a pipeline
@@ -231,6 +244,16 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     if tokio::time::timeout(MEMORY_TIMEOUT, memory.resize_async(COPIES * RECORD_BYTES)).await.is_err() {
         return Err(refuse(&app, "the server has no memory for a backup now"));
     }
+    stream_records(hosted, history, export, memory).await
+}
+
+/// Begins an export, and returns the response that streams its records. The response holds `memory`.
+async fn stream_records(
+    hosted: Arc<Hosted>,
+    history: Bounds,
+    export: Export,
+    memory: Reservation,
+) -> Result<Response, ApiError> {
     let first = blocking(move || {
         let records = match export {
             Export::State => export::state(&hosted, history)?,
@@ -407,25 +430,11 @@ async fn unpack(
         }
         memory.reserve(bytes).await?;
         buffer.extend_from_slice(&part);
-        while let Some(size) = buffer.first_chunk().map(Record::size)
-            && size <= buffer.len() as u64
-        {
+        while let Some(record) = take_record(&mut buffer) {
             if app.is_stopping() {
                 return Err(ApiError::later("the server is stopping"));
             }
-            let rest = buffer.split_off(size as usize);
-            let record = std::mem::replace(&mut buffer, rest);
-            let is_local = query.local;
-            let pipelines = Arc::clone(&app.pipelines);
-            unpacker = blocking(move || {
-                let had_definition = unpacker.definition().is_some();
-                unpacker.add(&record)?;
-                if !had_definition && let Some(definition) = unpacker.definition() {
-                    pipelines.check_restore(definition, is_local)?;
-                }
-                Ok::<_, ApiError>(unpacker)
-            })
-            .await??;
+            unpacker = add_record(app, unpacker, record, query.local).await?;
             if query.check && unpacker.definition().is_some() {
                 return Ok(unpacker);
             }
@@ -435,4 +444,34 @@ async fn unpack(
         return Err(ApiError::bad_request("the backup ends in the middle of a record"));
     }
     Ok(unpacker)
+}
+
+/// Removes the first record from a buffer, and returns it. Returns `None` if that record is incomplete.
+fn take_record(buffer: &mut Vec<u8>) -> Option<Vec<u8>> {
+    let size = Record::size(buffer.first_chunk()?);
+    if size > buffer.len() as u64 {
+        return None;
+    }
+    let rest = buffer.split_off(size as usize);
+    Some(std::mem::replace(buffer, rest))
+}
+
+/// Passes a record to an unpacker, on a thread that may block, and returns the unpacker. If the record is the
+/// definition, this fails unless the pipeline can be restored.
+async fn add_record(
+    app: &Shared,
+    mut unpacker: Unpacker,
+    record: Vec<u8>,
+    is_local: bool,
+) -> Result<Unpacker, ApiError> {
+    let pipelines = Arc::clone(&app.pipelines);
+    let add = move || {
+        let had_definition = unpacker.definition().is_some();
+        unpacker.add(&record)?;
+        if !had_definition && let Some(definition) = unpacker.definition() {
+            pipelines.check_restore(definition, is_local)?;
+        }
+        Ok::<_, ApiError>(unpacker)
+    };
+    blocking(add).await?
 }

@@ -197,29 +197,17 @@ impl<'a> BodyMemory<'a> {
         loop {
             // A few compressed bytes can take much CPU time, so let other requests run between the steps.
             tokio::task::coop::consume_budget().await;
-            let available = self.max_bytes().saturating_sub(self.bytes);
-            let Some(Decompression { encoded, reservation }) = &mut self.decompression else {
-                return Ok(None);
-            };
-            let needed = encoded.needed_bytes();
-            if needed > reservation.bytes() {
-                if needed > available {
-                    return Err(self
-                        .too_large()
-                        .help("compress with a smaller window, or raise `server.memory`"));
-                }
-                if !resize_patiently(reservation, needed).await {
-                    return Err(refuse(self.app, "the server has no memory to decompress this request now"));
-                }
-            }
-            match encoded.step(self.app.settings().limits.request.0)? {
+            self.reserve_for_decompression().await?;
+            let Some(decompression) = &mut self.decompression else { return Ok(None) };
+            match decompression.encoded.step(self.app.settings().limits.request.0)? {
                 Step::Output(Some(part)) if part.is_empty() => {}
-                Step::Output(part) => {
-                    self.pace.bytes += part.as_ref().map_or(0, Bytes::len);
-                    if part.is_none() {
-                        self.decompression = None;
-                    }
-                    return Ok(part);
+                Step::Output(Some(part)) => {
+                    self.pace.bytes += part.len();
+                    return Ok(Some(part));
+                }
+                Step::Output(None) => {
+                    self.decompression = None;
+                    return Ok(None);
                 }
                 Step::NeedsInput => {
                     let part = self.receive(body, pause).await?;
@@ -229,6 +217,24 @@ impl<'a> BodyMemory<'a> {
                 }
             }
         }
+    }
+
+    /// Waits for the memory that the decompressor needs for its next step. Fails at once if that is more than
+    /// this request can still get.
+    async fn reserve_for_decompression(&mut self) -> Result<(), ApiError> {
+        let available = self.max_bytes().saturating_sub(self.bytes);
+        let Some(Decompression { encoded, reservation }) = &mut self.decompression else { return Ok(()) };
+        let needed = encoded.needed_bytes();
+        if needed <= reservation.bytes() {
+            return Ok(());
+        }
+        if needed > available {
+            return Err(self.too_large().help("compress with a smaller window, or raise `server.memory`"));
+        }
+        if !resize_patiently(reservation, needed).await {
+            return Err(refuse(self.app, "the server has no memory to decompress this request now"));
+        }
+        Ok(())
     }
 
     /// Returns the next chunk without decompressing it, or `None` at the body's end. A slow sender is refused
@@ -254,38 +260,31 @@ impl<'a> BodyMemory<'a> {
         }
     }
 
-    /// Reads a whole body of at most `max_bytes`. Returns `None` if the body is larger.
-    pub(super) async fn read(&mut self, mut body: Body, max_bytes: u64) -> Result<Option<Bytes>, ApiError> {
-        let declared = body.size_hint().exact();
+    /// Reads a whole body of at most `limit` bytes. Returns `None` if the body is larger.
+    pub(super) async fn read(&mut self, mut body: Body, limit: u64) -> Result<Option<Bytes>, ApiError> {
+        let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        let content_length = body.size_hint().exact().map(to_usize);
+        let limit = to_usize(limit);
         let pause = self.app.settings().limits.pause.0;
-        let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-        let declared = declared.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         // Compression can make a body slightly larger, but never twice as large.
-        if declared.is_some_and(|bytes| bytes / 2 > max_bytes) {
+        if content_length.is_some_and(|bytes| bytes / 2 > limit) {
             return Ok(None);
         }
         // The length of a compressed body says nothing about the size of its contents.
-        let declared = if self.decompression.is_some() { None } else { declared };
+        let expected = if self.decompression.is_some() { None } else { content_length };
         let mut whole = Vec::new();
         while let Some(part) = self.next_part(&mut body, pause).await? {
             let received = whole.len() + part.len();
-            if received.max(declared.unwrap_or(0)) > max_bytes {
+            if received > limit || expected.is_some_and(|bytes| bytes > limit) {
                 return Ok(None);
             }
             // Most bodies arrive in one chunk, which isn't copied.
-            if declared == Some(part.len()) {
+            if expected == Some(part.len()) {
                 self.reserve(COPIES * received).await?;
                 return Ok(Some(part));
             }
             if received > whole.capacity() {
-                let capacity = match declared {
-                    Some(declared) if received > MAX_PIECEMEAL_BYTES => declared,
-                    _ => received.next_power_of_two().min(declared.unwrap_or(max_bytes)),
-                };
-                // If the body's length is unknown, cap the buffer at the most memory that a request can get.
-                // The whole body may still fit, even if doubling the buffer would exceed the budget.
-                let fitting = if declared.is_none() { self.max_bytes() / COPIES } else { capacity };
-                let capacity = capacity.min(fitting).max(received);
+                let capacity = self.next_capacity(received, expected, limit);
                 self.reserve(COPIES * capacity).await?;
                 whole.reserve_exact(capacity - whole.len());
             }
@@ -294,6 +293,19 @@ impl<'a> BodyMemory<'a> {
         whole.shrink_to_fit();
         self.charge(COPIES * whole.len());
         Ok(Some(whole.into()))
+    }
+
+    /// Returns the size to which `read` enlarges its buffer, once `received` bytes no longer fit. `expected`
+    /// is the size of the whole body, if that is known.
+    fn next_capacity(&self, received: usize, expected: Option<usize>, limit: usize) -> usize {
+        let capacity = match expected {
+            Some(expected) if received > MAX_PIECEMEAL_BYTES => expected,
+            Some(expected) => received.next_power_of_two().min(expected),
+            // Cap the buffer at the most memory that a request can get. The whole body may still fit, even if
+            // doubling the buffer would exceed the budget.
+            None => received.next_power_of_two().min(limit).min(self.max_bytes() / COPIES),
+        };
+        capacity.max(received)
     }
 
     /// Makes a body keep this memory reserved until the body is dropped.

@@ -44,13 +44,12 @@ fn member_state(state: membership::State) -> MemberState {
 fn details(app: &App, access: &Access, cluster: &Cluster) -> ClusterDetails {
     let is_visible = |name: &str| access.allows(app, name);
     let members = cluster.membership.members();
-    let problems = cluster.membership.problem().map(|problem| problem.to_string());
-
-    // These texts may name any pipeline.
+    let gossip_problem = cluster.membership.problem().map(|problem| problem.to_string());
+    // Problems and warnings may name any pipeline, so a scoped token sees none.
     let (problems, warnings) = if access.is_scoped() {
-        Default::default()
+        (Vec::new(), Vec::new())
     } else {
-        (problems.into_iter().chain(cluster.problem()).collect(), cluster.warnings())
+        (gossip_problem.into_iter().chain(cluster.problem()).collect(), cluster.warnings())
     };
     let visible = cluster.statuses().into_iter().filter(|(name, _)| is_visible(name));
     build!(ClusterDetails {

@@ -124,20 +124,24 @@ impl<R: AsyncRead> Metered<R> {
     /// buffer. A read that has reached its limit reserves a larger buffer, if the budget has room. Fails if
     /// the budget has no room for a long request head.
     fn count(&mut self, bytes: usize) -> io::Result<()> {
-        let max_bytes = self.max_read_bytes();
-        if bytes == max_bytes {
-            let buffer_bytes = max_bytes + 1;
+        let has_reached_limit = bytes == self.max_read_bytes();
+        if has_reached_limit {
+            let buffer_bytes = bytes + 1;
             // If the budget has no room, the connection continues with small reads.
             let _ = self.buffer.try_resize((4 * buffer_bytes).min(MAX_BUFFER_BYTES));
         }
-        let max_bytes = self.max_read_bytes();
-        self.reader.get_mut().set_limit(max_bytes as u64);
-        let Some(head_bytes) = &mut self.head_bytes else { return Ok(()) };
-        // The request head is still incomplete, so hyper's buffer holds the bytes of all earlier reads.
-        // Reserve memory for them.
-        let kept = *head_bytes;
-        *head_bytes += bytes;
-        if kept >= 2 * FIRST_BUFFER_BYTES && !self.head.try_resize(2 * kept) {
+        let next_limit = self.max_read_bytes() as u64;
+        self.reader.get_mut().set_limit(next_limit);
+        self.count_head(bytes)
+    }
+
+    /// Counts a read towards the request head, if one is incomplete. Hyper's buffer then still holds the
+    /// bytes of the head's earlier reads, so this reserves memory for them.
+    fn count_head(&mut self, bytes: usize) -> io::Result<()> {
+        let Some(earlier_bytes) = self.head_bytes else { return Ok(()) };
+        self.head_bytes = Some(earlier_bytes + bytes);
+        let is_long = earlier_bytes >= 2 * FIRST_BUFFER_BYTES;
+        if is_long && !self.head.try_resize(2 * earlier_bytes) {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
         Ok(())

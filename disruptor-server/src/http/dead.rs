@@ -9,7 +9,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
 use disruptor_api::{Code, Published, build};
-use disruptor_engine::{DeadLetter, DeadLetters, GROUP_STAGE_PREFIX, GroupError, Sequence, Start, Stream};
+use disruptor_engine::{
+    DeadLetter, DeadLetters, GROUP_STAGE_PREFIX, GroupError, Receipt, Sequence, Start, Stream,
+};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use utoipa::{IntoParams, ToSchema};
@@ -132,62 +134,96 @@ fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, ApiError> {
 
 /// Returns the dead letters that the query selects, as lines of JSON.
 fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<BytesMut, ApiError> {
-    let most = query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS));
-    let mut lines = BytesMut::new();
-    let mut count = 0;
     let is_bare = false;
-    let mut writer = Writer::new(Frame::Nothing, is_bare);
-    let is_wanted = |letter: &DeadLetter<'_>| {
-        query.stage.as_ref().is_none_or(|stage| stage == letter.consumer)
-            && (query.done || settled.find(letter).is_none())
+    let mut listing = Listing {
+        query,
+        settled,
+        remaining: query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS)),
+        lines: BytesMut::new(),
+        writer: Writer::new(Frame::Nothing, is_bare),
     };
-    // The result says whether the response has room for more.
-    let mut add = |letter: &DeadLetter<'_>| {
-        if count < most && is_wanted(letter) {
-            write(letter, settled.find(letter), &mut writer, &mut lines);
-            count += 1;
-        }
-        count < most && lines.len() < MAX_RESPONSE_BYTES
-    };
-    // Unless `done` is set, read only from the first to the last unsettled dead letter in the range.
-    let from = query.from.map(|from| from.0 as Sequence);
-    let open = settled.open_numbers();
-    if !query.newest {
-        let from = from.unwrap_or(0);
-        let first = if query.done { Some(from) } else { open.range(from..).next().copied() };
-        let last = if query.done { Some(Sequence::MAX) } else { open.last().copied() };
-        if let Some(first) = first
-            && let Some(last) = last
+    if query.newest {
+        listing.add_newest_first(letters)?;
+    } else {
+        listing.add_oldest_first(letters)?;
+    }
+    Ok(listing.lines)
+}
+
+/// The response to a query for dead letters, while it is written.
+struct Listing<'a> {
+    query: &'a DeadQuery,
+    settled: &'a Known,
+    /// How many more dead letters the response may have.
+    remaining: u64,
+    lines: BytesMut,
+    writer: Writer,
+}
+
+impl Listing<'_> {
+    fn add_oldest_first(&mut self, letters: &DeadLetters) -> Result<(), ApiError> {
+        let from = self.query.from.map_or(0, |from| from.0 as Sequence);
+        if let Some(first) = self.first_candidate(from)
+            && let Some(last) = self.last_candidate(Sequence::MAX)
         {
-            letters.read_while(first, |letter| add(letter) && letter.number < last)?;
+            letters.read_while(first, |letter| self.add(letter) && letter.number < last)?;
         }
-        return Ok(lines);
+        Ok(())
     }
-    let at_or_below =
-        |number: Sequence| if query.done { Some(number) } else { open.range(..=number).next_back().copied() };
-    // The journal only reads forwards, so go back one block at a time, and reverse each block.
-    let newest = letters.len() as Sequence - 1;
-    let mut next = at_or_below(from.unwrap_or(Sequence::MAX).min(newest));
-    while let Some(last) = next
-        && last >= 0
-    {
-        let first = (last - BLOCK_LETTERS + 1).max(0);
-        let mut wanted = Vec::new();
-        letters.read_while(first, |letter| {
-            if is_wanted(letter) {
-                wanted.push(letter.number);
+
+    /// The journal only reads forwards, so this goes back one block at a time, and reverses each block.
+    fn add_newest_first(&mut self, letters: &DeadLetters) -> Result<(), ApiError> {
+        let newest = letters.len() as Sequence - 1;
+        let mut up_to = self.query.from.map_or(newest, |from| newest.min(from.0 as Sequence));
+        while let Some(last) = self.last_candidate(up_to)
+            && last >= 0
+        {
+            let first = (last - BLOCK_LETTERS + 1).max(0);
+            let mut wanted = Vec::new();
+            letters.read_while(first, |letter| {
+                if self.is_wanted(letter) {
+                    wanted.push(letter.number);
+                }
+                letter.number < last
+            })?;
+            for number in wanted.into_iter().rev() {
+                let has_room = letters.get(number, |letter| self.add(letter))?.unwrap_or(false);
+                if !has_room {
+                    return Ok(());
+                }
             }
-            letter.number < last
-        })?;
-        for number in wanted.into_iter().rev() {
-            let has_room = letters.get(number, &mut add)?.unwrap_or(false);
-            if !has_room {
-                return Ok(lines);
-            }
+            up_to = first - 1;
         }
-        next = at_or_below(first - 1);
+        Ok(())
     }
-    Ok(lines)
+
+    /// Returns the lowest number, `from` or above, that is worth reading. Unless the query has `done`, only
+    /// unsettled dead letters are.
+    fn first_candidate(&self, from: Sequence) -> Option<Sequence> {
+        if self.query.done { Some(from) } else { self.settled.open_numbers().range(from..).next().copied() }
+    }
+
+    /// Like `first_candidate`, but returns the highest number, `up_to` or below.
+    fn last_candidate(&self, up_to: Sequence) -> Option<Sequence> {
+        if self.query.done {
+            return Some(up_to);
+        }
+        self.settled.open_numbers().range(..=up_to).next_back().copied()
+    }
+
+    fn is_wanted(&self, letter: &DeadLetter<'_>) -> bool {
+        let has_wanted_stage = self.query.stage.as_ref().is_none_or(|stage| stage == letter.consumer);
+        has_wanted_stage && (self.query.done || self.settled.find(letter).is_none())
+    }
+
+    /// Appends a dead letter if the query selects it. Returns whether the response has room for more.
+    fn add(&mut self, letter: &DeadLetter<'_>) -> bool {
+        if self.remaining > 0 && self.is_wanted(letter) {
+            write(letter, self.settled.find(letter), &mut self.writer, &mut self.lines);
+            self.remaining -= 1;
+        }
+        self.remaining > 0 && self.lines.len() < MAX_RESPONSE_BYTES
+    }
 }
 
 /// A dead letter that a request names.
@@ -234,18 +270,24 @@ impl Named {
         if sent == self.event.sequence {
             return Some(sent);
         }
-        // A resent event has an id that begins with `dead/` and ends with `/event-SEQUENCE@TIME`. The ids of
-        // earlier versions may lack the time, or that whole ending.
-        let is_own = |id: &str| {
-            let event = id.rsplit_once("/event-").and_then(|(_, event)| event.split('@').next());
-            id.starts_with("dead/") && event.is_none_or(|event| event.parse() == Ok(self.event.sequence))
-        };
-        let is_lost = match stream.consumer(Start::At(sent)).try_next() {
-            Ok(event) => !event.and_then(|event| event.id()).is_some_and(is_own),
+        match stream.consumer(Start::At(sent)).try_next() {
+            Ok(Some(event)) if event.id().is_some_and(|id| self.is_id_of_resend(id)) => Some(sent),
+            // The resent event is lost: its sequence is free, or belongs to another event.
+            Ok(_) => None,
             // Retention has removed the event.
-            Err(_) => false,
-        };
-        if is_lost { None } else { Some(sent) }
+            Err(_) => Some(sent),
+        }
+    }
+
+    /// Whether a resend of this event can have this id. Such an id begins with `dead/`, and ends with
+    /// `/event-SEQUENCE@TIME`. The ids of earlier versions may lack the time, or that whole ending.
+    fn is_id_of_resend(&self, id: &str) -> bool {
+        if !id.starts_with("dead/") {
+            return false;
+        }
+        let Some((_, ending)) = id.rsplit_once("/event-") else { return true };
+        let sequence = ending.split_once('@').map_or(ending, |(sequence, _time)| sequence);
+        sequence.parse::<Sequence>() == Ok(self.event.sequence)
     }
 
     /// Records that the event was resent or dismissed. Each of the `scopes` covers either one dead letter of
@@ -295,8 +337,9 @@ pub(super) async fn resend(
     let publish = move || {
         let answer = |sequence, duplicate| build!(Published { sequence, events: 1, duplicate });
         let named = Named::find(&hosted, number)?;
+        let is_corrected = !body.is_empty();
         // An unchanged event is resent once for all stages, but each letter can get its own corrected data.
-        let settlement = if body.is_empty() { named.settlement } else { named.own_settlement };
+        let settlement = if is_corrected { named.own_settlement } else { named.settlement };
         let stream = hosted.pipeline.stream();
         // A retry may have come to nothing, for example in a rewind, so it doesn't rule out a resend.
         if let Some(sequence) = named.sent(stream, settlement)
@@ -306,30 +349,40 @@ pub(super) async fn resend(
             return Ok(answer(sequence, true));
         }
         let receipt = named.letters.get(number, |letter| {
-            if body.is_empty() {
-                // Several stages may have dead-lettered the same event. Derive the id from the event, so that
-                // it is published only once even if those dead letters are resent concurrently.
-                let id = format!("dead/event-{}@{:x}", named.event.sequence, named.event.time);
-                return Ok(stream.publisher().publish(letter.event.message().id(&id))?);
+            if is_corrected {
+                publish_corrected(stream, letter, &body)
+            } else {
+                publish_unchanged(stream, letter, named.event)
             }
-            if let Err(error) = serde_json::from_slice::<IgnoredAny>(&body) {
-                return Err(ApiError::bad_request(format!("the new data isn't JSON: {error}")));
-            }
-            // JSON strings can't contain raw line breaks, so any line break is just whitespace between
-            // tokens.
-            let is_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
-            let line: Vec<u8> = body.iter().map(|byte| if is_end(byte) { b' ' } else { *byte }).collect();
-            let message = letter.event.with_payload(&line).message().json();
-            Ok::<_, ApiError>(letter.send_again(message, &mut stream.publisher())?)
         })?;
         let receipt = receipt.ok_or_else(|| unknown(number))??;
         let sequence = receipt.wait()?;
-        let scopes: &[&str] = if body.is_empty() { &[&named.scope, ALL_STAGES] } else { &[&named.scope] };
+        let scopes: &[&str] = if is_corrected { &[&named.scope] } else { &[&named.scope, ALL_STAGES] };
         named.settle(&hosted, scopes, Settlement::Sent(sequence))?;
         wait_for_notes(&hosted)?;
         Ok::<_, ApiError>(answer(sequence, !receipt.is_new()))
     };
     Ok(json(StatusCode::OK, &blocking(publish).await??))
+}
+
+/// Publishes a dead letter's event again as it is. `event` identifies that event.
+fn publish_unchanged(stream: &Stream, letter: &DeadLetter<'_>, event: EventId) -> Result<Receipt, ApiError> {
+    // Several stages may have dead-lettered the same event. Derive the id from the event, so that it is
+    // published only once even if those dead letters are resent concurrently.
+    let id = format!("dead/event-{}@{:x}", event.sequence, event.time);
+    Ok(stream.publisher().publish(letter.event.message().id(&id))?)
+}
+
+/// Publishes a dead letter's event again with other data, which must be JSON and is put on one line.
+fn publish_corrected(stream: &Stream, letter: &DeadLetter<'_>, data: &[u8]) -> Result<Receipt, ApiError> {
+    if let Err(error) = serde_json::from_slice::<IgnoredAny>(data) {
+        return Err(ApiError::bad_request(format!("the new data isn't JSON: {error}")));
+    }
+    // JSON strings can't contain raw line breaks, so any line break is just whitespace between tokens.
+    let is_break = |byte: &u8| matches!(byte, b'\n' | b'\r');
+    let line: Vec<u8> = data.iter().map(|byte| if is_break(byte) { b' ' } else { *byte }).collect();
+    let message = letter.event.with_payload(&line).message().json();
+    Ok(letter.send_again(message, &mut stream.publisher())?)
 }
 
 /// Retry a group's dead letter in that group alone
@@ -360,35 +413,40 @@ pub(super) async fn retry(
     let reopen = move |hosted: &Hosted| {
         let named = Named::find(hosted, number)?;
         let stream = hosted.pipeline.stream();
-        let conflict = |detail: String| ApiError::new(StatusCode::CONFLICT, detail);
         let Some(group) = named.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
             let detail =
                 format!("dead letter {number} belongs to the stage `{}`, not to a group", named.stage);
-            return Err(conflict(detail).help("resend it instead"));
+            return Err(ApiError::new(StatusCode::CONFLICT, detail).help("resend it instead"));
         };
-        let sent = named.sent(stream, named.settlement);
-        if sent.is_none() {
-            let group =
-                find_group(stream, group).map_err(|it| it.help("create it, or resend the dead letter"))?;
-            group.retry(number).map_err(|error| match error {
-                GroupError::Invalid { reason } => conflict(reason),
-                error => error.into(),
-            })?;
+        let earlier_sequence = named.sent(stream, named.settlement);
+        if earlier_sequence.is_none() {
+            retry_in_group(stream, group, number)?;
         }
-        Ok((named, sent))
+        Ok((named, earlier_sequence))
     };
     // The dead letter is settled only once the group's change is replicated, so a failover can't lose the
     // event.
-    let (named, sent) = change(&app, Arc::clone(&hosted), reopen).await?;
-    let sequence = sent.unwrap_or(named.event.sequence);
+    let (named, earlier_sequence) = change(&app, Arc::clone(&hosted), reopen).await?;
+    let duplicate = earlier_sequence.is_some();
+    let sequence = earlier_sequence.unwrap_or(named.event.sequence);
     let settle = move || {
-        if sent.is_none() {
+        if !duplicate {
             named.settle(&hosted, &[&named.scope], Settlement::Sent(sequence))?;
         }
         wait_for_notes(&hosted)
     };
     blocking(settle).await??;
-    Ok(json(StatusCode::OK, &build!(Published { sequence, events: 1, duplicate: sent.is_some() })))
+    Ok(json(StatusCode::OK, &build!(Published { sequence, events: 1, duplicate })))
+}
+
+/// Makes a group deliver the event of the dead letter with this number again.
+fn retry_in_group(stream: &Stream, group: &str, number: Sequence) -> Result<(), ApiError> {
+    let group = find_group(stream, group).map_err(|it| it.help("create it, or resend the dead letter"))?;
+    match group.retry(number) {
+        Ok(()) => Ok(()),
+        Err(GroupError::Invalid { reason }) => Err(ApiError::new(StatusCode::CONFLICT, reason)),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Dismiss a dead letter

@@ -1,5 +1,7 @@
 //! The parts of the OpenAPI description that can't be derived from the handlers.
 
+use utoipa::openapi::{RefOr, Schema};
+
 use super::LINES;
 use super::access::{Reach, Rule};
 
@@ -35,7 +37,6 @@ pub(super) struct RenamedKeys;
 
 impl utoipa::Modify for RenamedKeys {
     fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
-        use utoipa::openapi::{RefOr, Schema};
         let schemas = &mut api.components.get_or_insert_default().schemas;
         for &(owner, old, new) in disruptor_api::renamed::KEYS {
             let description = match schemas.get_mut(owner) {
@@ -44,13 +45,7 @@ impl utoipa::Modify for RenamedKeys {
                     &mut object.description
                 }
                 Some(RefOr::T(Schema::OneOf(variants))) => {
-                    let renamed = variants.items.iter().find_map(|variant| {
-                        let RefOr::T(Schema::Object(mut object)) = variant.clone() else { return None };
-                        let value = object.properties.remove(old)?;
-                        object.properties.insert(new.to_owned(), value);
-                        object.required = vec![new.to_owned()];
-                        Some(RefOr::T(Schema::Object(object)))
-                    });
+                    let renamed = variants.items.iter().find_map(|variant| rename_variant(variant, old, new));
                     variants.items.extend(renamed);
                     &mut variants.description
                 }
@@ -60,6 +55,15 @@ impl utoipa::Modify for RenamedKeys {
             description.get_or_insert_default().push_str(&note);
         }
     }
+}
+
+/// Returns a copy of an enum's variant with the key `new` in place of `old`, or `None` if it lacks `old`.
+fn rename_variant(variant: &RefOr<Schema>, old: &str, new: &str) -> Option<RefOr<Schema>> {
+    let RefOr::T(Schema::Object(mut object)) = variant.clone() else { return None };
+    let value = object.properties.remove(old)?;
+    object.properties.insert(new.to_owned(), value);
+    object.required = vec![new.to_owned()];
+    Some(RefOr::T(Schema::Object(object)))
 }
 
 /// Declares an `Accept` header on the routes that respond with NDJSON unless a client asks for JSON.

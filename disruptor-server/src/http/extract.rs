@@ -64,15 +64,20 @@ const MAX_PAYLOAD_BYTES: u64 = 2 << 20;
 const NODE_MARKS: &[u8] = b"{[,.=:\n";
 const NODE_BYTES: usize = 1536;
 
+/// Whether the body of a request to this path may be parsed into a tree. The replacement data of a dead
+/// letter isn't, because it is an event. Neither is a request to a group.
+fn is_parsed_into_tree(path: &str) -> bool {
+    // Those paths begin with `/api/v1/disruptor/PIPELINE/`.
+    let segment_after_pipeline = path.split('/').nth(5);
+    !matches!(segment_after_pipeline, Some("dead" | "groups"))
+}
+
 impl FromRequest<Shared> for Payload {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
         let caller = *request.extensions().get().expect("the connection has added the caller");
-        // The replacement data of a dead letter is an event, which isn't parsed into a tree. Neither
-        // is a request to a group.
-        let segment_after_pipeline = request.uri().path().split('/').nth(5);
-        let is_parsed = !matches!(segment_after_pipeline, Some("dead" | "groups"));
+        let is_parsed = is_parsed_into_tree(request.uri().path());
         let no_pipeline = "";
         let mut memory =
             BodyMemory::new(app, no_pipeline, caller).decompressing(Encoded::of(request.headers())?);

@@ -77,6 +77,11 @@ pub(super) fn is_pull(uri: &Uri) -> bool {
     uri.path().ends_with("/pull")
 }
 
+/// Whether this request is a pull that may wait for events.
+fn is_waiting_pull(uri: &Uri) -> bool {
+    is_pull(uri) && uri.query().is_some_and(|query| query.contains("wait="))
+}
+
 /// Returns the original client that a forwarded request names.
 pub(super) fn forwarded_for(headers: &HeaderMap) -> Option<IpAddr> {
     headers.get(FORWARDED_FOR)?.to_str().ok()?.parse().ok()
@@ -102,49 +107,56 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let cluster = app.cluster.as_ref()?;
     let (rule, name) = RULES.find(method, uri.path()).ok()?;
     let name = &*name?;
-    let reads = method.is_safe() && rule.served_by != ServedBy::Connection;
-    let service = || app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone());
-    // The outputs of a service are served by the service's leader.
-    let owner = match rule.served_by {
+    let service = match rule.served_by {
         ServedBy::Any => return None,
         ServedBy::LeaderIfAny if !cluster.is_available(name) => return None,
         ServedBy::Leader | ServedBy::LeaderIfAny | ServedBy::Connection => None,
-        ServedBy::Stages | ServedBy::StagesWithoutRedirect => service(),
+        // The outputs of a service are served by the service's leader.
+        ServedBy::Stages | ServedBy::StagesWithoutRedirect => {
+            app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone())
+        }
     };
-    let leader = match Leader::find(app, owner.as_deref().unwrap_or(name), headers).await {
+    // A connection is opened with GET, but can carry calls.
+    let is_read = method.is_safe() && rule.served_by != ServedBy::Connection;
+    let leader = match Leader::find(app, service.as_deref().unwrap_or(name), headers).await {
         Ok(Some(leader)) => leader,
         Ok(None) => return None,
         // If the request can't be sent to a leader, this server answers a read itself.
-        Err(_) if reads => return None,
+        Err(_) if is_read => return None,
         Err(failure) => return Some(Detour::Respond(failure.into_response())),
     };
-    let can_redirect = match rule.served_by {
-        ServedBy::Any | ServedBy::Leader | ServedBy::LeaderIfAny => true,
-        ServedBy::Connection => !headers.contains_key(ORIGIN),
-        ServedBy::Stages => !reads,
-        ServedBy::StagesWithoutRedirect => false,
-    };
-    if cluster.redirects() && can_redirect {
+    if cluster.redirects() && can_redirect(rule.served_by, is_read, headers) {
         return Some(Detour::Respond(leader.redirect(uri).unwrap_or_else(IntoResponse::into_response)));
     }
     Some(Detour::Forward(leader))
+}
+
+/// Whether a request may be redirected to the leader, instead of being forwarded. `ServedBy` has the reasons.
+fn can_redirect(served_by: ServedBy, is_read: bool, headers: &HeaderMap) -> bool {
+    match served_by {
+        ServedBy::Any | ServedBy::Leader | ServedBy::LeaderIfAny => true,
+        // A browser shows itself by this header.
+        ServedBy::Connection => !headers.contains_key(ORIGIN),
+        ServedBy::Stages => !is_read,
+        ServedBy::StagesWithoutRedirect => false,
+    }
 }
 
 /// Returns the status of a replicated pipeline, or `None` if this server has no running replica of it. Waits
 /// briefly if a leader, or the pipeline itself, is expected soon.
 async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option<Status> {
     let mut status = None;
-    wait_briefly(|| {
+    let is_done_waiting = || {
         status = cluster.status(pipeline);
         match &status {
             // This server leads, or knows of a problem, so waiting is unlikely to help.
-            Some(Status { role: Role::Leader, .. } | Status { problem: Some(_), .. }) => true,
+            Some(status) if status.role == Role::Leader || status.problem.is_some() => true,
             Some(status) => status.leader.is_some() && cluster.is_available(pipeline),
             // The pipeline is local if it exists here. Otherwise another server may just have created it.
             None => app.pipelines.get(pipeline).is_some(),
         }
-    })
-    .await;
+    };
+    wait_briefly(is_done_waiting).await;
     status
 }
 
@@ -210,7 +222,8 @@ impl Leader {
         Ok(([(LOCATION, address)], failure).into_response())
     }
 
-    /// Sends a request to the leader, and returns its response. Both bodies may be streams.
+    /// Sends a request to the leader, and returns its response. Both bodies may be streams. If the leader
+    /// accepts a WebSocket to a service, a new task relays it.
     pub(super) async fn forward(
         self,
         app: &Shared,
@@ -221,8 +234,7 @@ impl Leader {
         let address = self.address(request.uri())?;
         let connection = request.extensions_mut().remove::<Connection>();
         if let Some(connection) = &connection
-            && is_pull(request.uri())
-            && request.uri().query().is_some_and(|query| query.contains("wait="))
+            && is_waiting_pull(request.uri())
         {
             // Closing the connection to the leader cancels the pull, so a worker that has gone gets no
             // events.
@@ -241,16 +253,18 @@ impl Leader {
         let sent = pool.request(request);
         let leader = Arc::new(self);
         let mut abandoned = Box::pin(Arc::clone(&leader).abandoned(Arc::clone(app)));
-        let response = tokio::select! {
+        let outcome: Result<Response<Incoming>, ApiError> = tokio::select! {
             biased;
-            response = sent => match response {
-                Ok(response) => response,
-                Err(error) if error.is_connect() => {
-                    return Err(leader.after_failover(unreachable(&node, &error)).await);
-                }
-                Err(error) => return Err(leader.after_failover(unanswered(&node, &cause(&error))).await),
+            result = sent => match result {
+                Ok(response) => Ok(response),
+                Err(error) if error.is_connect() => Err(unreachable(&node, &error)),
+                Err(error) => Err(unanswered(&node, &cause(&error))),
             },
-            reason = &mut abandoned => return Err(leader.after_failover(unanswered(&node, reason)).await),
+            reason = &mut abandoned => Err(unanswered(&node, reason)),
+        };
+        let response = match outcome {
+            Ok(response) => response,
+            Err(failure) => return Err(leader.after_failover(failure).await),
         };
         if response.status() == StatusCode::TEMPORARY_REDIRECT {
             // A redirect means that the other server has just handed over the leadership, and runs an older
@@ -383,6 +397,7 @@ struct Streamed {
 impl Streamed {
     /// Passes the leader's lines on. As on the leader, an error is reported as the last line.
     fn into_body(self) -> Body {
+        // The state becomes `None` after an error, so that the body ends.
         Body::from_stream(futures_util::stream::unfold(Some(self), async |streamed| {
             let mut streamed = streamed?;
             let next = tokio::select! {

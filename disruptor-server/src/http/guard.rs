@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::header::{HOST, IF_MATCH, IF_NONE_MATCH};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use disruptor_service::Caller;
 
 use super::access::{Access, Reach, ServedBy};
@@ -112,17 +112,22 @@ fn check_single_host(headers: &HeaderMap) -> Result<(), ApiError> {
 
 /// Rejects a change with a precondition that its route would ignore.
 fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Result<(), ApiError> {
-    let is_supported = |name: &HeaderName| name == IF_MATCH && takes_conditions(path);
-    let is_unsupported = |name: &&HeaderName| headers.contains_key(*name) && !is_supported(name);
-    if !method.is_safe()
-        && let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(is_unsupported)
-        // An unknown route or method comes first: RFC 9110, section 13.2.1.
-        && RULES.find(method, path).is_ok()
-    {
-        let detail = format!("this route doesn't support the header `{name}`");
-        return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"));
+    if method.is_safe() {
+        return Ok(());
     }
-    Ok(())
+    let unsupported = if headers.contains_key(IF_MATCH) && !takes_conditions(path) {
+        IF_MATCH
+    } else if headers.contains_key(IF_NONE_MATCH) {
+        IF_NONE_MATCH
+    } else {
+        return Ok(());
+    };
+    // The error for an unknown route or method comes first (RFC 9110, section 13.2.1).
+    if RULES.find(method, path).is_err() {
+        return Ok(());
+    }
+    let detail = format!("this route doesn't support the header `{unsupported}`");
+    Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"))
 }
 
 /// What [`check`] has found for the head of a call, for further calls with that head.
@@ -156,7 +161,7 @@ impl Pass {
 }
 
 /// Identifies the request's token or ticket, and stores its grant in `access`. Fails unless the grant has the
-/// role and covers the pipeline that the route requires.
+/// role and covers the pipeline that the route requires. A public route needs no valid credential.
 fn authorize(
     app: &App,
     policy: &Policy,
@@ -174,15 +179,10 @@ fn authorize(
         }
     };
     // The route decides which tickets can replace a token, and what they must be signed for.
-    let of_users = if rule.reach == Reach::Service { pipeline.as_deref() } else { None };
-    let connects = of_users.is_some() && method.is_safe();
-    let plain = match pipeline.as_deref() {
-        Some(name) if connects || rule.reach == Reach::PipelineOrTicket => {
-            Some(ticket_purpose(name, connects))
-        }
-        _ => None,
-    };
-    match identify(policy, credential(headers), Tickets { plain: plain.as_deref(), of_users }) {
+    let pipeline = pipeline.as_deref();
+    let purpose = pipeline.and_then(|name| plain_ticket_purpose(rule.reach, method, name));
+    let service = if rule.reach == Reach::Service { pipeline } else { None };
+    match identify(policy, credential(headers), Tickets { plain: purpose.as_deref(), of_users: service }) {
         Ok(grant) => access.grant = Some(grant),
         Err(_) if rule.reach == Reach::Public => {}
         Err(failure) => return Err(failure),
@@ -191,10 +191,17 @@ fn authorize(
     match (rule.reach, pipeline) {
         (Reach::Public | Reach::Filtered, _) => Ok(()),
         (Reach::Pipeline | Reach::PipelineOrTicket | Reach::Service, Some(name)) => {
-            access.require_pipeline(app, &name)
+            access.require_pipeline(app, name)
         }
         _ => access.require_server(),
     }
+}
+
+/// Returns what a ticket without a user must be signed for, or `None` if the route takes no such ticket.
+fn plain_ticket_purpose(reach: Reach, method: &Method, pipeline: &str) -> Option<String> {
+    let reads = reach == Reach::PipelineOrTicket;
+    let connects = reach == Reach::Service && method.is_safe();
+    if reads || connects { Some(ticket_purpose(pipeline, connects)) } else { None }
 }
 
 /// Returns the value of the `Allow` header for a path.
@@ -231,15 +238,21 @@ fn loss_of_role(
 ) -> impl Future<Output = ()> + use<> {
     let app = Arc::clone(app);
     let mut reloads = app.reloads();
-    async move {
-        let is_allowed = || {
-            let policy = app.settings();
-            let current = Access { grant: policy.grant(&grant.sha256).cloned() };
-            // A user's ticket is valid only while its token may issue such tickets.
-            let may_issue = |current: &Arc<Grant>| grant.user.is_none() || current.is_issuer();
-            let is_known = current.grant.as_ref().is_some_and(may_issue) || policy.grants.is_empty();
-            is_known && current.role() >= role && current.allows(&app, &pipeline)
-        };
-        while is_allowed() && reloads.changed().await.is_ok() {}
+    async move { while still_has_role(&app, &grant, role, &pipeline) && reloads.changed().await.is_ok() {} }
+}
+
+/// Whether the current settings give this role for a pipeline to the holder of an earlier grant.
+fn still_has_role(app: &App, grant: &Grant, role: Role, pipeline: &str) -> bool {
+    let policy = app.settings();
+    // A server without tokens allows everything.
+    if policy.grants.is_empty() {
+        return true;
     }
+    let Some(token) = policy.grant(&grant.sha256) else { return false };
+    // A user's ticket is valid only while its token may issue such tickets.
+    if grant.user.is_some() && !token.is_issuer() {
+        return false;
+    }
+    let access = Access { grant: Some(Arc::clone(token)) };
+    access.role() >= role && access.allows(app, pipeline)
 }

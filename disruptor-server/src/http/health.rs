@@ -35,15 +35,18 @@ pub(super) async fn health(State(app): State<Shared>, access: Access) -> Respons
     // A caller without a token sees no names, or the holder of a scoped token could learn other names by
     // omitting the token.
     let hides_all = access.grant.is_none() && policy.has_scopes();
-    // This route is public, so it omits the reason. The pipeline's own health route includes the reason, and
-    // requires a token.
-    let problems = app.outages().0.into_iter().map(|(name, outage)| match name.as_str() {
-        _ if policy.grants.is_empty() => (name, outage.reason),
-        CLUSTER => (name, "see the alerts".to_owned()),
-        _ if hides_all || !access.allows(&app, &name) => {
+    let problems = app.outages().0.into_iter().map(|(name, outage)| {
+        // This route is public, so a server with tokens omits the reason. The pipeline's own health route
+        // includes the reason, and requires a token.
+        if policy.grants.is_empty() {
+            (name, outage.reason)
+        } else if name == CLUSTER {
+            (name, "see the alerts".to_owned())
+        } else if hides_all || !access.allows(&app, &name) {
             ("(hidden)".to_owned(), "send a token that covers these pipelines to see their names".to_owned())
+        } else {
+            (name, "see the health of the pipeline".to_owned())
         }
-        _ => (name, "see the health of the pipeline".to_owned()),
     });
     let problems: BTreeMap<_, _> = problems.collect();
     let status = if problems.is_empty() { app.observer.status(None) } else { HealthStatus::Critical };
@@ -90,18 +93,7 @@ pub(super) async fn pipeline_health(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, ApiError> {
-    let outage = app.outages().0.remove(&pipeline);
-    let embedded = app.observer.embedded_status(&pipeline);
-    let served = find(&app, &pipeline);
-    let (state, problem) = match (outage, embedded, served) {
-        (Some(outage), ..) => (PipelineState::Unavailable, Some(outage.reason)),
-        (_, _, Ok(hosted)) => (hosted.pipeline.report().state, None),
-        (_, Some(status), _) => (status.state, status.problem),
-        // A replica is briefly closed during a handover. That isn't an outage, so report the pipeline as
-        // running.
-        _ if is_replicated(&app, &pipeline) => (PipelineState::Running, None),
-        (_, _, Err(failure)) => return Err(failure),
-    };
+    let (state, problem) = state_and_problem(&app, &pipeline)?;
     // The alerts are evaluated only periodically, so raise the status if the current state is worse than they
     // show.
     let status = match (state, app.observer.status(Some(&pipeline))) {
@@ -116,6 +108,29 @@ pub(super) async fn pipeline_health(
         problems.insert(pipeline, "its stages are stopped".to_owned());
     }
     Ok(respond(problems, status))
+}
+
+/// Returns the state of a served or an embedded pipeline, and its problem if it has one. If both have the
+/// name, the served one counts.
+fn state_and_problem(app: &Shared, name: &str) -> Result<(PipelineState, Option<String>), ApiError> {
+    let outage = app.outages().0.remove(name);
+    let embedded = app.observer.embedded_status(name);
+    let served = find(app, name);
+    if let Some(outage) = outage {
+        return Ok((PipelineState::Unavailable, Some(outage.reason)));
+    }
+    let not_served = match served {
+        Ok(hosted) => return Ok((hosted.pipeline.report().state, None)),
+        Err(failure) => failure,
+    };
+    if let Some(status) = embedded {
+        return Ok((status.state, status.problem));
+    }
+    // A replica is briefly closed during a handover. That isn't an outage, so report the pipeline as running.
+    if is_replicated(app, name) {
+        return Ok((PipelineState::Running, None));
+    }
+    Err(not_served)
 }
 
 /// Show the version

@@ -30,22 +30,25 @@ impl FromStr for LastEvent {
     type Err = ApiError;
 
     fn from_str(text: &str) -> Result<Self, ApiError> {
-        let parse = || {
-            let (text, instance) = match text.split_once('~') {
-                Some((text, instance)) => (text, Some(Instance::parse(instance)?)),
-                None => (text, None),
-            };
-            let (sequence, time) = match text.split_once('@') {
-                Some((sequence, time)) => (sequence, Some(humantime::parse_rfc3339(time).ok()?)),
-                None => (text, None),
-            };
-            Some(Self { sequence: sequence.parse().ok().filter(|sequence| *sequence >= -1)?, time, instance })
-        };
-        parse().ok_or_else(|| {
+        parse_id(text).ok_or_else(|| {
             ApiError::invalid_parameter("the last event's id must be a sequence, or SEQUENCE@TIME")
                 .help("use the event's `sequence` and `time`, as in 41@2026-12-20T21:39:00.123456789Z")
         })
     }
+}
+
+/// Parses `SEQUENCE`, which may be followed by `@TIME` and by `~INSTANCE`.
+fn parse_id(text: &str) -> Option<LastEvent> {
+    let (sequence_and_time, instance) = match text.split_once('~') {
+        Some((before, instance)) => (before, Some(Instance::parse(instance)?)),
+        None => (text, None),
+    };
+    let (digits, time) = match sequence_and_time.split_once('@') {
+        Some((before, time)) => (before, Some(humantime::parse_rfc3339(time).ok()?)),
+        None => (sequence_and_time, None),
+    };
+    let sequence: Sequence = digits.parse().ok()?;
+    if sequence >= -1 { Some(LastEvent { sequence, time, instance }) } else { None }
 }
 
 impl fmt::Display for LastEvent {

@@ -85,10 +85,10 @@ fn with_defaults(app: &App, definition: Definition) -> Definition {
         return definition;
     }
     if let Some(hosted) = app.pipelines.get(&definition.name) {
-        let known = hosted.pipeline.spec();
-        defaults.size.take_if(|size| known.size != Some(*size));
-        defaults.producers.take_if(|producers| known.producers != Some(*producers));
-        defaults.wait_strategy.take_if(|wait| known.wait_strategy != Some(*wait));
+        let existing = hosted.pipeline.spec();
+        defaults.size = defaults.size.filter(|size| existing.size == Some(*size));
+        defaults.producers = defaults.producers.filter(|producers| existing.producers == Some(*producers));
+        defaults.wait_strategy = defaults.wait_strategy.filter(|wait| existing.wait_strategy == Some(*wait));
     }
     definition.with_defaults(&defaults)
 }

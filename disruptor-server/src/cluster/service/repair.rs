@@ -61,7 +61,8 @@ impl Repairer {
     }
 
     /// Closes the damaged outputs, applies `cure`, and opens them again. `outputs` is `None` if they are too
-    /// damaged to open. `damaged` is as in `find_cure`.
+    /// damaged to open. `damaged` is as in `find_cure`. The repair is added to the cluster's `repairs`, even
+    /// if the outputs then fail to open.
     pub(super) fn repair(
         &mut self,
         cluster: &Cluster,
@@ -72,19 +73,14 @@ impl Repairer {
         let name = outputs_name(&self.host.name);
         tracing::debug!(pipeline = name, ?cure, "repairing damaged outputs");
         let one_at_a_time = cluster.pipelines.lock_changes();
-        if let Some(outputs) = outputs {
-            if !self.close(cluster, outputs)? {
-                return Ok(());
-            }
-        } else if cluster.pipelines.get(&name).is_some() {
-            // Another thread has opened the outputs meanwhile, so the next turn examines them.
+        let is_closed = match outputs {
+            Some(outputs) => self.close(cluster, outputs)?,
+            None => self.mark_closed(cluster, &name)?,
+        };
+        if !is_closed {
             return Ok(());
-        } else {
-            let definition = read_definition(&cluster.pipelines.directory().join(&name));
-            self.closed = Some(definition.map_err(|it| describe(&it))?);
-            self.withdraw_outputs();
         }
-        let repair = match cure {
+        let report = match cure {
             Cure::FillGap => cluster.fill_outputs(&self.host.name, damaged)?,
             Cure::Replace => {
                 let aside = move_aside(&cluster.pipelines.stream_directory(&name))?;
@@ -93,7 +89,7 @@ impl Repairer {
         };
         drop(one_at_a_time);
         let reopened = self.reopen(cluster);
-        lock(&cluster.state).repairs.entry(name).or_default().push(repair);
+        lock(&cluster.state).repairs.entry(name).or_default().push(report);
         reopened
     }
 
@@ -155,6 +151,18 @@ impl Repairer {
         while is_in_use() && Instant::now() < deadline {
             thread::sleep(POLL_INTERVAL);
         }
+        Ok(true)
+    }
+
+    /// Like `close`, for the outputs `name` that were too damaged to open. Returns false if another thread
+    /// has opened them meanwhile, so that the next turn examines them.
+    fn mark_closed(&mut self, cluster: &Cluster, name: &str) -> Result<bool, BoxError> {
+        if cluster.pipelines.get(name).is_some() {
+            return Ok(false);
+        }
+        let definition = read_definition(&cluster.pipelines.directory().join(name));
+        self.closed = Some(definition.map_err(|it| describe(&it))?);
+        self.withdraw_outputs();
         Ok(true)
     }
 

@@ -77,10 +77,11 @@ impl StageProgress {
     /// Stores the progress of this server's stages in the log, if it has changed.
     pub(super) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
         let mirror = Mirror::new(outputs);
+        let saves = mirror.saves();
+        let has_new_states = self.saves != Some(saves);
         // Read the saved states before the positions, so that no exported state is ahead of its stage's
         // exported position.
-        let saves = Some(mirror.saves());
-        let states = if saves == self.saves { None } else { Some(mirror.states()?) };
+        let states = if has_new_states { Some(mirror.states()?) } else { None };
         let progress =
             mirror.progress().into_iter().map(|it| (it.consumer, it.from, it.position, it.outcomes));
         save(log, PROGRESS_NOTE, &mut self.progress, progress.collect())?;
@@ -88,11 +89,12 @@ impl StageProgress {
             let states = states.into_iter().map(|it| (it.consumer, it.next, it.bytes));
             save(log, STATES_NOTE, &mut self.states, states.collect())?;
         }
-        self.saves = saves;
+        self.saves = Some(saves);
         Ok(())
     }
 
-    /// Applies the leader's progress to this server's stages, which must not be running.
+    /// Applies the leader's progress to this server's stages, which must not be running: the positions and
+    /// saved states that have changed since the last copy, and all groups.
     pub(super) fn import(
         &mut self,
         log: &Stream,
@@ -102,16 +104,14 @@ impl StageProgress {
         let mirror = Mirror::new(outputs);
         let states: Vec<StoredState> = load(log, STATES_NOTE)?;
         let progress: Vec<StoredProgress> = load(log, PROGRESS_NOTE)?;
-        // Skip stages that this server doesn't have. Their positions would block retention once this server
-        // becomes the leader.
-        for new @ (consumer, ..) in &progress {
-            if !stages.contains(consumer) || self.progress.contains(new) {
-                continue;
+        for (consumer, from, position, outcomes) in changed(&progress, &self.progress) {
+            // Skip stages that this server doesn't have. Their positions would block retention once this
+            // server becomes the leader.
+            if stages.contains(&consumer) {
+                mirror.apply(&Progress { consumer, from, position, outcomes })?;
             }
-            let (consumer, from, position, outcomes) = new.clone();
-            mirror.apply(&Progress { consumer, from, position, outcomes })?;
         }
-        for (consumer, next, bytes) in states.iter().filter(|it| !self.states.contains(it)).cloned() {
+        for (consumer, next, bytes) in changed(&states, &self.states) {
             mirror.save_state(&SavedState { consumer, next, bytes })?;
         }
         // Without the note, the service has only just become replicated, and this server has the only groups.
@@ -128,6 +128,11 @@ impl StageProgress {
     pub(super) fn needed(&self) -> Option<Sequence> {
         self.progress.iter().map(|(_, _, position, _)| *position).chain(Mirror::needed_by(&self.groups)).min()
     }
+}
+
+/// Returns copies of the entries of `new` that `last` lacks.
+fn changed<T: Clone + PartialEq>(new: &[T], last: &[T]) -> impl Iterator<Item = T> {
+    new.iter().filter(move |entry| !last.contains(entry)).cloned()
 }
 
 /// Stores a list in a note of the log, unless it equals the `last` one that was stored. Updates `last`.

@@ -86,27 +86,29 @@ pub(super) async fn change<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
     let definition = hosted.pipeline.spec();
-    let outputs_of = definition.service.as_ref().filter(|service| **service != definition.name);
+    let owning_service = definition.service.as_ref().filter(|service| **service != definition.name);
     // The groups of a service's outputs are replicated as notes of the service's log.
-    let log = match outputs_of {
+    let service_log = match owning_service {
         Some(service) if app.cluster.is_some() => Some(find(app, service)?),
         _ => None,
     };
     let run = move || {
         let _permit = permit;
         let result = change(&hosted)?;
-        if let Some(log) = log
+        if let Some(log) = service_log
             && log.pipeline.spec().is_replicated()
         {
-            let log = log.pipeline.stream();
-            export_groups(log, &hosted.pipeline).map_err(|error| ApiError::later(error.to_string()))?;
-            if !log.wait_for_notes(NOTES_TIMEOUT) {
-                return Err(GroupError::Unconfirmed.into());
-            }
+            replicate_groups(log.pipeline.stream(), &hosted)?;
         }
-        Ok(result)
+        Ok::<_, ApiError>(result)
     };
     blocking(run).await?
+}
+
+/// Stores the groups of a service's outputs in the service's log, and waits until they are replicated.
+fn replicate_groups(log: &Stream, outputs: &Hosted) -> Result<(), ApiError> {
+    export_groups(log, &outputs.pipeline).map_err(|error| ApiError::later(error.to_string()))?;
+    if log.wait_for_notes(NOTES_TIMEOUT) { Ok(()) } else { Err(GroupError::Unconfirmed.into()) }
 }
 
 /// Converts the start that a request names into a start in the stream.
@@ -170,16 +172,18 @@ pub(super) async fn put_group(
     options.max_pending = settings.max_pending.unwrap_or(options.max_pending);
     // Every event has passed the journal, so naming it is the same as naming no stage.
     options.after = settings.after.filter(|stage| stage != "journal");
-    let may_change = access.require(crate::Role::Admin);
+    let admin_check = access.require(crate::Role::Admin);
     hosted.flush().await;
     let put = move |hosted: &Hosted| {
         let stream = hosted.pipeline.stream();
         // An existing group keeps its progress, so `start` matters only for a new one.
         let (status_code, start) = match stream.group(&names.group) {
-            Ok(group) if group.info().options == options => (StatusCode::OK, Start::First),
-            Ok(_) => {
-                let help = "the group exists with other settings: send its settings, or use an admin token";
-                may_change.map_err(|failure| failure.help(help))?;
+            Ok(existing) => {
+                if existing.info().options != options {
+                    let help =
+                        "the group exists with other settings: send its settings, or use an admin token";
+                    admin_check.map_err(|failure| failure.help(help))?;
+                }
                 (StatusCode::OK, Start::First)
             }
             Err(_) => (StatusCode::CREATED, resolve(stream, settings.start.unwrap_or_default())?),

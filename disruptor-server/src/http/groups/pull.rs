@@ -167,6 +167,15 @@ struct Leased {
     pulled: Option<Pulled>,
 }
 
+impl Leased {
+    /// Keeps the events from going back to the group, and returns the number of their lease. Returns `None`
+    /// if there are no events.
+    fn keep(mut self) -> Option<u64> {
+        let pulled = self.pulled.take()?;
+        if pulled.is_empty() { None } else { Some(pulled.lease()) }
+    }
+}
+
 impl Drop for Leased {
     fn drop(&mut self) {
         if let Some(pulled) = &self.pulled {
@@ -275,14 +284,10 @@ pub(in crate::http) async fn pull_events(
         let mut page = Page::new(account.empty(Use::Requests), &hosted);
         if group.is_ready() {
             let view = view_of(&app, &hosted, &group, &account);
-
-            let mut leased;
+            let leased;
             (leased, page) = lease(&app, hosted, group.clone(), max, view, page).await?;
-            // Taking the events keeps `leased` from returning them to the group.
-            if let Some(pulled) = leased.pulled.take()
-                && !pulled.is_empty()
-            {
-                return Ok(page.finish(pulled.lease()));
+            if let Some(lease_number) = leased.keep() {
+                return Ok(page.finish(lease_number));
             }
         } else {
             drop(hosted);
@@ -294,17 +299,18 @@ pub(in crate::http) async fn pull_events(
         if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
             return Ok(page.finish(NO_LEASE));
         }
-        if !group.is_ready() {
-            if Instant::now() >= deadline {
-                return Ok(page.finish(NO_LEASE));
-            }
-            // A worker that has gone must not get events, or they would be stuck until their lease ends.
-            connection.end_when_closed();
-            tokio::select! {
-                () = group.wait_async() => {}
-                () = tokio::time::sleep_until(deadline) => {}
-                _ = stops.wait_for(|stops| *stops) => {}
-            }
+        if group.is_ready() {
+            continue;
+        }
+        if Instant::now() >= deadline {
+            return Ok(page.finish(NO_LEASE));
+        }
+        // A worker that has gone must not get events, or they would be stuck until their lease ends.
+        connection.end_when_closed();
+        tokio::select! {
+            () = group.wait_async() => {}
+            () = tokio::time::sleep_until(deadline) => {}
+            _ = stops.wait_for(|stops| *stops) => {}
         }
     }
 }

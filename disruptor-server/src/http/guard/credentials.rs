@@ -23,9 +23,9 @@ pub(in crate::http) fn ticket_purpose(pipeline: &str, connects: bool) -> String 
     if connects { format!("{pipeline}/connect") } else { pipeline.to_owned() }
 }
 
-/// Moves the query parameter `ticket` to the `Authorization` header, unless the request has a token.
-/// Handlers, errors and redirects then never see the ticket, and a request to the leader carries it like a
-/// token.
+/// Moves the query parameter `ticket` to the `Authorization` header, or only removes it if the request has a
+/// token. Handlers, errors and redirects then never see the ticket, and a request to the leader carries it
+/// like a token.
 pub(in crate::http) fn move_ticket_to_header<B>(request: &mut Request<B>) {
     let Some(query) = request.uri().query().filter(|query| query.contains("ticket=")) else { return };
     let (tickets, others): (Vec<_>, Vec<_>) = query.split('&').partition(|pair| pair.starts_with("ticket="));
@@ -34,13 +34,17 @@ pub(in crate::http) fn move_ticket_to_header<B>(request: &mut Request<B>) {
     let uri = format!("{}?{}", request.uri().path(), others.join("&")).parse();
     let (Ok(header), Ok(uri)) = (header, uri) else { return };
     *request.uri_mut() = uri;
-    // A browser behind a proxy with a login may send the proxy's credentials in this header.
-    let bearer = b"bearer ";
-    let scheme = request.headers().get(AUTHORIZATION).and_then(|sent| sent.as_bytes().get(..bearer.len()));
-    let has_token = scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(bearer));
-    if !has_token {
+    if !has_token(request.headers()) {
         request.headers_mut().insert(AUTHORIZATION, header);
     }
+}
+
+/// Whether the `Authorization` header has a bearer token. A browser behind a proxy with a login may send the
+/// proxy's credentials there instead.
+fn has_token(headers: &HeaderMap) -> bool {
+    let bearer = b"bearer ";
+    let scheme = headers.get(AUTHORIZATION).and_then(|sent| sent.as_bytes().get(..bearer.len()));
+    scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(bearer))
 }
 
 /// Returns the value of the first `Authorization` header, or an empty string.
@@ -86,20 +90,20 @@ pub(super) fn identify(
         let help = "add the token's hash to `server.tokens` in the configuration";
         return Err(unauthorized("the server doesn't know this token", help));
     }
-    match tickets.plain {
-        Some(purpose) if is_ticket => {
-            let help = "create a new ticket, and reconnect with `last_event_id`";
-            verify(policy, secret, &policy.grants, purpose, help)
-        }
-        None if is_ticket => {
-            Err(unauthorized("a ticket allows only reading events, or connecting to a service", SEND_TOKEN))
-        }
-        Some(_) => Err(unauthorized(
-            "the request has no token",
-            "send the header `Authorization: Bearer TOKEN`; in a browser, use a ticket from POST …/tickets",
-        )),
-        None => Err(unauthorized("the request has no token", SEND_TOKEN)),
+    if is_ticket {
+        let Some(purpose) = tickets.plain else {
+            let detail = "a ticket allows only reading events, or connecting to a service";
+            return Err(unauthorized(detail, SEND_TOKEN));
+        };
+        let help = "create a new ticket, and reconnect with `last_event_id`";
+        return verify(policy, secret, &policy.grants, purpose, help);
     }
+    let help = if tickets.plain.is_some() {
+        "send the header `Authorization: Bearer TOKEN`; in a browser, use a ticket from POST …/tickets"
+    } else {
+        SEND_TOKEN
+    };
+    Err(unauthorized("the request has no token", help))
 }
 
 /// Returns what the holder of a user's ticket may do. `service` is `None` if the route takes no such ticket.

@@ -124,6 +124,7 @@ fn check_parameters(
     warnings: &mut Warnings,
 ) -> Result<(), ApiError> {
     let pairs = query.split('&').filter(|it| !it.is_empty()).map(|it| it.split_once('=').unwrap_or((it, "")));
+    let has_until = || pairs.clone().any(|(name, _)| name == "until");
     for (name, value) in pairs.clone() {
         let name = percent_decode_str(name).decode_utf8_lossy();
         if !operation.takes_parameter(&name) {
@@ -133,12 +134,15 @@ fn check_parameters(
                 return Err(ApiError::invalid_parameter(detail).help(help));
             }
             warnings.add(format!("this route has no parameter {}", quote(&name)));
-        } else if percent_decode_str(value).decode_utf8().is_err() {
+            continue;
+        }
+        if percent_decode_str(value).decode_utf8().is_err() {
             // The query's parser replaces invalid bytes, which would make different keys equal.
             let detail = format!("the parameter {} isn't UTF-8", quote(&name));
             let help = "percent-encode the UTF-8 bytes of the value";
             return Err(ApiError::invalid_parameter(detail).help(help));
-        } else if publishes && name == "timeout" && !pairs.clone().any(|(name, _)| name == "until") {
+        }
+        if publishes && name == "timeout" && !has_until() {
             warnings.add("the parameter `timeout` has no effect without `until`".to_owned());
         }
     }
@@ -159,13 +163,14 @@ fn is_unused(operation: &Operation, name: &HeaderName, headers: &HeaderMap, publ
     if name.as_str().starts_with(CLOUD_EVENT_PREFIX) {
         let is_binary_mode = publishes && headers.contains_key("ce-specversion") && !is_structured(headers);
         let is_overridden = name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE);
-        !is_binary_mode || is_overridden
-    } else if name == DRY_RUN {
-        !publishes || !headers.contains_key(IDEMPOTENCY_KEY)
-    } else {
-        (name == IDEMPOTENCY_KEY || name == IDEMPOTENCY_PART || name == LAST_EVENT_ID)
-            && !operation.takes_header(name.as_str())
+        return !is_binary_mode || is_overridden;
     }
+    if name == DRY_RUN {
+        let publishes_with_key = publishes && headers.contains_key(IDEMPOTENCY_KEY);
+        return !publishes_with_key;
+    }
+    let is_for_some_routes = name == IDEMPOTENCY_KEY || name == IDEMPOTENCY_PART || name == LAST_EVENT_ID;
+    is_for_some_routes && !operation.takes_header(name.as_str())
 }
 
 fn has_body(headers: &HeaderMap) -> bool {

@@ -59,15 +59,15 @@ where
     let (rest, writer) = tokio::io::split(stream);
     let input = Input::new(Cursor::new(begun).chain(rest), &app.memory.client(client.address));
     let stream = tokio::io::join(input.clone(), writer);
-    let service = TowerToHyperService::new(router);
+    let routes = TowerToHyperService::new(router);
     let state = &State::new(app, &input, &connection);
     let route = |mut request: Request<Body>, caller: Caller, access: Access| {
         request.extensions_mut().insert(access);
         request.extensions_mut().insert(caller);
-        service.call(request).map(|Ok::<_, Infallible>(response)| response)
+        routes.call(request).map(|Ok::<_, Infallible>(response)| response)
     };
     let respond = |request| answer(app, client, request, Instant::now(), route);
-    let answer = service_fn(|request: Request<Incoming>| {
+    let service = service_fn(|request: Request<Incoming>| {
         let request = state.begin_request(request);
         async move {
             // Box the rare futures, so that the futures of all other requests stay small.
@@ -90,9 +90,10 @@ where
     let mut http = http1::Builder::new();
     http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
     http.max_header_size(MAX_HEAD_BYTES);
-    let mut served = pin!(http.serve_connection(TokioIo::new(stream), answer).with_upgrades());
+    let mut served = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let has_ended = poll_fn(|context| state.poll_end(served.as_mut(), context)).await;
     if !has_ended {
+        // The server stops, so hyper may only finish the current request.
         served.as_mut().graceful_shutdown();
         // Relaxed: only this connection's task uses the flag.
         if state.is_get.load(Ordering::Relaxed) {
@@ -150,15 +151,17 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
     fn begin_response(&self, response: &mut Response) {
         // After a complete response, the next bytes from the client are a request head. During a streamed
         // response or a WebSocket, they may instead be the rest of the request body or messages.
-        let is_complete = response.body().size_hint().exact().is_some();
-        let has_ended = is_complete && response.status() != StatusCode::SWITCHING_PROTOCOLS;
-        self.input.expect_head(has_ended);
-        if has_ended {
+        let is_streamed = response.body().size_hint().exact().is_none();
+        let is_websocket = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        let is_complete = !is_streamed && !is_websocket;
+        self.input.expect_head(is_complete);
+        if is_complete {
+            // The request is over, so a loss of its permission must no longer close the connection.
             self.connection.keep_open();
             if self.unread.get() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-        } else if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        } else if is_websocket {
             // All further input belongs to the WebSocket.
             self.unread.set(false);
         }
