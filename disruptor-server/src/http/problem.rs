@@ -70,7 +70,8 @@ impl ApiError {
         let detail = problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; ");
         let help = problems.first().and_then(|problem| problem.help.clone());
         let mut failure = Self::new(status, detail);
-        if status.is_client_error() && status != StatusCode::FORBIDDEN {
+        let blames_definition = status.is_client_error() && status != StatusCode::FORBIDDEN;
+        if blames_definition {
             failure.0.code = Code::InvalidDefinition;
         } else {
             // The server failed for a reason other than the definition, so replace the problems' codes with

@@ -41,15 +41,18 @@ impl Socket {
         #[cfg(target_os = "linux")]
         let _ = options.set_tcp_notsent_lowat(u32::try_from(2 * max_bytes).unwrap_or(u32::MAX));
         // Tokio considers a socket writable until a write has blocked, so ask the kernel.
-        let is_writable =
+        let check_writable =
             || match poll(&mut [PollFd::new(&*stream, PollFlags::OUT)], Some(&Timespec::default())) {
                 Ok(0) => Err(ErrorKind::WouldBlock.into()),
                 // If `poll` fails, treat the socket as writable. The next write then reports any error.
                 _ => Ok(()),
             };
-        while ready!(stream.poll_write_ready(context)).is_ok()
-            && stream.try_io(Interest::WRITABLE, is_writable).is_err()
-        {}
+        while ready!(stream.poll_write_ready(context)).is_ok() {
+            // If the check fails, `try_io` clears tokio's readiness, so that the next poll waits.
+            if stream.try_io(Interest::WRITABLE, check_writable).is_ok() {
+                break;
+            }
+        }
         // Linux reports a socket as writable when at least a third of its send buffer is free. Assume only a
         // quarter, because the kernel's own bookkeeping uses part of that space.
         let room = options.send_buffer_size().map_or(0, |bytes| bytes / 4);

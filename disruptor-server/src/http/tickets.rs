@@ -79,7 +79,8 @@ pub(super) async fn create_ticket(
         Some(subject) => Some(issuer(access, subject)?),
         None => access.grant,
     };
-    // A replica is closed for a moment during a failover, which is when browsers need new tickets.
+    // A replicated pipeline isn't looked up, because its replica is closed for a moment during a failover,
+    // which is when browsers need new tickets.
     if !is_replicated(&app, &pipeline) {
         let hosted = find(&app, &pipeline)?;
         if query.subject.is_some() {
@@ -93,11 +94,10 @@ pub(super) async fn create_ticket(
             // A user's ticket is signed for the whole service, which includes connecting.
             let only_connects = query.connect == Some(true) && query.subject.is_none();
             let purpose = ticket_purpose(&pipeline, only_connects);
-            blocking(move || {
-                app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry)
-            })
-            .await?
-            .map_err(|error| {
+            let issue =
+                move || app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry);
+            let issued = blocking(issue).await?;
+            issued.map_err(|error| {
                 ApiError::later(format!("cannot store the secret that signs tickets: {error}"))
             })?
         }

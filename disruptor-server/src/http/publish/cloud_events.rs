@@ -69,11 +69,41 @@ fn text_of(value: &RawValue) -> Cow<'_, str> {
     serde_json::from_str(value.get()).map_or(Cow::Borrowed(value.get()), Cow::Owned)
 }
 
-impl Identity<'_> {
+impl<'a> Identity<'a> {
+    /// Returns the identity of a CloudEvent in JSON, and the data to hash with it. Returns `None` for any
+    /// other value.
+    fn of_json(event: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        // Serde would accept an array as the list of the members.
+        if !event.starts_with(b"{") {
+            return None;
+        }
+        let members: Members<'a> = serde_json::from_slice(event).ok()?;
+        let identity = Self {
+            id: text_of(members.id?),
+            source: text_of(members.source?),
+            kind: text_of(members.kind?),
+            subject: members.subject.map(text_of),
+            partitionkey: members.partitionkey.map(text_of),
+        };
+        let data = match (members.data, members.data_base64) {
+            // The format forbids having both. Hash everything, so that no difference is overlooked.
+            (Some(_), Some(_)) => event,
+            (json, base64) => json.or(base64).map_or("", RawValue::get).as_bytes(),
+        };
+        Some((identity, data))
+    }
+
+    fn of_attributes(attributes: &'a Attributes) -> Option<Self> {
+        Some(Self {
+            id: Cow::Borrowed(attributes.get("id")?),
+            source: Cow::Borrowed(attributes.get("source")?),
+            kind: Cow::Borrowed(attributes.get("type")?),
+            subject: attributes.get("subject").map(Cow::Borrowed),
+            partitionkey: attributes.get("partitionkey").map(Cow::Borrowed),
+        })
+    }
+
     /// Returns the event's key, kind and id. The id is a hash, by which a repeated event is recognised.
-    ///
-    /// `source` and `id` identify a CloudEvent. The hash also covers the data, so that no event is lost if a
-    /// sender reuses an id. It omits attributes such as `traceparent`, which can change in a retry.
     fn to_fields(&self, data: &[u8], query: &PublishQuery) -> Result<CloudFields, ApiError> {
         let key = query.key.as_deref().or(self.partitionkey.as_deref()).or(self.subject.as_deref());
         let kind = query.kind.as_deref().unwrap_or(&self.kind);
@@ -84,17 +114,24 @@ impl Identity<'_> {
                     .help(format!("shorten the attribute, or add the parameter `{name}`")));
             }
         }
+        let hash = self.digest(key, data);
+        // The request's own parameters are set later, so they aren't copied for each event.
+        let key = if query.key.is_none() { key.map(str::to_owned) } else { None };
+        let kind = if query.kind.is_none() { kind.to_owned() } else { String::new() };
+        Ok(CloudFields { key, kind, id: format!("ce/{hash:032x}") })
+    }
+
+    /// Returns the hash for the event's id. `source` and `id` identify a CloudEvent. The hash also covers the
+    /// data, so that no event is lost if a sender reuses an id. It omits attributes such as `traceparent`,
+    /// which can change in a retry.
+    fn digest(&self, key: Option<&str>, data: &[u8]) -> u128 {
         let texts = [Some(&*self.source), Some(&*self.id), Some(&*self.kind), self.subject.as_deref(), key];
         let mut hash = Sha256::new();
         for part in texts.map(|text| text.unwrap_or_default().as_bytes()).into_iter().chain([data]) {
             hash.update((part.len() as u64).to_le_bytes());
             hash.update(part);
         }
-        let hash = u128::from_be_bytes(*hash.finalize().first_chunk().expect("it has 32 bytes"));
-        // The request's own parameters are set later, so they aren't copied for each event.
-        let key = if query.key.is_none() { key.map(str::to_owned) } else { None };
-        let kind = if query.kind.is_none() { kind.to_owned() } else { String::new() };
-        Ok(CloudFields { key, kind, id: format!("ce/{hash:032x}") })
+        u128::from_be_bytes(*hash.finalize().first_chunk().expect("it has 32 bytes"))
     }
 }
 
@@ -124,39 +161,45 @@ fn decode_header(value: &[u8]) -> Option<String> {
     String::from_utf8(percent_decode(value).collect()).ok()
 }
 
+/// Returns the attributes in the `ce-` headers and in Content-Type.
+fn parse_attributes(headers: &HeaderMap) -> Result<Attributes, ApiError> {
+    let mut attributes = Attributes::default();
+    let mut add = |header: &str, name: &str, value: Option<&str>| {
+        let value = value.ok_or_else(|| {
+            ApiError::invalid_parameter(format!("the header `{header}` isn't UTF-8"))
+                .help("percent-encode the UTF-8 bytes of the value")
+        })?;
+        attributes.add(name, value).map_err(|error| {
+            ApiError::invalid_parameter(format!("the header `{header}` is invalid: {error}"))
+        })
+    };
+    let media = headers.get(CONTENT_TYPE);
+    for (header, value) in headers {
+        let Some(name) = header.as_str().strip_prefix(CLOUD_EVENT_PREFIX) else { continue };
+        // The binding takes `datacontenttype` from Content-Type.
+        if name == Attributes::CONTENT_TYPE && media.is_some() {
+            continue;
+        }
+        add(header.as_str(), name, decode_header(value.as_bytes()).as_deref())?;
+    }
+    if let Some(media) = media {
+        add("content-type", Attributes::CONTENT_TYPE, str::from_utf8(media.as_bytes()).ok())?;
+    }
+    Ok(attributes)
+}
+
 impl Mode {
     /// Returns how a request carries CloudEvents: with their attributes in the body (structured), or in `ce-`
     /// headers (binary). Returns `None` if it carries none. Fails if a `ce-` header is invalid, or a required
     /// one is missing.
     pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
-        let media = headers.get(CONTENT_TYPE);
         if is_structured(headers) {
             return Ok(Some(Self::Structured));
         }
         if !headers.keys().any(|name| name.as_str() == "ce-specversion") {
             return Ok(None);
         }
-        let mut attributes = Attributes::default();
-        let mut add = |header: &str, name: &str, value: Option<&str>| {
-            let value = value.ok_or_else(|| {
-                ApiError::invalid_parameter(format!("the header `{header}` isn't UTF-8"))
-                    .help("percent-encode the UTF-8 bytes of the value")
-            })?;
-            attributes.add(name, value).map_err(|error| {
-                ApiError::invalid_parameter(format!("the header `{header}` is invalid: {error}"))
-            })
-        };
-        for (header, value) in headers {
-            // The binding takes `datacontenttype` from Content-Type.
-            if let Some(name) = header.as_str().strip_prefix(CLOUD_EVENT_PREFIX)
-                && (name != Attributes::CONTENT_TYPE || media.is_none())
-            {
-                add(header.as_str(), name, decode_header(value.as_bytes()).as_deref())?;
-            }
-        }
-        if let Some(media) = media {
-            add("content-type", Attributes::CONTENT_TYPE, str::from_utf8(media.as_bytes()).ok())?;
-        }
+        let attributes = parse_attributes(headers)?;
         let is_missing = |name: &&str| attributes.get(name).is_none_or(str::is_empty);
         if let Some(name) = ["id", "source", "type"].into_iter().find(is_missing) {
             return Err(ApiError::invalid_parameter(format!("the CloudEvent has no header `ce-{name}`"))
@@ -175,36 +218,14 @@ impl Mode {
         events: &Events,
         query: &PublishQuery,
     ) -> Result<Vec<Option<CloudFields>>, ApiError> {
-        let of_event = |data: &[u8]| match self {
-            Self::Structured => {
-                // Serde would accept an array as the list of the members.
-                if !data.starts_with(b"{") {
-                    return None;
-                }
-                let members: Members<'_> = serde_json::from_slice(data).ok()?;
-                let id = text_of(members.id?);
-                let source = text_of(members.source?);
-                let kind = text_of(members.kind?);
-                let subject = members.subject.map(text_of);
-                let partitionkey = members.partitionkey.map(text_of);
-                let data = match (members.data, members.data_base64) {
-                    // The format forbids having both. Hash everything, so that no difference is overlooked.
-                    (Some(_), Some(_)) => data,
-                    (json, base64) => json.or(base64).map_or("", RawValue::get).as_bytes(),
-                };
-                Some(Identity { id, source, kind, subject, partitionkey }.to_fields(data, query))
-            }
-            Self::Binary(attributes) => {
-                let get = |name| attributes.get(name).map(Cow::Borrowed);
-                let id = get("id")?;
-                let source = get("source")?;
-                let kind = get("type")?;
-                let subject = get("subject");
-                let partitionkey = get("partitionkey");
-                Some(Identity { id, source, kind, subject, partitionkey }.to_fields(data, query))
-            }
+        let of_event = |event: &[u8]| {
+            let (identity, data) = match self {
+                Self::Structured => Identity::of_json(event)?,
+                Self::Binary(attributes) => (Identity::of_attributes(attributes)?, event),
+            };
+            Some(identity.to_fields(data, query))
         };
-        events.iter().map(|data| of_event(data).transpose()).collect()
+        events.iter().map(|event| of_event(event).transpose()).collect()
     }
 }
 
@@ -218,12 +239,13 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError>
     // The wrapping array keeps an array from being split into its elements.
     let is_array = text.trim_ascii_start().starts_with(b"[");
     let text = if is_array { [b"[", &text[..], b"]"].concat().into() } else { text };
-    let several = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
+    let not_one_value = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
     let takes_text = false;
     let max_events = 2;
     match Events::find_at_most(text, takes_text, max_events) {
         Ok(events) if events.len() == 1 => Ok(events),
-        Err(error) if error.kind != disruptor_decode::ErrorKind::TooLarge => Err(error.into()),
-        _ => Err(several()),
+        Ok(_) => Err(not_one_value()),
+        Err(error) if error.kind == disruptor_decode::ErrorKind::TooLarge => Err(not_one_value()),
+        Err(error) => Err(error.into()),
     }
 }

@@ -85,9 +85,9 @@ impl Expectation {
     /// which suffices because a committed event never changes while its pipeline is open. Fails with 412 if
     /// that check rules out every event that the request names.
     pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, ApiError> {
-        let own: Vec<Sequence> =
-            self.events().iter().filter(|it| !it.is_foreign_to(hosted)).map(|it| it.sequence).collect();
-        if own.is_empty()
+        let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted));
+        let own_sequences: Vec<Sequence> = own_events.map(|event| event.sequence).collect();
+        if own_sequences.is_empty()
             && let Some(foreign) = self.events().first()
         {
             let detail = format!("the pipeline doesn't have the event {foreign}");
@@ -99,11 +99,11 @@ impl Expectation {
             Self::Key(last) => Condition::key(key, expected(last.sequence)),
             Self::NoRetainedEvent => Condition::no_retained_event(key),
             Self::Pipeline(_) => {
-                let committed = hosted.pipeline.stream().committed();
+                let last_committed = hosted.pipeline.stream().committed() - 1;
                 // The stream takes one sequence, so choose the lowest that can still be the last event. Those
                 // before the last committed event can't. If none is left, `MIN` makes the condition fail.
-                let last = own.into_iter().filter(|last| *last >= committed - 1).min();
-                Condition::stream(expected(last.unwrap_or(Sequence::MIN)))
+                let lowest = own_sequences.into_iter().filter(|sequence| *sequence >= last_committed).min();
+                Condition::stream(expected(lowest.unwrap_or(Sequence::MIN)))
             }
         })
     }

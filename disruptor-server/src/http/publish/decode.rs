@@ -31,20 +31,30 @@ pub(super) enum Layout {
 /// Returns the events of a body, or `None` if decoding needs more than `max_bytes` of additional memory.
 fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Option<Result<Events, Error>> {
     let max_events = max_bytes / INDEX_BYTES_PER_EVENT;
-    // `is_limited` says that `TooLarge` refers to `max_bytes`, and not to a limit of the format.
-    let (decoded, is_limited) = match layout {
-        Layout::Bytes => (Ok(Events::one(body.clone())), false),
-        Layout::Json { takes_text } => (Events::find_at_most(body.clone(), *takes_text, max_events), true),
-        Layout::Lines if memchr::memchr2_iter(b'\n', b'\r', body).nth(max_events).is_some() => return None,
-        Layout::Lines => (disruptor_decode::decode(body.clone(), Options::new(Format::Ndjson)), false),
+    let unless_too_large = |decoded: Result<Events, Error>| match decoded {
+        Err(error) if error.kind == ErrorKind::TooLarge => None,
+        decoded => Some(decoded),
+    };
+    match layout {
+        Layout::Bytes => Some(Ok(Events::one(body.clone()))),
+        Layout::Json { takes_text } => {
+            unless_too_large(Events::find_at_most(body.clone(), *takes_text, max_events))
+        }
+        Layout::Lines => {
+            let has_too_many_lines = memchr::memchr2_iter(b'\n', b'\r', body).nth(max_events).is_some();
+            if has_too_many_lines {
+                return None;
+            }
+            Some(disruptor_decode::decode(body.clone(), Options::new(Format::Ndjson)))
+        }
         Layout::Table(options) => {
             let mut options = options.clone();
-            let is_limited = options.limit_json_bytes(max_bytes / CSV_FACTOR);
-            (disruptor_decode::decode(body.clone(), options), is_limited)
+            let has_lowered_limit = options.limit_json_bytes(max_bytes / CSV_FACTOR);
+            let decoded = disruptor_decode::decode(body.clone(), options);
+            // Unless the limit was lowered, `TooLarge` refers to a limit of the format, and is final.
+            if has_lowered_limit { unless_too_large(decoded) } else { Some(decoded) }
         }
-    };
-    let has_hit_limit = is_limited && decoded.as_ref().is_err_and(|error| error.kind == ErrorKind::TooLarge);
-    if has_hit_limit { None } else { Some(decoded) }
+    }
 }
 
 /// Splits a body into events. `memory` must already cover the body, and grows by what the events need in

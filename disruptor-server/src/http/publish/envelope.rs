@@ -59,30 +59,27 @@ impl RequestKey {
     /// several that share a key. The key then has the form `KEY-NUMBER`, with the number of the part, and the
     /// header says whether more parts follow.
     fn parse(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
-        let part = headers.get(IDEMPOTENCY_PART);
-        let key = match (idempotency_key(headers)?, part) {
-            (None, None) => return Ok(None),
-            (None, Some(_)) => {
-                return Err(ApiError::invalid_parameter("Idempotency-Part needs an Idempotency-Key"));
-            }
-            (Some(key), _) => key,
+        let key = idempotency_key(headers)?;
+        let Some(part) = headers.get(IDEMPOTENCY_PART) else {
+            return Ok(key.map(|key| Self { key: key.to_owned(), part: None, end: Next::End }));
         };
-        let Some(part) = part else {
-            return Ok(Some(Self { key: key.to_owned(), part: None, end: Next::End }));
-        };
-        let parse = || {
-            let end = match part.as_bytes() {
-                b"more" => Next::Part,
-                b"last" => Next::End,
-                b"unknown" => Next::Unknown,
-                _ => return None,
-            };
-            let (key, number) = key.rsplit_once('-').filter(|(key, _)| !key.is_empty())?;
-            Some(Self { key: key.to_owned(), part: Some(number.parse().ok()?), end })
-        };
+        let key =
+            key.ok_or_else(|| ApiError::invalid_parameter("Idempotency-Part needs an Idempotency-Key"))?;
         let detail =
             "Idempotency-Part must be `more`, `last` or `unknown`, and the key must end in `-NUMBER`";
-        parse().map(Some).ok_or_else(|| ApiError::invalid_parameter(detail))
+        Self::of_part(key, part.as_bytes()).map(Some).ok_or_else(|| ApiError::invalid_parameter(detail))
+    }
+
+    /// Parses a key of the form `KEY-NUMBER`, with the value of `Idempotency-Part`.
+    fn of_part(numbered_key: &str, part: &[u8]) -> Option<Self> {
+        let end = match part {
+            b"more" => Next::Part,
+            b"last" => Next::End,
+            b"unknown" => Next::Unknown,
+            _ => return None,
+        };
+        let (key, number) = numbered_key.rsplit_once('-').filter(|(key, _)| !key.is_empty())?;
+        Some(Self { key: key.to_owned(), part: Some(number.parse().ok()?), end })
     }
 
     /// Returns the stream's idempotency key for `events` consecutive events that follow `before` earlier
@@ -138,14 +135,19 @@ impl Envelope {
         media: Media,
         body: &[u8],
     ) -> Result<(), ApiError> {
+        // A binary CloudEvent already has the content type among its attributes.
+        if self.is_binary_cloud_event() {
+            return Ok(());
+        }
+        let is_structured = matches!(self.cloud_mode, Some(Mode::Structured));
         let declared = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
-        let kept = match (media, &self.cloud_mode) {
-            (_, Some(Mode::Binary(_))) | (Media::Lines | Media::Unknown, _) => return Ok(()),
-            (Media::Bytes, _) => declared,
-            (Media::Json, Some(Mode::Structured)) => content::CLOUD_EVENT,
-            (Media::Json, None) => {
-                // An array is split, and its type doesn't describe its elements.
+        let kept = match media {
+            Media::Lines | Media::Unknown => return Ok(()),
+            Media::Bytes => declared,
+            Media::Json if is_structured => content::CLOUD_EVENT,
+            Media::Json => {
                 let is_plain = content::essence(declared).eq_ignore_ascii_case(content::JSON);
+                // An array is split, and its type doesn't describe its elements.
                 if is_plain || body.trim_ascii_start().starts_with(b"[") {
                     return Ok(());
                 }
@@ -215,6 +217,12 @@ impl Envelope {
         }
     }
 
+    /// Whether the request's parameters or attributes set any field of its events.
+    fn has_fields(&self) -> bool {
+        let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
+        [key, kind, correlation, causation].into_iter().any(Option::is_some) || self.attributes().is_some()
+    }
+
     /// Returns the messages for a part of the request. `before` is the number of earlier events.
     fn messages<'a>(&'a self, part: Part<'a>, before: u64) -> impl Iterator<Item = Message<'a>> + Clone {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
@@ -263,31 +271,29 @@ impl Envelope {
         sent: &mut Vec<Sent>,
     ) -> Result<(), ApiError> {
         let Place { mut before, previous, next } = place;
-        let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
-        let has_fields = [key, kind, correlation, causation].into_iter().any(Option::is_some)
-            || self.attributes().is_some();
-        let key = self.key.as_ref().map(|key| key.cover(before, events.len())).transpose()?;
+        let has_fields = self.has_fields();
+        let request_key = self.key.as_ref().map(|key| key.cover(before, events.len())).transpose()?;
         if let Some(expectation) = &self.expectation {
             // Box this future, so that the futures of all other requests stay small.
-            let receipt = Box::pin(self.publish_if(hosted, expectation, key, events)).await?;
+            let receipt = Box::pin(self.publish_if(hosted, expectation, request_key, events)).await?;
             if !events.is_empty() {
                 sent.push(Sent { receipt, events: events.len() as u64 });
             }
             return Ok(());
         }
-        let end = before + events.len() as u64;
+        let events_at_end = before + events.len() as u64;
         for part in events.parts(max_events) {
-            let has_more_parts = before + (part.len() as u64) < end;
+            let has_more_parts = before + (part.len() as u64) < events_at_end;
             let next = if has_more_parts { Some(Next::Event) } else { next };
-            let key = key.map(|key| match next {
-                Some(next) => key.followed_by(next).after(before as u32),
-                None => key.after(before as u32),
-            });
+            let mut part_key = request_key.map(|key| key.after(before as u32));
+            if let Some(next) = next {
+                part_key = part_key.map(|key| key.followed_by(next));
+            }
             let previous = sent.last().map(|sent| &sent.receipt).or(previous);
             let receipt = if has_fields {
-                hosted.publish(previous, key, self.messages(part, before)).await?
+                hosted.publish(previous, part_key, self.messages(part, before)).await?
             } else {
-                hosted.publish(previous, key, messages(part)).await?
+                hosted.publish(previous, part_key, messages(part)).await?
             };
             before += part.len() as u64;
             sent.push(Sent { receipt, events: part.len() as u64 });

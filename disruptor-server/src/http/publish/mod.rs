@@ -120,12 +120,7 @@ pub(super) async fn publish_to(
     if table.is_none() {
         envelope.keep_content_type(headers, media, &body)?;
     }
-    let layout = match (table, media) {
-        (Some(table), _) => Layout::Table(table),
-        (None, Media::Bytes) => Layout::Bytes,
-        (None, Media::Lines) if !body.trim_ascii().is_empty() => Layout::Lines,
-        (None, media) => Layout::Json { takes_text: media == Media::Unknown },
-    };
+    let layout = table.map_or_else(|| layout_of(media, &body), Layout::Table);
     let events = if envelope.is_binary_cloud_event() {
         cloud_events::binary_data(body, media)?
     } else {
@@ -155,4 +150,14 @@ pub(super) async fn publish_to(
         response.headers_mut().insert(name, tag);
     }
     Ok(response)
+}
+
+/// Returns how a body that isn't CSV is split into events.
+fn layout_of(media: Media, body: &[u8]) -> Layout {
+    match media {
+        Media::Bytes => Layout::Bytes,
+        Media::Lines if !body.trim_ascii().is_empty() => Layout::Lines,
+        Media::Lines | Media::Json => Layout::Json { takes_text: false },
+        Media::Unknown => Layout::Json { takes_text: true },
+    }
 }

@@ -74,14 +74,14 @@ pub(super) async fn committed(
         Err(error) => error,
     };
     // Only a loss is final. After the stream has closed, the next leader may still commit the events.
-    let is_lost = error == CommitError::Lost;
+    let may_still_commit = error != CommitError::Lost;
     let mut failure = if is_replicated && error == CommitError::Timeout {
         ApiError::later("replication timed out; the event may still be committed")
             .help("send it again with the same Idempotency-Key")
     } else {
         ApiError::from(error)
     };
-    if !is_lost && !is_idempotent {
+    if may_still_commit && !is_idempotent {
         let help = "the events may be stored: look for them before you send them again";
         failure = failure.into_unknown_outcome().help(help);
     }

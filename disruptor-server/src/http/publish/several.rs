@@ -80,20 +80,21 @@ pub(in crate::http) async fn publish_to_several(
     }
     let mut here = Vec::new();
     let mut elsewhere = Vec::new();
-    for (pipeline, events) in all {
+    for (pipeline, raw_events) in all {
         if let Some(leader) = Leader::find(&app, &pipeline, &headers).await? {
-            let text = array(&body, &pipeline, events)?;
+            let text = array(&body, &pipeline, raw_events)?;
             // The leader decodes them again. Doing it here finds a wrong event before anything is published.
             decode(text.clone(), &LAYOUT, &mut memory).await?;
             elsewhere.push(Remote { pipeline, leader, text });
         } else {
             let hosted = find_writable(&app, &pipeline)?;
-            let events = decode(array(&body, &pipeline, events)?, &LAYOUT, &mut memory).await?;
+            let events = decode(array(&body, &pipeline, raw_events)?, &LAYOUT, &mut memory).await?;
             here.push(Local { pipeline, hosted, events });
         }
     }
-    // Publish nothing unless every pipeline accepts the idempotency key.
-    if envelope.has_key() && here.len() + elsewhere.len() > 1 {
+    // Publish nothing unless every pipeline, elsewhere and here, accepts the idempotency key.
+    let has_several_pipelines = here.len() + elsewhere.len() > 1;
+    if envelope.has_key() && has_several_pipelines {
         for remote in &elsewhere {
             remote.check_key(&app, caller, &headers).await?;
         }

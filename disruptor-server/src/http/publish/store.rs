@@ -29,8 +29,44 @@ pub(super) async fn store(
     claim: Option<Claim<'_>>,
     on_logged: OnLogged<'_>,
 ) -> Result<Published, ApiError> {
-    let until = envelope.query.until.as_deref();
-    if let Some(stage) = until {
+    let timeout_seconds = check_wait(hosted, envelope, events)?;
+    let turn = take_turn(hosted)?;
+    let mut sent = Vec::new();
+    let stream = hosted.pipeline.stream();
+    let max_events = stream.ring_size() / 2;
+    let result = envelope.publish(hosted, events, max_events, Place::default(), &mut sent).await;
+    drop(claim);
+    // The next request of a single producer needs the turn, which this one keeps until its events are committed.
+    if !turn.is_exclusive() {
+        on_logged();
+    }
+    // Even if publishing has failed, wait for the events that were sent, so that the error can count them.
+    let is_idempotent = envelope.is_idempotent();
+    let progress = wait_for_commits(hosted, &sent, is_idempotent).await?;
+    result.map_err(|failure| progress.fail(failure))?;
+    drop(turn);
+    let Some(Sent { receipt, .. }) = sent.last() else {
+        // The request has no events, but its key may have been used for some.
+        envelope.check(hosted, events, 0)?;
+        return Ok(build!(Published { sequence: stream.committed() - 1 }));
+    };
+    let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
+    if let Some(stage) = envelope.query.until.as_deref() {
+        let outcome = hosted.pipeline.outcome(receipt, stage);
+        match tokio::time::timeout(Duration::from_secs_f64(timeout_seconds), outcome).await {
+            Ok(Ok(outcome)) => add_outcome(&mut published, outcome),
+            // The pipeline has closed. The event is stored, so only a request that is safe to repeat may be
+            // told to retry, which gets it the outcome.
+            Ok(Err(error)) if is_idempotent => return Err(error.into()),
+            Ok(Err(_)) | Err(_) => published.outcome = Some(StageOutcome::Pending),
+        }
+    }
+    Ok(published)
+}
+
+/// Checks the parameters `until` and `timeout`, and returns the timeout in seconds.
+fn check_wait(hosted: &Hosted, envelope: &Envelope, events: &Events) -> Result<f64, ApiError> {
+    if let Some(stage) = envelope.query.until.as_deref() {
         check_stage(hosted, stage)?;
         if events.len() > 1 {
             let detail = format!("`until` needs exactly one event, but the request has {}", events.len());
@@ -43,43 +79,22 @@ pub(super) async fn store(
             "`timeout` must be from 0 to {MAX_WAIT_SECONDS} seconds"
         )));
     }
-    let turn = take_turn(hosted)?;
-    let mut sent = Vec::new();
-    let stream = hosted.pipeline.stream();
-    let max_events = stream.ring_size() / 2;
-    let result = envelope.publish(hosted, events, max_events, Place::default(), &mut sent).await;
-    drop(claim);
-    // The next request of a single producer needs the turn, which this one keeps until its events are committed.
-    if !turn.is_exclusive() {
-        on_logged();
-    }
-    // Even if publishing has failed, wait for the events that were sent, so that the error can count them.
+    Ok(timeout)
+}
+
+/// Waits until all chunks are committed, and counts their events. A failure says how many events are stored.
+async fn wait_for_commits(
+    hosted: &Hosted,
+    chunks: &[Sent],
+    is_idempotent: bool,
+) -> Result<Progress, ApiError> {
     let mut progress = Progress::default();
-    let is_idempotent = envelope.is_idempotent();
-    for sent in &sent {
-        let sequence = committed(hosted, &sent.receipt, is_idempotent).await;
-        let sequence = sequence.map_err(|failure| progress.fail(failure))?;
+    for sent in chunks {
+        let result = committed(hosted, &sent.receipt, is_idempotent).await;
+        let sequence = result.map_err(|failure| progress.fail(failure))?;
         progress.add(sequence, sent);
     }
-    result.map_err(|failure| progress.fail(failure))?;
-    drop(turn);
-    let Some(Sent { receipt, .. }) = sent.last() else {
-        // The request has no events, but its key may have been used for some.
-        envelope.check(hosted, events, 0)?;
-        return Ok(build!(Published { sequence: stream.committed() - 1 }));
-    };
-    let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
-    if let Some(stage) = until {
-        let outcome = hosted.pipeline.outcome(receipt, stage);
-        match tokio::time::timeout(Duration::from_secs_f64(timeout), outcome).await {
-            Ok(Ok(outcome)) => add_outcome(&mut published, outcome),
-            // The pipeline has closed. The event is stored, so only a request that is safe to repeat may be
-            // told to retry, which gets it the outcome.
-            Ok(Err(error)) if is_idempotent => return Err(error.into()),
-            Ok(Err(_)) | Err(_) => published.outcome = Some(StageOutcome::Pending),
-        }
-    }
-    Ok(published)
+    Ok(progress)
 }
 
 /// Adds to a response what the stage in `until` has done with the event.

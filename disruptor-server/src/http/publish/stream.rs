@@ -76,6 +76,12 @@ pub(super) async fn publish_lines(
     if !first.progress.has_new {
         result(&first)?;
     }
+    let headers = [(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson")), UNBUFFERED];
+    Ok((headers, ack_lines(state)).into_response())
+}
+
+/// Returns a body with a line for the current state, and one for each change until the request has ended.
+fn ack_lines(mut state: watch::Receiver<State>) -> Body {
     state.mark_changed();
     let lines = futures_util::stream::unfold(Some(state), async |state| {
         let mut state = state?;
@@ -88,8 +94,7 @@ pub(super) async fn publish_lines(
         let rest = if now.end.is_none() { Some(state) } else { None };
         Some((Ok::<_, std::convert::Infallible>(Bytes::from(line)), rest))
     });
-    let headers = [(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson")), UNBUFFERED];
-    Ok((headers, Body::from_stream(lines)).into_response())
+    Body::from_stream(lines)
 }
 
 /// Returns the progress so far, or the request's failure. A request without events counts as failed.
@@ -183,7 +188,7 @@ impl Intake<'_> {
                     tokio::time::sleep(linger).await;
                 }
             };
-            let part = tokio::select! {
+            let arrived = tokio::select! {
                 biased;
                 part = self.memory.next_part(body, STREAM_READ_TIMEOUT) => Some(part?),
                 _ = stops.wait_for(|stops| *stops) => {
@@ -192,27 +197,34 @@ impl Intake<'_> {
                 }
                 () = lingered, if is_holding => None,
             };
-            let Some(part) = part else {
+            let Some(part) = arrived else {
+                // Nothing has arrived for `linger`.
                 self.flush(Some(Next::Unknown)).await?;
                 continue;
             };
             let has_ended = part.is_none();
-            // Reserve memory for one more copy than usual, because the buffer has spare capacity after it
-            // grows to hold a long line.
-            let length = part.as_ref().map_or(0, Bytes::len);
-            self.reserve((COPIES + 1) * (decoder.buffered_bytes() + length)).await?;
-            match part {
-                Some(part) => decoder.push(part),
-                None => decoder.finish(),
-            }
-            for events in &mut decoder {
-                self.add(events?).await?;
-            }
+            self.decode(&mut decoder, part).await?;
             if has_ended {
                 return Ok(());
             }
             self.memory.charge(COPIES * decoder.buffered_bytes() + self.kept_bytes());
         }
+    }
+
+    /// Decodes a part of the body, and passes the complete events to `add`. `None` is the end of the body.
+    async fn decode(&mut self, decoder: &mut Decoder, part: Option<Bytes>) -> Result<(), ApiError> {
+        // Reserve memory for one more copy than usual, because the buffer has spare capacity after it
+        // grows to hold a long line.
+        let length = part.as_ref().map_or(0, Bytes::len);
+        self.reserve((COPIES + 1) * (decoder.buffered_bytes() + length)).await?;
+        match part {
+            Some(part) => decoder.push(part),
+            None => decoder.finish(),
+        }
+        for events in decoder {
+            self.add(events?).await?;
+        }
+        Ok(())
     }
 
     /// Publishes any events that were held back, and then these. With an idempotency key, these are held back
@@ -223,8 +235,9 @@ impl Intake<'_> {
             return Ok(());
         }
         self.flush(Some(Next::Event)).await?;
-        let field_bytes = self.envelope.field_bytes(events.len().min(self.max_events()));
+        // The events are already allocated, so only the memory for their fields is waited for.
         self.memory.charge(self.memory.bytes().max(events.held_bytes()));
+        let field_bytes = self.envelope.field_bytes(events.len().min(self.max_events()));
         self.reserve(self.memory.bytes() + field_bytes).await?;
         self.held = Some(events);
         self.unclosed = None;
@@ -249,17 +262,18 @@ impl Intake<'_> {
         self.memory.reserve(bytes.max(self.memory.bytes())).await
     }
 
-    /// Publishes the held events. `next` describes what follows them, and is `None` at the end of the
-    /// request.
+    /// Publishes the held events, and passes on the receipts of those that were queued, even after a failure.
+    /// `next` describes what follows the events, and is `None` at the end of the request. If it is `Unknown`,
+    /// they are kept in `unclosed`.
     async fn flush(&mut self, next: Option<Next>) -> Result<(), ApiError> {
         let Some(events) = self.held.take() else { return Ok(()) };
         let max_events = self.max_events();
-        let mut sent = Vec::new();
+        let mut chunks = Vec::new();
         let claim = self.envelope.claim(self.hosted).await;
         let place = Place { before: self.published, previous: self.last.as_ref(), next };
-        let result = self.envelope.publish(self.hosted, &events, max_events, place, &mut sent).await;
+        let result = self.envelope.publish(self.hosted, &events, max_events, place, &mut chunks).await;
         drop(claim);
-        for sent in sent {
+        for sent in chunks {
             self.published += sent.events;
             self.last = Some(sent.receipt.clone());
             // If the receiver is gone, the request has already failed.

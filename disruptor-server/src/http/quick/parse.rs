@@ -28,9 +28,9 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
     if read.is_empty() {
         return Ok(None);
     }
-    let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+    let mut header_slots = [const { MaybeUninit::uninit() }; MAX_HEADERS];
     let mut head = httparse::Request::new(&mut []);
-    let head_bytes = match head.parse_with_uninit_headers(read, &mut headers) {
+    let head_bytes = match head.parse_with_uninit_headers(read, &mut header_slots) {
         Ok(Status::Complete(head_bytes)) => head_bytes,
         Ok(Status::Partial) if read.len() < MAX_REQUEST_BYTES => return Ok(None),
         _ => return Err(Unusual),
@@ -40,8 +40,8 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
     if head.method != Some("POST") || head.version != Some(1) || !is_known {
         return Err(Unusual);
     }
-    let length = body_length(head.headers).ok_or(Unusual)?;
-    if head_bytes.saturating_add(length) > MAX_REQUEST_BYTES {
+    let body_bytes = body_length(head.headers).ok_or(Unusual)?;
+    if head_bytes.saturating_add(body_bytes) > MAX_REQUEST_BYTES {
         return Err(Unusual);
     }
     // The target and the values of the headers share one copy of the head.
@@ -55,12 +55,12 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
     if wants_lines(&headers) {
         return Err(Unusual);
     }
-    if read.len() < head_bytes + length {
+    if read.len() < head_bytes + body_bytes {
         return Ok(None);
     }
     let uri = Uri::from_maybe_shared(share(path.as_bytes())).map_err(|_| Unusual)?;
     read.advance(head_bytes);
-    let mut request = Request::new(read.split_to(length).freeze());
+    let mut request = Request::new(read.split_to(body_bytes).freeze());
     *request.method_mut() = Method::POST;
     *request.uri_mut() = uri;
     *request.headers_mut() = headers;

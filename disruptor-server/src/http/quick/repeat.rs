@@ -147,55 +147,37 @@ impl Head {
     /// Returns the head at the start of `read`, if it is the complete head of a call, and has no headers
     /// other than `Idempotency-Key`, `Content-Length` and [`PLAIN_HEADERS`].
     fn parse(read: &[u8]) -> Option<Self> {
-        let target = read.strip_prefix(b"POST ")?.split(|byte| *byte == b' ').next()?;
-        // Other requests are recognised before their headers are parsed.
-        if !target.ends_with(b"/call") {
-            return None;
-        }
-        let target = str::from_utf8(target).ok()?;
-        let Target { service, route: Route::Call } = find_route(target)? else { return None };
+        let service = called_service(read)?;
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);
         let parsed = request.parse(&read[..read.len().min(MAX_HEAD_BYTES)]).ok()?;
-        let httparse::Status::Complete(end) = parsed else { return None };
+        let httparse::Status::Complete(head_bytes) = parsed else { return None };
         let range_of = |value: &[u8]| {
             let start = value.as_ptr().addr() - read.as_ptr().addr();
             start..start + value.len()
         };
-        let credential = request.headers.iter().find(|it| it.name.eq_ignore_ascii_case("authorization"));
-        let credential = credential.filter(|it| !it.value.is_empty()).map_or(0..0, |it| range_of(it.value));
-        let mut fields = Vec::new();
-        for header in request.headers.iter() {
-            let is = |name: &str| header.name.eq_ignore_ascii_case(name);
-            let field = if is("idempotency-key") {
-                Field::Key
-            } else if is("content-length") {
-                Field::Length
-            } else if PLAIN_HEADERS.into_iter().any(is) {
-                continue;
-            } else {
-                return None;
-            };
-            if header.value.is_empty() || fields.iter().any(|(known, _)| *known == field) {
-                return None;
-            }
-            fields.push((field, range_of(header.value)));
-        }
-        Some(Self { text: read[..end].into(), fields, credential, service: service.to_owned() })
+        let authorization = request.headers.iter().find(|it| it.name.eq_ignore_ascii_case("authorization"));
+        let credential = match authorization {
+            Some(header) if !header.value.is_empty() => range_of(header.value),
+            _ => 0..0,
+        };
+        let fields = find_fields(request.headers, range_of)?;
+        Some(Self { text: read[..head_bytes].into(), fields, credential, service: service.to_owned() })
     }
 
     /// Returns the call at the start of `read`, if it is complete, and its head equals this one byte for
     /// byte, apart from the values of the idempotency key and the length.
     fn find_call<'a>(&self, read: &'a [u8]) -> Option<Call<'a>> {
         let mut rest = read;
-        let mut offset = 0;
+        let mut text_offset = 0;
         let mut key = None;
         let mut length = None;
         for (field, range) in &self.fields {
-            rest = rest.strip_prefix(&self.text[offset..range.start])?;
+            rest = rest.strip_prefix(&self.text[text_offset..range.start])?;
             // A value consists of visible ASCII characters. They can't end a header, so the head keeps its
             // structure.
-            let (value, after) = rest.split_at(rest.iter().position(|byte| !byte.is_ascii_graphic())?);
+            let value_bytes = rest.iter().position(|byte| !byte.is_ascii_graphic())?;
+            let (value, after) = rest.split_at(value_bytes);
             let value = str::from_utf8(value).ok()?;
             match field {
                 Field::Key => key = Some(value),
@@ -204,12 +186,50 @@ impl Head {
                 Field::Length => length = value.parse().ok(),
             }
             rest = after;
-            offset = range.end;
+            text_offset = range.end;
         }
-        rest = rest.strip_prefix(&self.text[offset..])?;
+        rest = rest.strip_prefix(&self.text[text_offset..])?;
         let body = rest.get(..length?)?;
         Some(Call { key, body, bytes: read.len() - rest.len() + body.len() })
     }
+}
+
+/// Returns the name of the service, if `read` begins with a call.
+fn called_service(read: &[u8]) -> Option<&str> {
+    let target = read.strip_prefix(b"POST ")?.split(|byte| *byte == b' ').next()?;
+    // Other requests are recognised before their headers are parsed.
+    if !target.ends_with(b"/call") {
+        return None;
+    }
+    let target = str::from_utf8(target).ok()?;
+    let Target { service, route: Route::Call } = find_route(target)? else { return None };
+    Some(service)
+}
+
+/// Returns where the values of `Idempotency-Key` and `Content-Length` are. Returns `None` if one of them is
+/// empty or repeated, or if any other header isn't in `PLAIN_HEADERS`.
+fn find_fields(
+    headers: &[httparse::Header<'_>],
+    range_of: impl Fn(&[u8]) -> Range<usize>,
+) -> Option<Vec<(Field, Range<usize>)>> {
+    let mut fields = Vec::new();
+    for header in headers {
+        let is = |name: &str| header.name.eq_ignore_ascii_case(name);
+        let field = if is("idempotency-key") {
+            Field::Key
+        } else if is("content-length") {
+            Field::Length
+        } else if PLAIN_HEADERS.into_iter().any(is) {
+            continue;
+        } else {
+            return None;
+        };
+        if header.value.is_empty() || fields.iter().any(|(known, _)| *known == field) {
+            return None;
+        }
+        fields.push((field, range_of(header.value)));
+    }
+    Some(fields)
 }
 
 #[cfg(test)]

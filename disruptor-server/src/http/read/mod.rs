@@ -151,13 +151,14 @@ pub(super) async fn read(
     Extension(connection): Extension<Connection>,
     headers: HeaderMap,
     on_upgrade: Option<Extension<OnUpgrade>>,
-    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+    handshake: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     if headers.contains_key(SEC_WEBSOCKET_KEY) {
-        super::upgrade::check(&upgrade, &headers)?;
+        super::upgrade::check(&handshake, &headers)?;
     }
-    let frame = if upgrade.is_ok() { Frame::Nothing } else { choose_frame(&headers, &query) };
+    let is_websocket = handshake.is_ok();
+    let frame = if is_websocket { Frame::Nothing } else { choose_frame(&headers, &query) };
     if let Some(stage) = &query.after {
         check_stage(&hosted, stage)?;
     }
@@ -180,28 +181,30 @@ pub(super) async fn read(
     if !beginning.is_named {
         reading.allow_later_start(beginning.sequence);
     }
-    if let (Ok(_), Some(Extension(upgrade))) = (upgrade, on_upgrade) {
+    if let (Ok(_), Some(Extension(upgrade))) = (handshake, on_upgrade) {
         return Ok(socket::accept(&headers, upgrade, reading));
     }
     if follows {
         connection.end_when_closed();
     }
     let resume = beginning.event_before(&hosted, follows);
-    let body = if frame == Frame::ServerSent {
-        // Send the id of the event before the first requested event, so that a browser resumes there. Skip
-        // this if that event doesn't exist yet, because the server would reject the id as belonging to
-        // another pipeline.
-        let greets = beginning.last.is_none() && resume.sequence < stream.committed();
-        let greeting = if greets { Some(id_block(resume)) } else { None };
-        let empty_comment = ":\n\n";
-        body(reading, frame, greeting, Some(empty_comment))
-    } else if frame == Frame::Array {
-        page::body(reading, beginning.sequence..end).await?
-    } else {
-        // The NDJSON heartbeat is a space, which parsers skip as whitespace before the next event. A newline
-        // would create an empty line, which isn't valid JSON.
-        let heartbeat = if takes_heartbeats(&headers) { Some(" ") } else { None };
-        body(reading, frame, None, heartbeat)
+    let body = match frame {
+        Frame::ServerSent => {
+            // Send the id of the event before the first requested event, so that a browser resumes there.
+            // Skip this if that event doesn't exist yet, because the server would reject the id as belonging
+            // to another pipeline.
+            let greets = beginning.last.is_none() && resume.sequence < stream.committed();
+            let greeting = if greets { Some(id_block(resume)) } else { None };
+            let empty_comment = ":\n\n";
+            streamed_body(reading, frame, greeting, Some(empty_comment))
+        }
+        Frame::Array => page::body(reading, beginning.sequence..end).await?,
+        Frame::Lines | Frame::Nothing => {
+            // The NDJSON heartbeat is a space, which parsers skip as whitespace before the next event. A
+            // newline would create an empty line, which isn't valid JSON.
+            let heartbeat = if takes_heartbeats(&headers) { Some(" ") } else { None };
+            streamed_body(reading, frame, None, heartbeat)
+        }
     };
     Ok(with_headers(body, frame, &hosted, &query, &beginning, resume, until))
 }
@@ -267,30 +270,40 @@ fn takes_heartbeats(headers: &HeaderMap) -> bool {
 /// Returns the body of a response. An error is reported as the body's last line, because the status has
 /// already been sent. `greeting` is sent before the first event, and `heartbeat` whenever the connection has
 /// been silent for a while.
-fn body(reading: Reading, frame: Frame, greeting: Option<String>, heartbeat: Option<&'static str>) -> Body {
+fn streamed_body(
+    reading: Reading,
+    frame: Frame,
+    greeting: Option<String>,
+    heartbeat: Option<&'static str>,
+) -> Body {
     let parts = stream::unfold(Some(Box::new(reading)), move |reading| async move {
         let mut reading = reading?;
         loop {
-            match (reading.next(WRITE_BYTES).await, heartbeat) {
-                (Step::Events { bytes, .. }, _) => return Some((Ok(bytes), Some(reading))),
-                (Step::Heartbeat, Some(heartbeat)) => return Some((Ok(heartbeat.into()), Some(reading))),
-                (Step::Heartbeat, None) => {}
-                // Reading has ended in the middle of an event. Abort the connection, so that the client
-                // doesn't mistake the partial line for a complete response.
-                (Step::End(_), _) if reading.is_within_event() => {
-                    return Some((Err(io::Error::from(io::ErrorKind::UnexpectedEof)), None));
-                }
-                (Step::End(end), _) => {
-                    let mut line = final_failure(end, reading.follows())?.to_line();
-                    if frame == Frame::ServerSent {
-                        line = format!("event: problem\ndata: {line}\n");
+            match reading.next(WRITE_BYTES).await {
+                Step::Events { bytes, .. } => return Some((Ok(bytes), Some(reading))),
+                Step::Heartbeat => {
+                    if let Some(heartbeat) = heartbeat {
+                        return Some((Ok(Bytes::from(heartbeat)), Some(reading)));
                     }
-                    return Some((Ok(line.into()), None));
                 }
+                Step::End(end) => return last_part(end, &reading, frame).map(|part| (part, None)),
             }
         }
     });
     Body::from_stream(stream::iter(greeting.map(Bytes::from).map(Ok)).chain(parts))
+}
+
+/// Returns what follows the events of a body after reading has ended, if anything.
+fn last_part(end: End, reading: &Reading, frame: Frame) -> Option<io::Result<Bytes>> {
+    if reading.is_within_event() {
+        // Abort the connection, so that the client doesn't mistake the partial line for a complete response.
+        return Some(Err(io::Error::from(io::ErrorKind::UnexpectedEof)));
+    }
+    let mut line = final_failure(end, reading.follows())?.to_line();
+    if frame == Frame::ServerSent {
+        line = format!("event: problem\ndata: {line}\n");
+    }
+    Some(Ok(line.into()))
 }
 
 /// Returns the error with which a response ends, if any. A reader that follows reconnects after any end. Any

@@ -30,9 +30,10 @@ impl Page {
     /// Returns the next part of the page. After the first event, an error just ends the page early. The
     /// request for the next page then gets that error with its status.
     async fn next(&mut self) -> Result<Bytes, ApiError> {
-        let is_cut_short = loop {
-            if self.bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event() {
-                break true;
+        loop {
+            let is_full = self.bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event();
+            if is_full {
+                return Ok(self.close(true));
             }
             match self.reading.next(WRITE_BYTES).await {
                 Step::Events { bytes, .. } => {
@@ -40,16 +41,30 @@ impl Page {
                     return Ok(bytes);
                 }
                 Step::Heartbeat => {}
-                Step::End(End::Complete) => break self.reading.has_reached_limit(),
-                Step::End(_) if self.bytes > 0 && !self.reading.is_within_event() => break true,
-                Step::End(End::Gone(failure) | End::Failed(failure)) => return Err(failure),
-                Step::End(_) => return Err(ApiError::later("the pipeline was closed during the request")),
+                Step::End(end) => return self.close_after(end),
             }
-        };
+        }
+    }
+
+    /// Returns the last part of the page after reading has ended, or the error if the page can't end here.
+    fn close_after(&mut self, end: End) -> Result<Bytes, ApiError> {
+        let has_reached_limit = self.reading.has_reached_limit();
+        let ends_with_whole_event = self.bytes > 0 && !self.reading.is_within_event();
+        match end {
+            End::Complete => Ok(self.close(has_reached_limit)),
+            _ if ends_with_whole_event => Ok(self.close(true)),
+            End::Gone(failure) | End::Failed(failure) => Err(failure),
+            End::Stopping | End::Closed => Err(ApiError::later("the pipeline was closed during the request")),
+        }
+    }
+
+    /// Marks the page as complete, and returns the text after its events. `is_cut_short` says that a limit or
+    /// an error has ended the page, so that more events may follow.
+    fn close(&mut self, is_cut_short: bool) -> Bytes {
         self.is_complete = true;
         let next = self.reading.next_sequence().max(self.range.start);
         let has_more = is_cut_short && next < self.range.end;
-        Ok(format!("],\"next\":{next},\"more\":{has_more}}}\n").into())
+        format!("],\"next\":{next},\"more\":{has_more}}}\n").into()
     }
 }
 

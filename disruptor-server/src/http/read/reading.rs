@@ -4,7 +4,7 @@
 //! reader keeps only the number of bytes that were sent, and serializes the event again later.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::{Buf, Bytes, BytesMut};
@@ -230,14 +230,13 @@ impl Reading {
     /// timer can cause `None` too. Returns a step if a heartbeat is due or reading has ended. A long wait, or
     /// a lack of memory, frees the reader's buffers.
     async fn wait_for_events(&mut self) -> Option<Step> {
-        let limit = self.outlet.keep_timeout();
-        if limit.is_none() {
+        let keep_timeout = self.outlet.keep_timeout();
+        if keep_timeout.is_none() {
             self.release();
         }
-        let mut is_expired = false;
-        let expired = async { tokio::time::sleep(limit.unwrap_or_default()).await };
+        let expired = async { tokio::time::sleep(keep_timeout.unwrap_or_default()).await };
         let ready = tokio::select! {
-            ready = self.consumer.wait_async() => ready,
+            ready = self.consumer.wait_async() => Some(ready),
             _ = self.stops.wait_for(|stops| *stops) => return Some(Step::End(End::Stopping)),
             _ = self.ticks.tick() => {
                 // A heartbeat is due if nothing was sent since the last tick. It counts as data sent before
@@ -247,14 +246,13 @@ impl Reading {
                 let is_due = was_silent && self.partial.is_none();
                 return if is_due { Some(Step::Heartbeat) } else { None };
             }
-            () = expired, if limit.is_some() => {
-                is_expired = true;
-                Ok(true)
-            }
+            () = expired, if keep_timeout.is_some() => None,
         };
-        if is_expired {
+        let Some(ready) = ready else {
+            // The buffers have been kept for as long as they may be.
             self.release();
-        }
+            return None;
+        };
         match ready {
             Ok(true) => None,
             Ok(false) => Some(Step::End(self.explain(None))),
@@ -311,10 +309,10 @@ impl Reading {
         let enough = if self.writer.frame() == Frame::Nothing { 1 } else { max_bytes };
         let last = self.fill(&mut buffer, enough);
         self.capacity = if buffer.is_empty() { 0 } else { buffer.len().min(max_bytes) + SLACK_BYTES / 4 };
-        let Written { sequence, offset } = match last {
-            Some(last) if buffer.len() > max_bytes + SLACK_BYTES => last,
-            _ => return buffer.freeze(),
-        };
+        let Some(Written { sequence, offset }) = last else { return buffer.freeze() };
+        if buffer.len() <= max_bytes + SLACK_BYTES {
+            return buffer.freeze();
+        }
         let bytes = Bytes::copy_from_slice(&buffer[..max_bytes]);
         buffer.advance(max_bytes);
         self.partial = Some(Partial { sequence, sent_bytes: max_bytes - offset, rest: buffer.freeze() });
@@ -325,20 +323,11 @@ impl Reading {
     /// chunk is empty if the event's filters were interrupted, or if the event is gone, which ends reading.
     fn continue_event(&mut self, mut partial: Partial, max_bytes: usize) -> Bytes {
         if partial.rest.is_empty() {
-            let mut buffer = BytesMut::new();
-            let filled = self.fill(&mut buffer, 1);
-            if self.consumer.is_busy() {
+            let Some(rest) = self.serialize_rest(&partial) else {
                 self.partial = Some(partial);
                 return Bytes::new();
-            }
-            let is_same_event = filled == Some(Written { sequence: partial.sequence, offset: 0 });
-            if !is_same_event || buffer.len() <= partial.sent_bytes {
-                // The partly sent event can't be serialized again, because retention has removed it.
-                self.end = Some(End::Closed);
-                self.partial = Some(partial);
-                return Bytes::new();
-            }
-            partial.rest = buffer.freeze().slice(partial.sent_bytes..);
+            };
+            partial.rest = rest;
         }
         // Copy the bytes, because a slice queued in the connection's buffer would keep the whole event
         // allocated.
@@ -349,14 +338,32 @@ impl Reading {
         bytes
     }
 
+    /// Serializes a partly sent event again, and returns the part that hasn't been sent. Returns `None` if
+    /// the event's filters were interrupted, or if the event is gone, which also sets `end`.
+    fn serialize_rest(&mut self, partial: &Partial) -> Option<Bytes> {
+        let mut buffer = BytesMut::new();
+        let written = self.fill(&mut buffer, 1);
+        if self.consumer.is_busy() {
+            return None;
+        }
+        let is_same_event = written == Some(Written { sequence: partial.sequence, offset: 0 });
+        if !is_same_event || buffer.len() <= partial.sent_bytes {
+            // The partly sent event can't be serialized again, because retention has removed it.
+            self.end = Some(End::Closed);
+            return None;
+        }
+        Some(buffer.freeze().slice(partial.sent_bytes..))
+    }
+
     /// Serializes the available events until the buffer has `enough` bytes, and returns the last of them.
-    /// Sets `end` if reading is complete or has failed.
+    /// Server-sent events are followed by the id of the last one. Sets `end` if reading is complete or has
+    /// failed.
     fn fill(&mut self, buffer: &mut BytesMut, enough: usize) -> Option<Written> {
         let is_server_sent = self.writer.frame() == Frame::ServerSent;
         let mut last = None;
-        let mut time = None::<SystemTime>;
+        let mut last_id = None;
         while buffer.len() < enough {
-            if self.left == 0 || self.until.is_some_and(|until| self.consumer.next_sequence() >= until) {
+            if self.is_complete() {
                 self.end = Some(End::Complete);
                 break;
             }
@@ -369,9 +376,10 @@ impl Reading {
                 Ok(Polled::Empty) => {
                     // No event is available. Without `follow`, reading is complete, even if the stage in
                     // `after` hasn't reached the end of the stream yet.
-                    self.end = if self.until.is_some() { Some(End::Complete) } else { None };
+                    self.end = if self.follows() { None } else { Some(End::Complete) };
                     break;
                 }
+                // Retention has removed the first event, and the reader takes whatever is left.
                 Err(ConsumeError::Gone { wanted, first }) if self.movable_start == Some(wanted) => {
                     self.movable_start = Some(first);
                     if let Err(error) = self.consumer.skip_to(first) {
@@ -388,17 +396,21 @@ impl Reading {
             self.movable_start = None;
             last = Some(Written { sequence: event.sequence, offset: buffer.len() });
             if is_server_sent {
-                time = Some(event.time());
+                let time = Some(event.time());
+                last_id = Some(LastEvent { sequence: event.sequence, time, instance: self.instance });
             }
             self.writer.write(&event, buffer);
             self.left -= 1;
         }
-        if is_server_sent && let Some(Written { sequence, .. }) = last {
-            buffer.extend_from_slice(
-                id_block(LastEvent { sequence, time, instance: self.instance }).as_bytes(),
-            );
+        if let Some(id) = last_id {
+            buffer.extend_from_slice(id_block(id).as_bytes());
         }
         last
+    }
+
+    /// Whether the reader has reached its limit of events, or the sequence at which reading ends.
+    fn is_complete(&self) -> bool {
+        self.has_reached_limit() || self.until.is_some_and(|until| self.consumer.next_sequence() >= until)
     }
 
     /// Returns why reading ends. `error` is `None` if the consumer has no more events, or was interrupted.
@@ -412,7 +424,7 @@ impl Reading {
             None => End::Closed,
             // If the stream closes, end the response without an error only for a reader with `follow`, which
             // reconnects. Any other reader would assume that it had received all events.
-            Some(ConsumeError::Closed { .. }) if self.until.is_none() => End::Closed,
+            Some(ConsumeError::Closed { .. }) if self.follows() => End::Closed,
             Some(error @ ConsumeError::Gone { .. }) => End::Gone(error.into()),
             Some(error) => End::Failed(error.into()),
         }

@@ -26,37 +26,30 @@ impl LastEvent {
         caller: Caller,
         headers: &HeaderMap,
     ) -> Result<(), ApiError> {
-        let stream = hosted.pipeline.stream();
         // Don't compare instance ids for the outputs of a replicated service. Each replica has its own
         // outputs pipeline with a different id, although the events are the same.
-        let cluster = app.cluster.as_ref();
-        let is_replicated = |service: &str| cluster.is_some_and(|cluster| cluster.has(service));
-        let service = hosted.pipeline.spec().service.as_deref();
-        let outputs_of = service.filter(|service| *service != name && is_replicated(service));
+        let outputs_of = replicated_service_of(app, name, hosted);
         let instance = if outputs_of.is_none() { self.instance } else { None };
-        let is_replaced = if instance.is_some_and(|instance| hosted.lacks(instance, self.sequence)) {
-            true
-        } else if self.sequence < stream.committed() {
-            self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time))
-        } else if let Some(leader) = Leader::find(app, outputs_of.unwrap_or(name), headers).await? {
-            // The event isn't committed here, but this replica may just be behind the server that the reader
-            // used before.
-            self.is_unknown_to(leader, app, name, caller, headers).await?
-        } else {
-            self.check_absent(app, hosted, outputs_of)?;
-            // This server may have lost the lead without knowing it, and its successor may have the event.
-            confirm_end(app, outputs_of.unwrap_or(name)).await?;
-            let current = find(app, name)?;
-            self.check_absent(app, &current, outputs_of)?;
-            true
-        };
-        if !is_replaced {
-            return Ok(());
+        if instance.is_some_and(|instance| hosted.lacks(instance, self.sequence)) {
+            return Err(replaced(name, self));
         }
-        let detail = format!("the pipeline `{name}` was replaced: it doesn't have the event {self}");
-        Err(ApiError::new(StatusCode::GONE, detail)
-            .code(Code::PipelineReplaced)
-            .help("read the new pipeline from its first event"))
+        if self.sequence < hosted.pipeline.stream().committed() {
+            let Some(time) = self.time else { return Ok(()) };
+            let has_other_time = hosted.time_of(self.sequence).is_some_and(|own| own != time);
+            return if has_other_time { Err(replaced(name, self)) } else { Ok(()) };
+        }
+        // The event isn't committed here, but this replica may just be behind the server that the reader used
+        // before.
+        if let Some(leader) = Leader::find(app, outputs_of.unwrap_or(name), headers).await? {
+            let is_unknown = self.is_unknown_to(leader, app, name, caller, headers).await?;
+            return if is_unknown { Err(replaced(name, self)) } else { Ok(()) };
+        }
+        self.check_absent(app, hosted, outputs_of)?;
+        // This server may have lost the lead without knowing it, and its successor may have the event.
+        confirm_end(app, outputs_of.unwrap_or(name)).await?;
+        let current = find(app, name)?;
+        self.check_absent(app, &current, outputs_of)?;
+        Err(replaced(name, self))
     }
 
     /// Succeeds only if this server has no event with this sequence, not even an uncommitted one, and isn't
@@ -90,6 +83,20 @@ impl LastEvent {
         }
         Ok(status == StatusCode::GONE)
     }
+}
+
+/// Returns the replicated service whose outputs the pipeline `name` holds, if any.
+fn replicated_service_of<'a>(app: &Shared, name: &str, hosted: &'a Hosted) -> Option<&'a str> {
+    let service = hosted.pipeline.spec().service.as_deref()?;
+    let is_log = service == name;
+    if !is_log && app.cluster.as_ref()?.has(service) { Some(service) } else { None }
+}
+
+fn replaced(name: &str, last: LastEvent) -> ApiError {
+    let detail = format!("the pipeline `{name}` was replaced: it doesn't have the event {last}");
+    ApiError::new(StatusCode::GONE, detail)
+        .code(Code::PipelineReplaced)
+        .help("read the new pipeline from its first event")
 }
 
 /// Whether a service on this server may still produce outputs that another replica already has.

@@ -43,9 +43,7 @@ impl Beginning {
         headers: &HeaderMap,
     ) -> Result<Self, ApiError> {
         let mut start = from_parameters(hosted, query).await?;
-        let header = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty());
-        let last = header.map(|id| id.to_str().unwrap_or_default()).or(query.last_event_id.as_deref());
-        let last = last.map(str::parse::<LastEvent>).transpose()?;
+        let last = parse_last_event(query, headers)?;
         if let Some(last) = last {
             last.verify(app, name, hosted, caller, headers).await?;
             start = Start::At(last.sequence.saturating_add(1));
@@ -76,17 +74,26 @@ impl Beginning {
     }
 }
 
-/// Returns the start that `from`, `since` and `key` select.
+/// Returns the event after which the reader resumes. The header takes precedence over the parameter.
+fn parse_last_event(query: &ReadQuery, headers: &HeaderMap) -> Result<Option<LastEvent>, ApiError> {
+    let text = match headers.get(LAST_EVENT_ID) {
+        Some(header) if !header.is_empty() => Some(header.to_str().unwrap_or_default()),
+        _ => query.last_event_id.as_deref(),
+    };
+    text.map(str::parse::<LastEvent>).transpose()
+}
+
+/// Returns the start that `from`, `since` and `key` select. With `key`, it also updates the stream's index,
+/// unless `from` is `live`.
 async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
-    let since = query.since.as_deref().map(parse_time).transpose();
-    let since =
-        since.map_err(|reason| ApiError::invalid_parameter(format!("`since` is invalid: {reason}")))?;
-    let (start, last_events) = match query.from.as_deref() {
-        None => (Start::First, None),
+    let invalid_since = |reason: String| ApiError::invalid_parameter(format!("`since` is invalid: {reason}"));
+    let since_time = query.since.as_deref().map(parse_time).transpose().map_err(invalid_since)?;
+    let (from_sequence, count_from_end) = match query.from.as_deref() {
+        None => (None, None),
         Some("live") => return Ok(Start::At(hosted.pipeline.stream().committed())),
-        Some(from) => match from.parse::<Sequence>() {
-            Ok(from) if from < 0 => (Start::First, Some(from.unsigned_abs())),
-            Ok(from) => (Start::At(from), None),
+        Some(text) => match text.parse::<Sequence>() {
+            Ok(number) if number < 0 => (None, Some(number.unsigned_abs())),
+            Ok(sequence) => (Some(sequence), None),
             Err(_) => {
                 return Err(ApiError::invalid_parameter(
                     "`from` must be a sequence, `live`, or a negative number for the last events",
@@ -94,8 +101,9 @@ async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Star
             }
         },
     };
-    if since.is_none() && last_events.is_none() && query.key.is_none() {
-        return Ok(start);
+    let needs_search = since_time.is_some() || count_from_end.is_some() || query.key.is_some();
+    if !needs_search {
+        return Ok(from_sequence.map_or(Start::First, Start::At));
     }
     let hosted = Arc::clone(hosted);
     let key = query.key.clone();
@@ -105,18 +113,23 @@ async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Star
             // Building a missing index can take long, and a reader would hold a permit for filters meanwhile.
             stream.update_index()?;
         }
-        let last = last_events.map(|count| find_last(&hosted.pipeline, key.as_deref(), count)).transpose()?;
-        let from = if let Start::At(from) = start { Some(from) } else { last };
-        let since = since.map(|time| stream.sequence_at(time)).transpose()?;
-        let first = stream.first_sequence()?;
-        // If `since` leads to the oldest retained event, removed events may be recent enough too. Then let
-        // `from` alone decide, so that a reader whose `from` was removed gets an error.
-        let since = since.filter(|since| *since > first || from.is_none());
-        // `None` is less than any sequence, so this is the later of those that are set.
-        let later = from.max(since);
-        Ok::<_, ApiError>(later.map_or(Start::First, Start::At))
+        let from = match count_from_end {
+            Some(count) => Some(find_last(&hosted.pipeline, key.as_deref(), count)?),
+            None => from_sequence,
+        };
+        let since = since_time.map(|time| stream.sequence_at(time)).transpose()?;
+        Ok::<_, ApiError>(later_start(from, since, stream.first_sequence()?))
     };
     blocking(search).await?
+}
+
+/// Returns the later of the sequences to which `from` and `since` lead.
+fn later_start(from: Option<Sequence>, since: Option<Sequence>, oldest: Sequence) -> Start {
+    let Some(from) = from else { return since.map_or(Start::First, Start::At) };
+    let Some(since) = since else { return Start::At(from) };
+    // If `since` leads to the oldest retained event, removed events may be recent enough too. Then let `from`
+    // alone decide, so that a reader whose `from` was removed gets an error.
+    Start::At(if since <= oldest { from } else { from.max(since) })
 }
 
 /// Returns the sequence from which a reader gets the last `count` events, or all events if there are fewer.
@@ -136,10 +149,15 @@ fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiErr
     let definition = hosted.pipeline.spec();
     let is_outputs = definition.service.is_some() && !is_log(definition);
     let is_clustered = app.cluster.is_some();
-    let cause = match definition.retention.unwrap_or_default() {
-        Retention::All if is_outputs => "this server started from a snapshot",
-        _ if is_outputs && is_clustered => "of retention, or because this server started from a snapshot",
-        _ => return ConsumeError::Gone { wanted, first }.into(),
+    let retains_all = matches!(definition.retention.unwrap_or_default(), Retention::All);
+    let may_begin_at_snapshot = is_outputs && (retains_all || is_clustered);
+    if !may_begin_at_snapshot {
+        return ConsumeError::Gone { wanted, first }.into();
+    }
+    let cause = if retains_all {
+        "this server started from a snapshot"
+    } else {
+        "of retention, or because this server started from a snapshot"
     };
     let detail =
         format!("output {wanted} isn't on this server: its outputs begin at {first} because {cause}");

@@ -38,16 +38,20 @@ pub(super) fn no_input() -> ApiError {
     failure.help("send the service's input as the body")
 }
 
-/// Converts a text body to UTF-8 without a byte order mark. Binary bodies are returned unchanged.
-pub(super) fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, ApiError> {
+fn is_text(headers: &HeaderMap) -> bool {
     let media = headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
     let media = media.split(';').next().unwrap_or_default().trim();
     // Treat the content type of HTML forms as text, because `curl -d` sends it by default.
-    let is_text = matches!(media, "application/json" | "" | "application/x-www-form-urlencoded") || {
-        let media = media.to_ascii_lowercase();
-        media.starts_with("text/") || media.contains("json")
-    };
-    if !is_text {
+    if matches!(media, "application/json" | "" | "application/x-www-form-urlencoded") {
+        return true;
+    }
+    let media = media.to_ascii_lowercase();
+    media.starts_with("text/") || media.contains("json")
+}
+
+/// Converts a text body to UTF-8 without a byte order mark. Binary bodies are returned unchanged.
+pub(super) fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, ApiError> {
+    if !is_text(headers) {
         return Ok(body);
     }
     disruptor_decode::to_utf8(body).map_err(|error| {

@@ -232,12 +232,13 @@ pub(super) async fn respond(
                 Err(error) => Err(error),
             }
         }
-        Route::Query(name) => {
+        Route::Query(query) => {
             let mut limits = QueryLimits { after: options.after.unwrap_or(-1), timeout, arrived };
             if options.linearizable {
-                limits.after = limits.after.max(read_index(app, &service, limits).await?);
+                let confirmed = read_index(app, &service, limits).await?;
+                limits.after = limits.after.max(confirmed);
             }
-            run_query(app, &service, name, identity.as_ref(), &body, limits).await
+            run_query(app, &service, query, identity.as_ref(), &body, limits).await
         }
     };
     let replied = replied.map_err(|error| failure(&service, route, error))?;

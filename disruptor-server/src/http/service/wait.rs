@@ -51,14 +51,15 @@ pub(super) async fn run_query(
 ) -> Result<Replied, RequestError> {
     let query = || service.backend.query(name, body, identity, limits);
     let mut responding = send_patiently(app, service, limits.arrived, limits.timeout, query).await?;
-    // A query that still waits for its sequence must not delay a shutdown.
-    if limits.after >= 0 {
+    let waits_for_sequence = limits.after >= 0;
+    if waits_for_sequence {
         let mut stops = app.stops();
         tokio::select! {
             biased;
             replied = &mut responding => return replied,
             _ = stops.wait_for(|stops| *stops) => {}
         }
+        // The server is stopping, and a query that still waits for its sequence must not delay that.
         if service.status().processed <= limits.after {
             return Err(RequestError::Stopping);
         }
@@ -76,7 +77,8 @@ pub(super) async fn send_patiently<T>(
     timeout: Duration,
     send: impl Fn() -> Result<T, RequestError>,
 ) -> Result<T, RequestError> {
-    // Most requests succeed at once, so only a second attempt listens for changes.
+    // Most requests succeed at once, so the first attempt doesn't listen for changes. It may therefore have
+    // missed one, and is repeated without waiting.
     let mut changed = None;
     loop {
         let (patience, error) = match send() {

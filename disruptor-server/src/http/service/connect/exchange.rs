@@ -199,11 +199,11 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Reads the requests that have arrived, up to one batch, starts the queries, and appends the calls to
-    /// the log. Returns whether it has read any. Fails only if the client is gone: any other error goes to
-    /// `finish`.
+    /// Reads the requests that have arrived, up to one batch, starts the queries, appends the calls to the
+    /// log, and passes on a request to leave. Returns whether it has read any requests. Fails only if the
+    /// client is gone: any other error goes to `finish`.
     fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
-        let before = self.requests;
+        let requests_before = self.requests;
         self.is_drained = false;
         if self.end.is_some() || !self.admit(context) {
             return Ok(false);
@@ -222,48 +222,56 @@ impl<'a> Exchange<'a> {
             Err(end) => self.finish(end),
             Ok(()) => {}
         }
-        Ok(self.requests != before)
+        Ok(self.requests != requests_before)
     }
 
-    /// Handles the frames that have arrived, as far as there is room. It starts queries, and stages calls,
-    /// that is, collects them for `admit` to append to the log together.
+    /// Handles the frames that have arrived, as far as there is room.
     fn read(&mut self, context: &mut Context<'_>) -> Result<(), End> {
-        let peer = self.peer;
         let window = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
         while self.may_read(window) {
-            if self.inbox.poll_frame(peer, self.socket, context)?.is_pending() {
+            if self.inbox.poll_frame(self.peer, self.socket, context)?.is_pending() {
                 self.is_drained = !self.inbox.is_throttled();
                 break;
-            } else if self.unanswered >= window && self.inbox.has_requests() {
+            }
+            // A message that was read only as a sign of life may turn out to have requests.
+            if self.unanswered >= window && self.inbox.has_requests() {
                 break;
             }
-            match self.inbox.next_request(self.credit)? {
-                Some(frame @ (Frame::Call { number, input } | Frame::BinaryCall { number, input })) => {
-                    let is_binary = matches!(frame, Frame::BinaryCall { .. });
-                    let encoding = if is_binary { Encoding::Binary } else { Encoding::Json };
-                    match stage(peer, &mut self.calls, number, encoding, input) {
-                        Ok(()) => self.unanswered += 1,
-                        Err(failure) => self.refused = Some((number, failure)),
-                    }
+            self.handle_frame()?;
+        }
+        Ok(())
+    }
+
+    /// Handles the inbox's next frame. It starts a query, or stages a call, that is, keeps it for `admit` to
+    /// append to the log together with others.
+    #[inline]
+    fn handle_frame(&mut self) -> Result<(), ApiError> {
+        match self.inbox.next_request(self.credit)? {
+            Some(frame @ (Frame::Call { number, input } | Frame::BinaryCall { number, input })) => {
+                let is_binary = matches!(frame, Frame::BinaryCall { .. });
+                let encoding = if is_binary { Encoding::Binary } else { Encoding::Json };
+                match stage(self.peer, &mut self.calls, number, encoding, input) {
+                    Ok(()) => self.unanswered += 1,
+                    Err(failure) => self.refused = Some((number, failure)),
                 }
-                Some(Frame::Query { number, after, timeout_millis, name, body }) => {
-                    let query = start_query(peer, name, body, after, timeout_millis);
-                    self.queries.push(Querying { number, answer: Box::pin(async move { query?.await }) });
-                }
-                Some(Frame::Cancel { number }) => {
-                    self.cancel_query(number);
-                    continue;
-                }
-                Some(Frame::Received { below }) => {
-                    if let Ok(calls) = &self.calls {
-                        calls.acknowledge_messages(below);
-                    }
-                    continue;
-                }
-                Some(Frame::Leave) => self.is_leaving = true,
-                _ => continue,
+                self.requests += 1;
             }
-            self.requests += 1;
+            Some(Frame::Query { number, after, timeout_millis, name, body }) => {
+                let query = start_query(self.peer, name, body, after, timeout_millis);
+                self.queries.push(Querying { number, answer: Box::pin(async move { query?.await }) });
+                self.requests += 1;
+            }
+            Some(Frame::Leave) => {
+                self.is_leaving = true;
+                self.requests += 1;
+            }
+            Some(Frame::Cancel { number }) => self.cancel_query(number),
+            Some(Frame::Received { below }) => {
+                if let Ok(calls) = &self.calls {
+                    calls.acknowledge_messages(below);
+                }
+            }
+            _ => {}
         }
         Ok(())
     }
@@ -302,16 +310,16 @@ impl<'a> Exchange<'a> {
                 return false;
             }
             // Most batches are admitted at once, so only a second attempt listens for changes.
-            let retry = self
-                .busy
-                .take()
-                .map(|busy| Busy { arrived: busy.arrived, changed: self.peer.service.backend.changed() });
-            let arrived = retry.as_ref().map_or(self.inbox.arrived, |retry| retry.arrived);
+            let (arrived, changed) = match self.busy.take() {
+                Some(busy) => (busy.arrived, Some(self.peer.service.backend.changed())),
+                None => (self.inbox.arrived, None),
+            };
             match calls.admit(self.inbox.acknowledged, arrived) {
                 Ok(()) => return true,
                 Err(CallError::Busy) => {
                     // After the first refusal, a future that is ready makes the loop try again at once.
-                    self.busy = retry.or_else(|| Some(Busy { arrived, changed: Box::pin(async {}) }))
+                    let changed = changed.unwrap_or_else(|| Box::pin(async {}));
+                    self.busy = Some(Busy { arrived, changed });
                 }
                 Err(error) => {
                     self.finish(self.peer.interruption(error));
@@ -335,9 +343,9 @@ impl<'a> Exchange<'a> {
             while self.socket.has_room() && self.write_outcomes(context) {
                 has_written = true;
             }
-            let was_full = !self.socket.has_room();
+            let has_run_out_of_outcomes = self.socket.has_room();
             let is_blocked = self.socket.poll_send(context)?.is_pending() && !self.socket.has_room();
-            if is_blocked || !was_full {
+            if has_run_out_of_outcomes || is_blocked {
                 return Ok(has_written);
             }
         }
@@ -361,7 +369,9 @@ impl<'a> Exchange<'a> {
         };
         if let Some((number, failure)) = self.refused.take() {
             write_failure(RequestKind::Call, number, failure, message);
-        } else if let Ok(calls) = &mut self.calls
+            return true;
+        }
+        if let Ok(calls) = &mut self.calls
             && calls.has_outcomes()
         {
             let (replies, failed) = calls.write_replies(message, max_bytes);
@@ -372,19 +382,18 @@ impl<'a> Exchange<'a> {
             if let Some((number, error)) = failed {
                 write_failure(RequestKind::Call, number, self.peer.failure(error), message);
             }
-        } else if self.queries.is_empty() {
+            return true;
+        }
+        if self.queries.is_empty() {
             return false;
-        } else {
-            match self.queries.poll_next_unpin(context) {
-                Poll::Ready(Some((number, Ok(replied)))) => {
-                    Frame::Answer(Outcome::reply(number, replied.sequence, replied.value())).encode(message);
-                    counters.count_answers(OK, 1);
-                }
-                Poll::Ready(Some((number, Err(failure)))) => {
-                    write_failure(RequestKind::Query, number, failure, message);
-                }
-                Poll::Ready(None) | Poll::Pending => return false,
+        }
+        let Poll::Ready(Some((number, answer))) = self.queries.poll_next_unpin(context) else { return false };
+        match answer {
+            Ok(replied) => {
+                Frame::Answer(Outcome::reply(number, replied.sequence, replied.value())).encode(message);
+                counters.count_answers(OK, 1);
             }
+            Err(failure) => write_failure(RequestKind::Query, number, failure, message),
         }
         true
     }
@@ -424,24 +433,28 @@ impl<'a> Exchange<'a> {
             return Err(End::Gone);
         }
         let awaits_service = self.unanswered > 0 && backlog.is_none();
-        let outcomes = if awaits_service { Some(self.outcomes) } else { None };
-        if self.for_service.stuck(outcomes, tick) >= SERVICE_TIMEOUT {
+        let service_progress = if awaits_service { Some(self.outcomes) } else { None };
+        if self.for_service.stuck(service_progress, tick) >= SERVICE_TIMEOUT {
             let error = if self.busy.is_some() { CallError::Busy } else { CallError::Timeout };
             return Err(self.peer.failure(error).into());
         }
-        let is_idle = !self.is_waiting() && backlog.is_none() && !self.inbox.is_throttled();
-        // A client with a session must keep sending bytes, unless the server is behind with reading them. Any
-        // other client must send requests while it awaits nothing. Outgoing messages prove nothing, because
-        // the kernel takes them for a client that is long gone.
-        let progress = match self.silence.of_client {
-            Some(_) if self.is_drained => Some(self.socket.received_bytes()),
-            None if is_idle => Some(self.requests),
-            _ => None,
-        };
-        if self.for_requests.stuck(progress, tick) >= limit {
+        let client_progress = self.client_progress();
+        if self.for_requests.stuck(client_progress, tick) >= limit {
             return Err(End::Idle);
         }
         Ok(())
+    }
+
+    /// Returns the counter that the client must advance, or `None` if the client owes nothing now. Outgoing
+    /// messages prove nothing, because the kernel takes them for a client that is long gone.
+    fn client_progress(&self) -> Option<u64> {
+        // A client with a session must keep sending bytes, unless the server is behind with reading them.
+        if self.silence.of_client.is_some() {
+            return if self.is_drained { Some(self.socket.received_bytes()) } else { None };
+        }
+        // Any other client must send requests while it awaits nothing.
+        let is_idle = !self.is_waiting() && self.socket.backlog().is_none() && !self.inbox.is_throttled();
+        if is_idle { Some(self.requests) } else { None }
     }
 }
 
@@ -463,10 +476,12 @@ fn stage(
 ) -> Result<(), ApiError> {
     let calls = calls.as_mut().map_err(|forbidden| forbidden.clone())?;
     // Postcard writes nothing for a type without fields.
-    let min_bytes = if encoding == Encoding::Binary { 0 } else { 1 };
-    if !(min_bytes..=peer.max_body_bytes).contains(&input.len()) && !calls.is_retry(number) {
-        check_size(input, peer.max_body_bytes)?;
+    let lacks_input = input.is_empty() && encoding != Encoding::Binary;
+    if lacks_input && !calls.is_retry(number) {
         return Err(no_input());
+    }
+    if input.len() > peer.max_body_bytes && !calls.is_retry(number) {
+        check_size(input, peer.max_body_bytes)?;
     }
     calls.stage(number, encoding, input).map_err(|error| peer.failure(error))
 }

@@ -139,7 +139,8 @@ impl Inbox {
             // The library can reuse its buffer only after the message has been dropped.
             self.message = Bytes::new();
             self.offset = 0;
-            self.accept(ready!(socket.poll_message(peer, context))?)?;
+            let message = ready!(socket.poll_message(peer, context))?;
+            self.accept(message)?;
         }
         self.poll_allowance(peer, context).map(Ok)
     }
@@ -155,15 +156,18 @@ impl Inbox {
         self.offset = frames.offset();
         let credit_end = self.acknowledged.saturating_add(credit as u64);
         match frame {
-            // A call's number must ascend within the credit, and its kind must be that of the first call.
-            Frame::Call { number, .. } | Frame::BinaryCall { number, .. }
-                if (self.next_call..credit_end).contains(&number)
-                    && *self.call_kind.get_or_insert(frame.kind()) == frame.kind() =>
-            {
-                self.next_call = number + 1
+            Frame::Call { number, .. } | Frame::BinaryCall { number, .. } => {
+                let ascends_within_credit = (self.next_call..credit_end).contains(&number);
+                let has_kind_of_first_call = self.call_kind.is_none_or(|kind| kind == frame.kind());
+                if !ascends_within_credit || !has_kind_of_first_call {
+                    return Err(self.misplaced(start, frame, credit));
+                }
+                self.call_kind = Some(frame.kind());
+                self.next_call = number + 1;
+                self.allowed -= 1;
             }
-            Frame::Query { .. } => {}
-            Frame::Received { .. } | Frame::Leave | Frame::Cancel { .. } => return Ok(Some(frame)),
+            Frame::Query { .. } => self.allowed -= 1,
+            Frame::Received { .. } | Frame::Leave | Frame::Cancel { .. } => {}
             Frame::Ack { below } if below >= self.acknowledged => {
                 self.acknowledged = below;
                 self.next_call = self.next_call.max(below);
@@ -171,7 +175,6 @@ impl Inbox {
             }
             _ => return Err(self.misplaced(start, frame, credit)),
         }
-        self.allowed -= 1;
         Ok(Some(frame))
     }
 

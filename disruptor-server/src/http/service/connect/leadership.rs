@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use disruptor_cluster::replication::Role;
 
 use super::Peer;
+use crate::cluster::Cluster;
 use crate::http::problem::ApiError;
+use crate::services::ServiceHost;
 use crate::util::lock;
 
 /// Fails if no majority has confirmed this leader for a quarter of `silence`. Call this at every tick,
@@ -29,22 +31,23 @@ pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
         check.is_running = true;
         check.began = Some(now);
         check.unconfirmed_since = Some(since);
-        let cluster = Arc::clone(cluster);
-        let service = Arc::clone(&peer.service);
-        tokio::spawn(async move {
-            let read = tokio::time::timeout(silence, cluster.read_index(&service.name)).await;
-            let leads = cluster.status(&service.name).is_none_or(|status| status.role == Role::Leader);
-            let mut check = lock(&service.leader_check);
-            check.is_running = false;
-            if leads && matches!(read, Ok(Ok(_))) {
-                check.unconfirmed_since = None;
-            }
-        });
+        tokio::spawn(ask_majority(Arc::clone(cluster), Arc::clone(&peer.service), silence));
     }
     if check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4) {
         return Err(ApiError::later("no majority confirms this leader").help("connect to another server"));
     }
     Ok(())
+}
+
+/// Asks a majority to confirm that this server leads, and records the result in the service's `leader_check`.
+async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout: Duration) {
+    let read = tokio::time::timeout(timeout, cluster.read_index(&service.name)).await;
+    let leads = cluster.status(&service.name).is_none_or(|status| status.role == Role::Leader);
+    let mut check = lock(&service.leader_check);
+    check.is_running = false;
+    if leads && matches!(read, Ok(Ok(_))) {
+        check.unconfirmed_since = None;
+    }
 }
 
 /// Calls [`confirm`] periodically, and returns its first error. A client that resumes a session then doesn't

@@ -176,9 +176,9 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
     let mut stops = peer.app.stops();
     let mut stopped = std::pin::pin!(async move { drop(stops.wait_for(|stops| *stops).await) });
     let greet = async {
-        let hello = poll_fn(|context| socket.poll_message(peer, context));
-        let hello = tokio::time::timeout(peer.app.settings().limits.pause.0, hello).await;
-        let message = hello.map_err(|_| End::Idle)??;
+        let first_message = poll_fn(|context| socket.poll_message(peer, context));
+        let waited = tokio::time::timeout(peer.app.settings().limits.pause.0, first_message).await;
+        let message = waited.map_err(|_| End::Idle)??;
         let hello = peer.identify(inbox.begin(message)?);
         // A token that may only query keeps its connection. The inner error is the response to its calls.
         Ok::<_, End>(match may_call {
@@ -191,6 +191,25 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
         () = &mut stopped => return Err(End::stopping()),
         calls = greet => calls?,
     };
+    let (credit, silence) = write_welcome(peer, socket, &inbox, &calls);
+    let _counted = peer.service.count_connection();
+    // `stopped` has registered this task's waker, so a shutdown wakes the exchange.
+    let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
+    let end = poll_fn(|context| exchange.poll(context)).await;
+    if matches!(end, End::Failed(_)) {
+        exchange.tell_end_of_session().await;
+    }
+    Ok(end)
+}
+
+/// Appends the welcome to the outgoing message, and the state of the client's session, if it has one. Returns
+/// the connection's credit, and for how long each side may be silent.
+fn write_welcome(
+    peer: &Peer,
+    socket: &mut Socket,
+    inbox: &Inbox,
+    calls: &Result<Box<dyn Calls>, ApiError>,
+) -> (usize, Silence) {
     let credit = calls.as_ref().map_or(READER_CREDIT, |calls| calls.credit());
     let sequence = calls.as_ref().map_or(-1, |calls| calls.sequence());
     let welcome = Frame::Welcome {
@@ -211,14 +230,7 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
         }
         SessionState::Closed(ending) => exchange::closed(ending).encode(socket.outgoing()),
     }
-    let _counted = peer.service.count_connection();
-    // `stopped` has registered this task's waker, so a shutdown wakes the exchange.
-    let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
-    let end = poll_fn(|context| exchange.poll(context)).await;
-    if matches!(end, End::Failed(_)) {
-        exchange.tell_end_of_session().await;
-    }
-    Ok(end)
+    (credit, silence)
 }
 
 /// Opens the client's connection to the service, and waits briefly if the service is recovering. A client
@@ -229,13 +241,15 @@ async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, ApiError> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let changed = backend.changed();
-        let opened = tokio::select! {
-            opened = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => opened,
+        let waited = tokio::select! {
+            waited = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => waited,
             failure = leadership::doubt(peer), if hello.session.is_some() => return Err(failure),
         };
-        match opened.map_err(|_| ApiError::later("the service hasn't finished its earlier calls"))? {
-            Err(CallError::Recovering) if wait_for_change(&peer.app, changed, deadline).await => {}
-            opened => return opened.map_err(|error| peer.failure(error)),
+        let opened = waited.map_err(|_| ApiError::later("the service hasn't finished its earlier calls"))?;
+        let is_recovering = matches!(opened, Err(CallError::Recovering));
+        let tries_again = is_recovering && wait_for_change(&peer.app, changed, deadline).await;
+        if !tries_again {
+            return opened.map_err(|error| peer.failure(error));
         }
     }
 }

@@ -118,38 +118,23 @@ impl Socket {
         peer: &Peer,
         context: &mut Context<'_>,
     ) -> Poll<Result<Bytes, End>> {
-        let failure = loop {
-            let message = ready!(self.stream.poll_next_unpin(context));
-            break match message {
+        loop {
+            let received = ready!(self.stream.poll_next_unpin(context));
+            match received {
                 Some(Ok(Message::Binary(message))) => {
                     self.stream.get_mut().message_bytes = 0;
                     return Poll::Ready(Ok(message));
-                }
-                Some(Ok(Message::Text(_))) | Some(Err(Error::Utf8(_))) => {
-                    ApiError::bad_request("the message is text").help("send frames in binary messages")
                 }
                 Some(Ok(control @ (Message::Ping(_) | Message::Pong(_) | Message::Frame(_)))) => {
                     // A control frame isn't part of a message, so its bytes don't count towards one.
                     let bytes = &mut self.stream.get_mut().message_bytes;
                     *bytes = bytes.saturating_sub(CONTROL_HEADER_BYTES + control.len());
-                    continue;
                 }
-                Some(Err(Error::Capacity(_))) => {
-                    let detail = format!("a message has more than {} bytes", peer.max_message_bytes());
-                    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
-                        .help("keep each message within the size that the welcome names")
-                }
-                Some(Err(Error::Io(error))) if error.kind() == ErrorKind::OutOfMemory => {
-                    refuse(&peer.app, "the server has no memory for this message now")
-                }
-                Some(Err(Error::Protocol(error))) if error != ProtocolError::ResetWithoutClosingHandshake => {
-                    ApiError::bad_request(format!("the WebSocket is invalid: {error}"))
-                        .help("use a WebSocket library that follows RFC 6455")
-                }
-                Some(Ok(Message::Close(_)) | Err(_)) | None => return Poll::Ready(Err(End::Gone)),
-            };
-        };
-        Poll::Ready(Err(failure.into()))
+                Some(Ok(Message::Text(_))) => return Poll::Ready(Err(refuse_text().into())),
+                Some(Ok(Message::Close(_))) | None => return Poll::Ready(Err(End::Gone)),
+                Some(Err(error)) => return Poll::Ready(Err(explain_read_error(peer, error))),
+            }
+        }
     }
 
     /// Returns the message to which frames are appended.
@@ -227,31 +212,34 @@ impl Socket {
     /// Sends the outgoing frames. A large message is sent in fragments, because the library's buffer never
     /// shrinks.
     pub(super) fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<(), End>> {
-        loop {
-            if self.backlog().is_none() {
-                return Poll::Ready(Ok(()));
-            }
+        while self.backlog().is_some() {
             // This also sends the library's own pongs, so its buffer is empty afterwards.
             ready!(self.stream.poll_flush_unpin(context)).map_err(|_| End::Gone)?;
             self.is_flushed = true;
             self.fragments += 1;
-            if self.outgoing.is_empty() {
-                return Poll::Ready(Ok(()));
-            }
-            let end = self.outgoing.len().min(self.sent_bytes + self.batch_bytes());
-            self.fragment.extend_from_slice(&self.outgoing[self.sent_bytes..end]);
-            let opcode = OpCode::Data(if self.sent_bytes == 0 { Data::Binary } else { Data::Continue });
-            let fragment =
-                Fragment::message(self.fragment.split().freeze(), opcode, end == self.outgoing.len());
-            self.stream.start_send_unpin(Message::Frame(fragment)).map_err(|_| End::Gone)?;
-            self.is_flushed = false;
-            self.sent_bytes = end;
-            if end == self.outgoing.len() {
-                self.sent_bytes = 0;
-                self.outgoing.clear();
-                self.outgoing.shrink_to(2 * self.batch_bytes());
+            if !self.outgoing.is_empty() {
+                self.start_fragment()?;
             }
         }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Passes the next fragment of the outgoing message to the library. The last one empties the message.
+    fn start_fragment(&mut self) -> Result<(), End> {
+        let end = self.outgoing.len().min(self.sent_bytes + self.batch_bytes());
+        let is_last = end == self.outgoing.len();
+        self.fragment.extend_from_slice(&self.outgoing[self.sent_bytes..end]);
+        let opcode = OpCode::Data(if self.sent_bytes == 0 { Data::Binary } else { Data::Continue });
+        let fragment = Fragment::message(self.fragment.split().freeze(), opcode, is_last);
+        self.stream.start_send_unpin(Message::Frame(fragment)).map_err(|_| End::Gone)?;
+        self.is_flushed = false;
+        self.sent_bytes = end;
+        if is_last {
+            self.sent_bytes = 0;
+            self.outgoing.clear();
+            self.outgoing.shrink_to(2 * self.batch_bytes());
+        }
+        Ok(())
     }
 
     /// Tells the client why the connection ends.
@@ -278,6 +266,31 @@ impl Socket {
     }
 }
 
+fn refuse_text() -> ApiError {
+    ApiError::bad_request("the message is text").help("send frames in binary messages")
+}
+
+/// Returns why the connection ends after the library has failed to receive a message.
+fn explain_read_error(peer: &Peer, error: Error) -> End {
+    let failure = match error {
+        Error::Utf8(_) => refuse_text(),
+        Error::Capacity(_) => {
+            let detail = format!("a message has more than {} bytes", peer.max_message_bytes());
+            ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
+                .help("keep each message within the size that the welcome names")
+        }
+        Error::Io(error) if error.kind() == ErrorKind::OutOfMemory => {
+            refuse(&peer.app, "the server has no memory for this message now")
+        }
+        Error::Protocol(error) if error != ProtocolError::ResetWithoutClosingHandshake => {
+            ApiError::bad_request(format!("the WebSocket is invalid: {error}"))
+                .help("use a WebSocket library that follows RFC 6455")
+        }
+        _ => return End::Gone,
+    };
+    End::Failed(failure)
+}
+
 /// Reserves memory for a message while it arrives. The library's buffer never shrinks, so neither does the
 /// reservation.
 struct Metered {
@@ -296,9 +309,10 @@ impl AsyncRead for Metered {
     ) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
-        self.message_bytes += into.filled().len() - before;
-        self.received_bytes += (into.filled().len() - before) as u64;
-        // The buffer grows by doubling.
+        let new_bytes = into.filled().len() - before;
+        self.message_bytes += new_bytes;
+        self.received_bytes += new_bytes as u64;
+        // The library's buffer grows by doubling. The connection's base memory covers its first `READ_BYTES`.
         let needed = (2 * self.message_bytes.saturating_sub(READ_BYTES)).next_multiple_of(STEP_BYTES);
         let fits = needed <= self.memory.bytes() || self.memory.try_resize(needed);
         Poll::Ready(if fits { Ok(()) } else { Err(ErrorKind::OutOfMemory.into()) })
