@@ -203,7 +203,7 @@ impl Known {
             file => file?,
         };
         let mut text = String::new();
-        let changed = file.metadata()?.modified()? + FILE_TIME_PRECISION;
+        let written_at_latest = file.metadata()?.modified()? + FILE_TIME_PRECISION;
         file.read_to_string(&mut text)?;
         // A crash may have truncated a line. That line's dead letter then counts as open, but resending it
         // doesn't publish a duplicate.
@@ -216,7 +216,7 @@ impl Known {
             // If a dead letter is newer than the file, the replica was replaced after the file was written,
             // and the file's numbers don't apply.
             if let Some(settlement) = by_number.get(&letter.number)
-                && letter.time <= changed
+                && letter.time <= written_at_latest
             {
                 known.add(
                     letter.consumer,
@@ -264,24 +264,29 @@ impl Known {
 
     /// Records a settlement in memory, and removes the letters that it covers from the open letters.
     fn add(&mut self, scope: &str, subject: Subject, settlement: Settlement) {
-        let Subject { sequence: event, time } = subject;
-        let events = self.notes[note_index(event)].letters.entry(scope.to_owned()).or_default();
+        let events = self.notes[note_index(subject.sequence)].letters.entry(scope.to_owned()).or_default();
         // A dismissed dead letter can still be resent, but a resent dead letter can't be dismissed.
         if settlement != Settlement::Dismissed || !events.contains_key(&subject) {
             events.insert(subject, settlement);
         }
-        let time = time.or(self.first_times.get(&event).copied());
+        self.remove_open_letters(scope, subject);
+    }
+
+    /// Removes an event's letters that this scope covers from the open letters.
+    fn remove_open_letters(&mut self, scope: &str, subject: Subject) {
+        let Subject { sequence, time } = subject;
+        // A line without a time is about the first event that failed with its sequence.
+        let time = time.or(self.first_times.get(&sequence).copied());
         let covers = |letter_scope: &str| {
             let stage = letter_scope.split('/').next();
             scope == ALL_STAGES || scope == letter_scope || stage == Some(scope)
         };
-        if let Some(open) = self.open.get_mut(&event) {
-            for letter in open.extract_if(.., |letter| covers(&letter.scope) && time == Some(letter.time)) {
-                self.open_numbers.remove(&letter.number);
-            }
-            if open.is_empty() {
-                self.open.remove(&event);
-            }
+        let Some(open) = self.open.get_mut(&sequence) else { return };
+        for letter in open.extract_if(.., |letter| covers(&letter.scope) && time == Some(letter.time)) {
+            self.open_numbers.remove(&letter.number);
+        }
+        if open.is_empty() {
+            self.open.remove(&sequence);
         }
     }
 
@@ -300,21 +305,25 @@ impl Known {
             let stored = stream.note(&note_name(index)).map_err(io::Error::other)?.unwrap_or_default();
             // A note usually changes only by having lines appended. In that case, parse only the new lines.
             let new = stored.strip_prefix(&self.notes[index].stored[..]).unwrap_or(&stored);
-            let mut time = None;
-            for line in String::from_utf8_lossy(new).lines() {
-                if let [scope, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]
-                    && let Ok(sequence) = event.parse()
-                    && let Some(settlement) = Settlement::parse(settlement)
-                {
-                    self.add(scope, Subject { sequence, time }, settlement);
-                }
-                // A line with `@` gives the time for the next line only.
-                time = line.strip_prefix('@').and_then(|time| time.parse().ok());
-            }
+            self.add_lines(&String::from_utf8_lossy(new));
             self.notes[index].stored = stored;
             self.notes[index].version = version;
         }
         Ok(())
+    }
+
+    /// Records the settlements in the lines of a note. A line with `@` gives the time for the next line only.
+    fn add_lines(&mut self, text: &str) {
+        let mut time = None;
+        for line in text.lines() {
+            if let [scope, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]
+                && let Ok(sequence) = event.parse()
+                && let Some(settlement) = Settlement::parse(settlement)
+            {
+                self.add(scope, Subject { sequence, time }, settlement);
+            }
+            time = line.strip_prefix('@').and_then(|time| time.parse().ok());
+        }
     }
 
     /// Reads the dead letters from `next` on, and records those that aren't settled as open.

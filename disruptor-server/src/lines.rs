@@ -66,14 +66,7 @@ impl Writer {
     pub(crate) fn write(&mut self, event: &Event<'_>, into: &mut BytesMut) {
         let mut digits = itoa::Buffer::new();
         let sequence = digits.format(event.sequence).as_bytes();
-        if self.frame == Frame::ServerSent {
-            put(into, &[b"id: ", sequence, b"\ndata: "]);
-        } else if self.frame == Frame::Array {
-            let first = *self.first.get_or_insert(event.sequence);
-            if event.sequence != first {
-                into.extend_from_slice(b",");
-            }
-        }
+        self.open_frame(event.sequence, sequence, into);
         let begin = into.len();
         self.converted.clear();
         let data = if event.is_json() {
@@ -107,6 +100,25 @@ impl Writer {
             write_data(data, into);
             into.extend_from_slice(b"}");
         }
+        self.close_frame(begin, into);
+    }
+
+    /// Appends what comes before an event's JSON. `digits` is the text of its sequence.
+    #[inline]
+    fn open_frame(&mut self, sequence: Sequence, digits: &[u8], into: &mut BytesMut) {
+        if self.frame == Frame::ServerSent {
+            put(into, &[b"id: ", digits, b"\ndata: "]);
+        } else if self.frame == Frame::Array {
+            let first = *self.first.get_or_insert(sequence);
+            if sequence != first {
+                into.extend_from_slice(b",");
+            }
+        }
+    }
+
+    /// Ends the frame of the event whose JSON starts at the byte `begin` of the buffer.
+    #[inline]
+    fn close_frame(&self, begin: usize, into: &mut BytesMut) {
         match self.frame {
             Frame::Lines => into.extend_from_slice(b"\n"),
             Frame::ServerSent => {

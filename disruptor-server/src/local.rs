@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use disruptor_api::{Definition, InputDefinition, InputState, Retention, StdinInput};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::Error;
 use crate::config::Config;
@@ -105,20 +105,20 @@ fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
     let mut terminate = signal(SignalKind::terminate())?;
     drop(context);
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
-        runtime.block_on(async {
-            for _ in 0..2 {
-                tokio::select! {
-                    _ = interrupt.recv() => {}
-                    _ = terminate.recv() => {}
-                }
-                let is_second_signal = flag.swap(true, Ordering::Relaxed);
-                if is_second_signal {
-                    std::process::exit(130);
-                }
-            }
-        });
+        runtime.block_on(next_signal(&mut interrupt, &mut terminate));
+        // Relaxed: the flag guards no other data.
+        flag.store(true, Ordering::Relaxed);
+        runtime.block_on(next_signal(&mut interrupt, &mut terminate));
+        std::process::exit(130);
     })?;
     Ok(is_interrupted)
+}
+
+async fn next_signal(interrupt: &mut Signal, terminate: &mut Signal) {
+    tokio::select! {
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
 }
 
 /// Runs the examples of all pipelines in a file, which is a server configuration or the definition of one

@@ -1,7 +1,7 @@
 //! Decodes a byte stream, and publishes its events.
 
 use disruptor_api::{self as api, Form, Problem};
-use disruptor_decode::{ColumnType, DecimalMark, Decoder, Error, ErrorKind, Format, Options};
+use disruptor_decode::{ColumnType, DecimalMark, Decoder, Error, ErrorKind, Events, Format, Options};
 
 use super::feed::{Feed, Ids, Outcome, Stop};
 use super::memory::Buffers;
@@ -124,26 +124,37 @@ impl Reading {
                     continue;
                 }
             };
-            // The events that an earlier pass has published are only counted.
-            let repeated = self.published.saturating_sub(self.events).min(events.len() as u64);
-            self.checksum = checksum(self.checksum, events.iter().take(repeated as usize));
-            events.skip(repeated as usize);
-            self.events += repeated;
-            let ids = self.id.as_deref().map(|prefix| Ids { prefix, next: self.events });
-            let mut payloads = events.iter();
-            for outcome in feed.publish(&events, ids, self.skips_errors)? {
-                let count = match outcome {
-                    Outcome::Published { events, .. } => events,
-                    Outcome::Refused(reason) => {
-                        let is_fatal = false;
-                        self.skip_or_stop(is_fatal, format!("event {}: {reason}", self.events + 1), feed)?;
-                        1
-                    }
-                };
-                self.checksum = checksum(self.checksum, payloads.by_ref().take(count));
-                self.events += count as u64;
-                self.published = self.events;
-            }
+            self.pass_over_published(&mut events);
+            self.publish_new(&events, feed)?;
+        }
+        Ok(())
+    }
+
+    /// Removes from the start of `events` those that an earlier pass has published, and only counts them.
+    fn pass_over_published(&mut self, events: &mut Events) {
+        let repeated = self.published.saturating_sub(self.events).min(events.len() as u64);
+        self.checksum = checksum(self.checksum, events.iter().take(repeated as usize));
+        events.skip(repeated as usize);
+        self.events += repeated;
+    }
+
+    /// Publishes events, and adds them to the counts and the checksum. That includes a rejected event if it
+    /// is skipped.
+    fn publish_new(&mut self, events: &Events, feed: &mut Feed) -> Result<(), Stop> {
+        let ids = self.id.as_deref().map(|prefix| Ids { prefix, next: self.events });
+        let mut payloads = events.iter();
+        for outcome in feed.publish(events, ids, self.skips_errors)? {
+            let count = match outcome {
+                Outcome::Published { events: count, .. } => count,
+                Outcome::Refused(reason) => {
+                    let is_fatal = false;
+                    self.skip_or_stop(is_fatal, format!("event {}: {reason}", self.events + 1), feed)?;
+                    1
+                }
+            };
+            self.checksum = checksum(self.checksum, payloads.by_ref().take(count));
+            self.events += count as u64;
+            self.published = self.events;
         }
         Ok(())
     }
@@ -164,13 +175,13 @@ impl Reading {
     /// can't get past the error (`is_fatal`).
     fn skip_or_stop(&self, is_fatal: bool, reason: String, feed: &Feed) -> Result<(), Stop> {
         let reason = format!("{}: {reason}", self.name);
-        if is_fatal && self.skips_errors {
+        if !self.skips_errors {
+            return Err(Stop::Error(reason));
+        }
+        if is_fatal {
             return Err(Stop::Error(format!(
                 "{reason} (this can't be skipped, because the rest of the data depends on it)"
             )));
-        }
-        if !self.skips_errors {
-            return Err(Stop::Error(reason));
         }
         feed.progress.skip(reason);
         Ok(())

@@ -213,26 +213,32 @@ impl LongLine {
     fn update(&mut self, buffered_bytes: usize, progress: &Progress) -> bool {
         if buffered_bytes <= CHUNK_BYTES {
             self.reservation.resize(0);
-        } else if self.reservation.bytes() == 0 {
+            return true;
+        }
+        if self.reservation.bytes() == 0 {
             // The connection isn't read during this wait, so TCP applies backpressure to the client.
             memory::wait(&mut self.reservation, LONG_LINE_BYTES, Duration::MAX, progress);
             self.since = Instant::now();
-        } else if self.since.elapsed() >= LONG_LINE_TIMEOUT {
-            return !self.reservation.account().is_contended(Use::Inputs);
+            return true;
         }
-        true
+        let is_in_time = self.since.elapsed() < LONG_LINE_TIMEOUT;
+        is_in_time || !self.reservation.account().is_contended(Use::Inputs)
     }
+}
+
+fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
+    let alive = TcpKeepalive::new().with_time(KEEPALIVE_TIME);
+    SockRef::from(stream).set_tcp_keepalive(&alive)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(POLL_INTERVAL))?;
+    stream.set_write_timeout(Some(WRITE_TIMEOUT))
 }
 
 /// Publishes the events from a connection until it closes. Returns an error if the connection failed.
 fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Account) -> Result<(), String> {
     let client = stream.peer_addr().map_or_else(|_| "a client".to_owned(), |address| address.to_string());
     let lost = |error: io::Error| format!("{client}: the connection was interrupted: {error}");
-    let alive = TcpKeepalive::new().with_time(KEEPALIVE_TIME);
-    SockRef::from(&stream).set_tcp_keepalive(&alive).map_err(lost)?;
-    stream.set_nodelay(true).map_err(lost)?;
-    stream.set_read_timeout(Some(POLL_INTERVAL)).map_err(lost)?;
-    stream.set_write_timeout(Some(WRITE_TIMEOUT)).map_err(lost)?;
+    set_socket_options(&stream).map_err(lost)?;
     let mut options = reading::options(Some(input.form), &input.csv, "");
     options.max_event_bytes = MAX_EVENT_BYTES;
     let mut decoder = Decoder::new(options);
@@ -250,7 +256,8 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
             Err(error) if TIMEOUTS.contains(&error.kind()) => continue,
             Err(error) => return Err(lost(error)),
         };
-        if length == 0 {
+        let has_closed = length == 0;
+        if has_closed {
             decoder.finish();
         } else {
             decoder.push(Bytes::copy_from_slice(&chunk[..length]));
@@ -259,8 +266,9 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
         let result = publish(&mut decoder, &mut feed, input.answers.then_some(&mut responses));
         stream.write_all(&responses).map_err(lost)?;
         match result {
-            Ok(()) if length > 0 => {}
-            Ok(()) | Err(Stop::Asked) => break,
+            Ok(()) if has_closed => break,
+            Ok(()) => {}
+            Err(Stop::Asked) => break,
             Err(Stop::Error(reason)) => {
                 feed.progress.skip(format!("{client}: {reason}"));
                 break;

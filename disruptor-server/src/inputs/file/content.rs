@@ -84,16 +84,17 @@ impl Content {
     /// Returns the fingerprint of a file whose size on disk is `size`. For a compressed file, `size` is
     /// ignored, and the fingerprint covers at most `max_bytes` of the decompressed content.
     pub(super) fn fingerprint(&self, size: u64, max_bytes: u64) -> io::Result<Fingerprint> {
-        if !self.is_compressed {
-            let length = size.saturating_sub(self.hole);
-            let sample = |offset| self.read(offset, length.min(SAMPLE_BYTES)).map(|it| crc32c(&it));
-            return Ok(Fingerprint {
-                length,
-                head: sample(0)?,
-                tail: sample(length.saturating_sub(SAMPLE_BYTES))?,
-            });
+        if self.is_compressed {
+            return self.compressed_fingerprint(max_bytes);
         }
-        // A compressed file can only be read from its start. The window keeps the last bytes that were read.
+        let length = size.saturating_sub(self.hole);
+        let sample = |offset| self.read(offset, length.min(SAMPLE_BYTES)).map(|it| crc32c(&it));
+        Ok(Fingerprint { length, head: sample(0)?, tail: sample(length.saturating_sub(SAMPLE_BYTES))? })
+    }
+
+    /// A compressed file can only be read from its start. So this reads up to `max_bytes` of it, and keeps
+    /// the last `SAMPLE_BYTES` in a window.
+    fn compressed_fingerprint(&self, max_bytes: u64) -> io::Result<Fingerprint> {
         let mut reader = self.reader(0)?.take(max_bytes);
         let mut window = Vec::new();
         let mut length = reader.by_ref().take(SAMPLE_BYTES).read_to_end(&mut window)? as u64;

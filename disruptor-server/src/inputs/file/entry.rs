@@ -155,17 +155,18 @@ impl Entry {
     /// error of a damaged compressed file is cached too, but not an error of the OS or a lack of memory,
     /// which may be temporary.
     pub(super) fn fingerprint(&self) -> io::Result<Fingerprint> {
-        if self.cache.fingerprint.get().is_none() {
-            let content = self.open()?;
-            let fingerprint = match content.fingerprint(self.version.size, u64::MAX) {
-                Err(error) if error.raw_os_error().is_some() || error.kind() == ErrorKind::OutOfMemory => {
-                    return Err(error);
-                }
-                result => result.map_err(|error| format!("the archive is damaged or incomplete: {error}")),
-            };
-            self.cache.fingerprint.get_or_init(|| fingerprint);
+        if let Some(cached) = self.cache.fingerprint.get() {
+            return cached.clone().map_err(io::Error::other);
         }
-        self.cache.fingerprint.wait().clone().map_err(io::Error::other)
+        let content = self.open()?;
+        let may_be_temporary =
+            |error: &io::Error| error.raw_os_error().is_some() || error.kind() == ErrorKind::OutOfMemory;
+        let computed = match content.fingerprint(self.version.size, u64::MAX) {
+            Ok(fingerprint) => Ok(fingerprint),
+            Err(error) if may_be_temporary(&error) => return Err(error),
+            Err(error) => Err(format!("the archive is damaged or incomplete: {error}")),
+        };
+        self.cache.fingerprint.get_or_init(|| computed).clone().map_err(io::Error::other)
     }
 
     /// Whether the file's content, as it is now, begins with the bytes that `fingerprint` identifies.

@@ -264,11 +264,22 @@ impl AllKnown {
     /// that has a schema and the same original name, apart from a rotation suffix. It loses its schema.
     /// Returns whether a schema was moved.
     pub(super) fn inherit(&mut self, number: u64) -> bool {
-        let is_unread = |it: &&mut Known| it.published == 0 && it.consumed() == 0 && it.inherited.is_none();
-        let Some(name) = self.get(number).filter(is_unread).map(|it| without_suffix(&it.origin).to_owned())
-        else {
+        let Some(known) = self.get(number) else { return false };
+        let is_unread = known.published == 0 && known.consumed() == 0;
+        if !is_unread || known.inherited.is_some() {
             return false;
-        };
+        }
+        let family = without_suffix(&known.origin).to_owned();
+        let Some(schema) = self.take_newest_schema(&family, number) else { return false };
+        let known = self.get(number).expect("it was just found");
+        known.schema = Some(schema.clone());
+        known.inherited = Some(schema);
+        true
+    }
+
+    /// Takes the schema from the most recently modified file of a family that has one, not counting the file
+    /// with the number `heir`. A family is named by its files' origin without the rotation suffix.
+    fn take_newest_schema(&mut self, family: &str, heir: u64) -> Option<Schema> {
         let families = self.families.get_or_insert_with(|| {
             let mut families = HashMap::<_, Vec<_>>::new();
             for (at, known) in self.files.iter().enumerate() {
@@ -276,16 +287,10 @@ impl AllKnown {
             }
             families
         });
-        let has_schema = |at: &&usize| self.files[**at].number != number && self.files[**at].schema.is_some();
-        let earlier =
-            families[&name].iter().filter(has_schema).max_by_key(|at| self.files[**at].version.modified);
-        let Some(schema) = earlier.copied().and_then(|at| self.files[at].schema.take()) else {
-            return false;
-        };
-        let known = self.get(number).expect("it was just found");
-        known.schema = Some(schema.clone());
-        known.inherited = Some(schema);
-        true
+        let members = families[family].iter().map(|at| (*at, &self.files[*at]));
+        let with_schema = members.filter(|(_, known)| known.number != heir && known.schema.is_some());
+        let (newest, _) = with_schema.max_by_key(|(_, known)| known.version.modified)?;
+        self.files[newest].schema.take()
     }
 
     /// Adds a file, and returns its index.

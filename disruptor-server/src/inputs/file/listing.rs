@@ -131,43 +131,51 @@ impl Selector {
     /// only if the input's own directory can't be read.
     pub(super) fn list(&self, archives: &[Archive], origins: &HashSet<&str>) -> Result<Listing, String> {
         let mut listing = Listing::default();
-        let rotated = |directory: &Path, name: &str| {
-            let mut here = archives.iter().filter(|archive| archive.directory == directory).peekable();
-            // Determining the naming may read the disk, so first make sure that this directory is an archive.
-            here.peek()?;
-            let naming = self.own_naming(name, origins)?;
-            here.find(|archive| archive.naming == naming)
-                .map(|archive| Role::Rotated { since: archive.since })
-        };
-        let beside = |name: &str| {
+        let role_beside = |name: &str| {
             if self.matches(name) {
                 Some(Role::Named)
             } else if self.pattern.is_none() && without_suffix(name) == self.name {
                 Some(Role::Rotated { since: 0 })
             } else {
-                rotated(&self.directory, name)
+                self.role_in_archive(&self.directory, name, archives, origins)
             }
         };
-        self.add(&self.directory, beside, &mut listing)
+        self.add(&self.directory, role_beside, &mut listing)
             .map_err(|error| format!("cannot read {}: {error}", self.directory.display()))?;
-        let others: HashSet<_> =
+        let other_directories: HashSet<_> =
             archives.iter().map(|it| &it.directory).filter(|it| **it != self.directory).collect();
-        for directory in others {
-            match self.add(directory, |name| rotated(directory, name), &mut listing) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    let unreadable =
-                        Unreadable { path: directory.clone(), reason: error.to_string(), is_file: false };
-                    listing.unreadable.push(unreadable);
-                }
-                _ => {}
+        for directory in other_directories {
+            let role = |name: &str| self.role_in_archive(directory, name, archives, origins);
+            if let Err(error) = self.add(directory, role, &mut listing)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                let reason = error.to_string();
+                listing.unreadable.push(Unreadable { path: directory.clone(), reason, is_file: false });
             }
         }
-        // Links can give a file several names. Keep only one name per file.
-        let key = |entry: &Entry| (!entry.is_named(), entry.path.clone());
-        listing.entries.sort_by_cached_key(key);
+        // Links can give a file several names. Keep only one, and prefer one that matches the input's path.
+        listing.entries.sort_by_cached_key(|entry| (!entry.is_named(), entry.path.clone()));
         let mut ids = HashSet::new();
         listing.entries.retain(|entry| ids.insert(entry.id));
         Ok(listing)
+    }
+
+    /// Returns the role of the file `name` in `directory`, if one of `archives` has that directory and the
+    /// file's naming.
+    fn role_in_archive(
+        &self,
+        directory: &Path,
+        name: &str,
+        archives: &[Archive],
+        origins: &HashSet<&str>,
+    ) -> Option<Role> {
+        // Determining the naming may read the disk, so first make sure that this directory is an archive.
+        if !archives.iter().any(|it| it.directory == directory) {
+            return None;
+        }
+        let naming = self.own_naming(name, origins)?;
+        let archive = archives.iter().find(|it| it.directory == directory && it.naming == naming)?;
+        Some(Role::Rotated { since: archive.since })
     }
 
     /// Lists rotated files that [`list`](Self::list) doesn't find. It searches the input's directory, the
@@ -185,7 +193,6 @@ impl Selector {
         let mut seen = HashSet::new();
         for directory in self.searched_directories() {
             let is_new = directory.canonicalize().is_ok_and(|real| seen.insert(real));
-            let is_beside = directory == self.directory;
             if !is_new || foreign.contains(&directory) {
                 continue;
             }
@@ -195,32 +202,42 @@ impl Selector {
                 foreign.insert(directory);
                 continue;
             }
-            let is_listed = |naming| {
-                is_beside && self.pattern.is_none() && naming == Naming::Suffix
-                    || known.iter().any(|it| it.directory == directory && it.naming == naming)
-            };
-            let role = |name: &str| {
-                let naming = self.own_naming(name, origins)?;
-                let is_named = is_beside && self.matches(name);
-                if is_named || is_listed(naming) { None } else { Some(Role::Rotated { since: 0 }) }
-            };
-            let mut listing = Listing::default();
-            // An unreadable directory is skipped.
-            let _ = self.add(&directory, role, &mut listing);
-            for entry in listing.entries {
+            for entry in self.unlisted_rotated_files(&directory, known, origins) {
                 let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
-                let base = without_suffix(&entry.name);
-                // The file obviously belongs to the input if it is nearby, and its name is that of an
-                // existing file of the input plus a rotation suffix.
-                let is_obvious = self.is_near(&directory)
-                    && base != without_compression(&entry.name)
-                    && self.matches(base)
-                    && self.directory.join(base).exists();
+                let is_obvious = self.is_near(&directory) && self.is_rotation_of_existing_file(&entry.name);
                 let archive = Archive { directory: directory.clone(), naming, since: entry.version.modified };
                 found.push(Find { entry, archive, is_obvious });
             }
         }
         found
+    }
+
+    /// Returns the rotated files in one directory that `list` doesn't find. An unreadable directory has none.
+    /// `known` and `origins` are as in `search`.
+    fn unlisted_rotated_files(
+        &self,
+        directory: &Path,
+        known: &[Archive],
+        origins: &HashSet<&str>,
+    ) -> Vec<Entry> {
+        let is_beside = self.directory == directory;
+        let role = |name: &str| {
+            let naming = self.own_naming(name, origins)?;
+            let is_named = is_beside && self.matches(name);
+            let is_beside_single_file = is_beside && self.pattern.is_none() && naming == Naming::Suffix;
+            let is_in_archive = known.iter().any(|it| it.directory == directory && it.naming == naming);
+            let is_listed = is_named || is_beside_single_file || is_in_archive;
+            if is_listed { None } else { Some(Role::Rotated { since: 0 }) }
+        };
+        let mut listing = Listing::default();
+        let _ = self.add(directory, role, &mut listing);
+        listing.entries
+    }
+
+    /// Whether `name` is that of an existing file of the input, plus a rotation suffix.
+    fn is_rotation_of_existing_file(&self, name: &str) -> bool {
+        let base = without_suffix(name);
+        base != without_compression(name) && self.matches(base) && self.directory.join(base).exists()
     }
 
     fn searched_directories(&self) -> Vec<PathBuf> {
@@ -254,7 +271,7 @@ impl Selector {
         role: impl Fn(&str) -> Option<Role>,
         into: &mut Listing,
     ) -> io::Result<()> {
-        let is_allowed = self.sources.may_read_real(&directory.canonicalize()?);
+        let is_directory_allowed = self.sources.may_read_real(&directory.canonicalize()?);
         for file in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
             let Some(role) = role(&file.file_name().to_string_lossy()) else { continue };
             let path = file.path();
@@ -263,7 +280,7 @@ impl Selector {
             };
             // A link may lead out of its directory. For a broken link, `fs::metadata` decides below.
             let is_allowed = match file.file_type() {
-                Ok(kind) if !kind.is_symlink() => is_allowed,
+                Ok(kind) if !kind.is_symlink() => is_directory_allowed,
                 _ => path.canonicalize().map_or(true, |real| self.sources.may_read_real(&real)),
             };
             match fs::metadata(&path) {
@@ -293,16 +310,26 @@ pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<N
     if without_suffix(stem) != stem && is_original(without_suffix(stem)) {
         return Some(Naming::Other);
     }
+    is_stamped_original(name, is_original).then_some(Naming::Other)
+}
+
+/// Whether removing a stamp from `name` leaves a name that `is_original` accepts. A stamp is a number or a
+/// date that begins at a separator, and ends at a dot or at the end of the name.
+fn is_stamped_original(name: &str, is_original: &dyn Fn(&str) -> bool) -> bool {
     let is_stamp = |stamp: &str| {
         matches!(stamp.as_bytes(), [_, b'0'..=b'9', ..])
             && stamp.bytes().all(|byte| byte.is_ascii_digit() || b"-._:T".contains(&byte))
     };
-    // Try each number or date that begins at a separator, and ends at a dot or at the end of the name. The
-    // name is a rotated one if it is an original name without that stamp.
-    let ends = || name.match_indices('.').map(|(at, _)| at).chain([name.len()]);
-    let stamps = name.match_indices(['-', '.', '_']).flat_map(|(at, _)| ends().map(move |end| at..end));
-    let mut stamps = stamps.filter(|range| name.get(range.clone()).is_some_and(is_stamp));
-    stamps.any(|it| is_original(&[&name[..it.start], &name[it.end..]].concat())).then_some(Naming::Other)
+    for (start, _) in name.match_indices(['-', '.', '_']) {
+        let ends = name.match_indices('.').map(|(at, _)| at).chain([name.len()]);
+        for end in ends {
+            let has_stamp = name.get(start..end).is_some_and(is_stamp);
+            if has_stamp && is_original(&[&name[..start], &name[end..]].concat()) {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 pub(super) fn has_pattern(name: &str) -> bool {

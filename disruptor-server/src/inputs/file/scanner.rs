@@ -2,13 +2,13 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::entry::{Cache, Entry, FileId, Time, Version};
 use super::known::{AllKnown, Known};
-use super::listing::{Find, Listing, Selector, Unreadable, naming, without_suffix};
+use super::listing::{Archive, Find, Listing, Selector, Unreadable, naming, without_suffix};
 use super::matching::{Matches, Rules, SETTLE_TIME, match_files};
 
 /// How often to search for archives while no file is missing.
@@ -41,6 +41,25 @@ struct Lost<'a> {
     directory: Option<PathBuf>,
 }
 
+impl Lost<'_> {
+    /// Whether `entry`, which is in `directory`, has this file's content. Once the content was found, no
+    /// other directory counts. `input_start` is when the input first started.
+    fn is_in(&self, entry: &Entry, directory: &Path, input_start: Time) -> bool {
+        let known = self.known;
+        if self.directory.as_deref().is_some_and(|first| first != directory) {
+            return false;
+        }
+        // Another program's file may start with the same bytes. So if the inode differs, also require a
+        // rotated name, and that the file was created after the last write to the missing file.
+        let created = entry.id.created.unwrap_or(entry.version.modified);
+        let is_later_rotation = created >= known.version.modified
+            && created > input_start
+            && naming(&entry.name, &|it| it == without_suffix(&known.origin)).is_some();
+        let may_be_own = entry.id.is_same(&known.id) || is_later_rotation;
+        may_be_own && known.is_continued_by(entry).unwrap_or(false)
+    }
+}
+
 /// A consistent view of the files.
 #[derive(Debug)]
 pub(super) struct Scan {
@@ -65,12 +84,9 @@ impl Scanner {
         let Some(mut scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
         let mut known = before.clone();
         if self.find_archives(&mut known, &scan, rules.selector) {
-            let found = known.archives[before.archives.len()..].iter().map(|it| &it.directory);
-            let note = |it: &PathBuf| {
-                format!("rotated files were found in {}, so the input reads them from there", it.display())
-            };
-            let notes = found.filter(|it| !rules.selector.is_near(it)).map(note).collect();
+            let notes = announce(&known.archives[before.archives.len()..], rules.selector);
             let Some(again) = self.scan_once(known.clone(), held, rules)? else {
+                // The new archives are lost with this scan, so the next scan must search at once.
                 self.searched = None;
                 return Ok(None);
             };
@@ -98,17 +114,19 @@ impl Scanner {
         held: &[Entry],
         rules: &Rules<'_>,
     ) -> Result<Option<Scan>, String> {
-        let names = |entries: &[Entry]| entries.iter().map(|it| (it.path.clone(), it.id)).collect::<Vec<_>>();
+        let paths_and_ids =
+            |entries: &[Entry]| entries.iter().map(|it| (it.path.clone(), it.id)).collect::<Vec<_>>();
         let Listing { mut entries, mut unreadable } =
             rules.selector.list(&known.archives, &known.origins())?;
-        let listed = names(&entries);
-        entries.extend(held.iter().filter(|held| !listed.iter().any(|(_, id)| *id == held.id)).cloned());
+        let listed = paths_and_ids(&entries);
+        let is_listed = |entry: &Entry| listed.iter().any(|(_, id)| *id == entry.id);
+        entries.extend(held.iter().filter(|entry| !is_listed(entry)).cloned());
         self.attach_caches(&mut entries);
         let Ok(mut matches) = match_files(&mut known, &mut entries, rules) else { return Ok(None) };
         if matches.has_changed {
-            let now = rules.selector.list(&known.archives, &known.origins())?.entries;
-            let must_list_again = || self.retries < MAX_RETRIES && names(&now) != listed;
-            if was_truncated(&mut known, &entries, &matches, &now) || must_list_again() {
+            let relisted = rules.selector.list(&known.archives, &known.origins())?.entries;
+            let must_list_again = || self.retries < MAX_RETRIES && paths_and_ids(&relisted) != listed;
+            if was_truncated(&mut known, &entries, &matches, &relisted) || must_list_again() {
                 self.retries += 1;
                 return Ok(None);
             }
@@ -116,19 +134,20 @@ impl Scanner {
         self.retries = 0;
         for (index, error) in matches.errors.drain(..) {
             let entry = &entries[index];
-            let is_new = self.seen.get(&entry.id).is_some_and(|seen| seen.since.elapsed() < SETTLE_TIME);
-            // A compressed file that has only just appeared or changed may still be being written, so its
-            // damage isn't reported yet.
-            let may_be_unfinished_archive = rules.waits && is_new && entry.cache.is_damaged();
-            if !may_be_unfinished_archive {
-                unreadable.push(Unreadable {
-                    path: entry.path.clone(),
-                    reason: error.to_string(),
-                    is_file: true,
-                });
+            if rules.waits && self.may_be_unfinished_archive(entry) {
+                continue;
             }
+            let reason = error.to_string();
+            unreadable.push(Unreadable { path: entry.path.clone(), reason, is_file: true });
         }
         Ok(Some(Scan { known, entries, unreadable, matches, notes: Vec::new() }))
+    }
+
+    /// Whether a damaged compressed file has only just appeared or changed. It may still be being written, so
+    /// its damage isn't reported yet.
+    fn may_be_unfinished_archive(&self, entry: &Entry) -> bool {
+        let is_new = self.seen.get(&entry.id).is_some_and(|seen| seen.since.elapsed() < SETTLE_TIME);
+        is_new && entry.cache.is_damaged()
     }
 
     /// Gives each unchanged entry the first bytes and the fingerprint that an earlier scan has cached.
@@ -155,54 +174,45 @@ impl Scanner {
     /// belongs to the input and was modified after the input first started. Returns whether it has added any.
     /// While no file is missing, it searches only once in each `SEARCH_INTERVAL`.
     fn find_archives(&mut self, before: &mut AllKnown, scan: &Scan, selector: &Selector) -> bool {
-        let listed = scan.entries.iter().zip(&scan.matches.numbers).filter(|(entry, _)| !entry.is_held());
-        let listed: HashMap<_, _> = listed.filter_map(|(entry, number)| Some(((*number)?, entry))).collect();
-        // A known file also counts as missing if it was matched to a file with the same name but a different
-        // inode. That file may be a new one that merely begins with the same bytes.
-        let has_left = |it: &&Known| {
-            listed.get(&it.number).is_none_or(|entry| entry.name == it.name && !entry.id.is_same(&it.id))
-        };
-        let missing = before.files.iter().filter(|it| !it.is_gone && !it.is_left_out).filter(has_left);
-        let mut missing: Vec<_> = missing.map(|known| Lost { known, directory: None }).collect();
+        let mut missing = scan.lost_files(&before.files);
         if missing.is_empty() && self.searched.is_some_and(|it| it.elapsed() < SEARCH_INTERVAL) {
             return false;
         }
         self.searched = Some(Instant::now());
-        let count = before.archives.len();
+        let earlier_count = before.archives.len();
         let origins = before.files.iter().map(|known| known.origin.as_str()).collect();
-        for Find { entry, mut archive, is_obvious } in
-            selector.search(&before.archives, &origins, &mut before.foreign)
-        {
-            archive.since = archive.since.max(before.since);
+        let finds = selector.search(&before.archives, &origins, &mut before.foreign);
+        for Find { entry, mut archive, is_obvious } in finds {
             let mut is_proven = is_obvious && entry.version.modified > before.since;
-            for Lost { known, directory } in &mut missing {
-                // Another program's file may start with the same bytes. So if the inode differs, also require
-                // a rotated name, and that the file was created after the last write to the missing file.
-                let created = entry.id.created.unwrap_or(entry.version.modified);
-                let is_later = created >= known.version.modified
-                    && created > before.since
-                    && naming(&entry.name, &|it| it == without_suffix(&known.origin)).is_some();
-                if (entry.id.is_same(&known.id) || is_later)
-                    && directory.as_ref().is_none_or(|found| *found == archive.directory)
-                    && known.is_continued_by(&entry).unwrap_or(false)
-                {
+            for lost in &mut missing {
+                if lost.is_in(&entry, &archive.directory, before.since) {
                     is_proven = true;
-                    *directory = Some(archive.directory.clone());
+                    lost.directory = Some(archive.directory.clone());
                 }
             }
             if is_proven {
-                match before
-                    .archives
-                    .iter_mut()
-                    .find(|it| it.directory == archive.directory && it.naming == archive.naming)
-                {
-                    Some(found) => found.since = found.since.min(archive.since),
-                    None => before.archives.push(archive),
-                }
+                archive.since = archive.since.max(before.since);
+                add_archive(&mut before.archives, archive);
             }
         }
-        before.archives.len() > count
+        before.archives.len() > earlier_count
     }
+}
+
+/// Adds an archive. If there is one with its directory and naming already, that one gets the earlier `since`.
+fn add_archive(archives: &mut Vec<Archive>, archive: Archive) {
+    match archives.iter_mut().find(|it| it.directory == archive.directory && it.naming == archive.naming) {
+        Some(found) => found.since = found.since.min(archive.since),
+        None => archives.push(archive),
+    }
+}
+
+/// Returns a message for the operator about each of these new archives that isn't near the input's path.
+fn announce(archives: &[Archive], selector: &Selector) -> Vec<String> {
+    let note = |it: &PathBuf| {
+        format!("rotated files were found in {}, so the input reads them from there", it.display())
+    };
+    archives.iter().map(|it| &it.directory).filter(|it| !selector.is_near(it)).map(note).collect()
 }
 
 /// Whether any file was truncated or overwritten during the matching. Such a file has another version in
@@ -220,23 +230,36 @@ fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, now
 }
 
 impl Scan {
+    /// Returns those of `files` that this scan hasn't listed, except for the gone and the skipped ones.
+    fn lost_files<'a>(&self, files: &'a [Known]) -> Vec<Lost<'a>> {
+        let listed = self.entries.iter().zip(&self.matches.numbers).filter(|(entry, _)| !entry.is_held());
+        let by_number: HashMap<_, _> =
+            listed.filter_map(|(entry, number)| Some(((*number)?, entry))).collect();
+        // A known file also counts as missing if it was matched to a file with the same name but a different
+        // inode. That file may be a new one that merely begins with the same bytes.
+        let has_left = |it: &&Known| {
+            by_number.get(&it.number).is_none_or(|entry| entry.name == it.name && !entry.id.is_same(&it.id))
+        };
+        let lost = files.iter().filter(|it| !it.is_gone && !it.is_left_out).filter(has_left);
+        lost.map(|known| Lost { known, directory: None }).collect()
+    }
+
     /// Finds by inode the files that were present in `before` and are missing in this scan, and returns them
-    /// opened. It omits a file that the scan has listed anyway, or that has the name of a missing file that
-    /// was read to its end.
+    /// opened. It omits skipped and invalid files, a file that the scan has listed anyway, and one that has
+    /// the name of a missing file that was read to its end.
     fn find_moved(&self, before: &AllKnown, selector: &Selector) -> Vec<Entry> {
         let is_missing = |it: &&Known| it.missing_since.is_some() && !it.is_left_out && !it.is_invalid;
-        let is_new = |it: &&Known| {
-            before
-                .files
-                .binary_search_by_key(&it.number, |it| it.number)
-                .is_ok_and(|at| before.files[at].missing_since.is_none() && !before.files[at].is_gone)
+        let was_present = |it: &&Known| {
+            let place = before.files.binary_search_by_key(&it.number, |earlier| earlier.number);
+            place.is_ok_and(|at| before.files[at].missing_since.is_none() && !before.files[at].is_gone)
         };
-        let missing: Vec<_> = self.known.files.iter().filter(is_missing).filter(is_new).collect();
+        let missing: Vec<_> = self.known.files.iter().filter(is_missing).filter(was_present).collect();
         let ids: Vec<_> = missing.iter().map(|known| known.id).collect();
         let mut moved = if ids.is_empty() { Vec::new() } else { selector.find_moved(&ids) };
         moved.retain(|entry| {
-            !missing.iter().any(|it| it.name == entry.name && it.is_read())
-                && !self.entries.iter().any(|it| it.id == entry.id)
+            let has_name_of_read_file = missing.iter().any(|it| it.name == entry.name && it.is_read());
+            let is_listed = || self.entries.iter().any(|it| it.id == entry.id);
+            !has_name_of_read_file && !is_listed()
         });
         moved
     }

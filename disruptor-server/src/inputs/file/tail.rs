@@ -50,19 +50,12 @@ impl Tail {
         entry: &Entry,
         content: &Content,
     ) -> Result<Self, Stop> {
-        let has_offset = known.offset > 0 && known.offset >= known.replay && options.format != Format::Csv;
-        if has_offset && let Some(checksum) = known.checksum {
+        let can_resume = known.offset > 0 && known.offset >= known.replay && options.format != Format::Csv;
+        if can_resume && let Some(checksum) = known.checksum {
             reading.decoder = Decoder::resume(options, known.lines);
             reading.checksum = checksum;
         } else if known.consumed() > 0 {
-            // The decoder can't resume at an offset, so decode the consumed bytes again without publishing.
-            let mut reader = content.reader(0).map_err(unreadable(entry))?.take(known.consumed());
-            while let Some(chunk) = read_chunk(&mut reader).map_err(unreadable(entry))? {
-                reading.decoder.push(chunk);
-                reading.discard()?;
-            }
-            reading.decoder.flush();
-            reading.discard()?;
+            replay(&mut reading, entry, content, known.consumed())?;
         }
         reading.events = known.events;
         reading.published = known.published;
@@ -101,22 +94,40 @@ impl Tail {
         }
     }
 
-    /// Publishes the decoder's complete events, and records in `known` how many are published, even after an
+    /// Publishes the decoder's complete events, and records in `known` what is published, even after an
     /// error. Unless there is an error, it also advances the position in `known`, if a restart could resume
     /// there.
     pub(super) fn publish(&mut self, known: &mut Known, feed: &mut Feed) -> Result<(), Stop> {
         let result = self.reading.publish(feed);
-        let Reading { decoder, events, published, checksum, .. } = &self.reading;
-        self.unclosed = decoder.unclosed_line().map(|line| match self.unclosed {
+        self.note_unclosed_line();
+        self.record_published(known);
+        result?;
+        self.record_position(known);
+        Ok(())
+    }
+
+    /// Notes the line on which the decoder's incomplete row or value begins, and since when it has been so.
+    fn note_unclosed_line(&mut self) {
+        self.unclosed = self.reading.decoder.unclosed_line().map(|line| match self.unclosed {
             Some(earlier) if earlier.line == line => earlier,
             _ => Unclosed { line, since: Instant::now() },
         });
+    }
+
+    /// Records the number of published events, and the CSV schema if the decoder has one. Also records the
+    /// checksum if it covers exactly the published events.
+    fn record_published(&self, known: &mut Known) {
+        let Reading { decoder, events, published, checksum, .. } = &self.reading;
         known.published = *published;
         known.schema = decoder.schema().or(known.schema.take());
         if events == published {
             known.published_checksum = Some((*published, *checksum));
         }
-        result?;
+    }
+
+    /// Records the decoder's position, if a restart could resume there.
+    fn record_position(&self, known: &mut Known) {
+        let Reading { decoder, events, checksum, .. } = &self.reading;
         if let Some((unfinished_bytes, lines)) = decoder.checkpoint() {
             known.offset = self.offset - unfinished_bytes as u64;
             known.lines = lines;
@@ -128,13 +139,23 @@ impl Tail {
             known.replay = self.offset;
         } else {
             // A part of an event is buffered, so the earlier position stays.
-            return Ok(());
+            return;
         }
         known.events = *events;
         known.checksum = Some(*checksum);
         known.size = if known.is_read() { known.version.size } else { known.offset };
-        Ok(())
     }
+}
+
+/// Decodes a file's first `bytes` again without publishing, for a decoder that can't resume at an offset.
+fn replay(reading: &mut Reading, entry: &Entry, content: &Content, bytes: u64) -> Result<(), Stop> {
+    let mut reader = content.reader(0).map_err(unreadable(entry))?.take(bytes);
+    while let Some(chunk) = read_chunk(&mut reader).map_err(unreadable(entry))? {
+        reading.decoder.push(chunk);
+        reading.discard()?;
+    }
+    reading.decoder.flush();
+    reading.discard()
 }
 
 /// Returns the decoder options for a file. Rotation may have changed the file's original extension.

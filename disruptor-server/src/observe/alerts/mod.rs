@@ -222,17 +222,18 @@ impl Alerts {
         let limits = with_overrides(sample.limits, overrides);
         for (stage, details) in sample.stages() {
             found.extend(rules::expired(&stage.name, lost(AlertKind::Expired, &stage.name)));
-            // A stuck effect already has a more precise alert.
+            let Some(tracker) = self.trackers.get(&subject(&stage.name)) else { continue };
             let is_stuck = |it: &Finding| {
                 it.alert.kind == AlertKind::Stuck && it.alert.stage.as_ref() == Some(&stage.name)
             };
-            if let Some(tracker) = self.trackers.get(&subject(&stage.name))
-                && !(status.service.is_some() && found.iter().any(is_stuck))
-            {
-                let dead = lost(AlertKind::DeadLetters, &stage.name);
-                let stage = Stage { source: status.source, status: stage, details, tracker, dead };
-                found.extend(stage.judge(&limits, now));
+            // A stuck effect already has a more precise alert.
+            let is_stuck_effect = status.service.is_some() && found.iter().any(is_stuck);
+            if is_stuck_effect {
+                continue;
             }
+            let dead = lost(AlertKind::DeadLetters, &stage.name);
+            let stage = Stage { source: status.source, status: stage, details, tracker, dead };
+            found.extend(stage.judge(&limits, now));
         }
         for group in &status.groups {
             let stage = group.stage_name();

@@ -39,6 +39,7 @@ pub(super) fn judge(
 fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: SystemTime) -> Option<Finding> {
     let ServiceChannel { target, backlog, stalled, .. } = channel;
     let problem = channel.problem.as_ref()?;
+    let is_stalled = *backlog > 0 && *stalled >= MAX_STALL_SECONDS;
     let finding = if channel.state == "halted" {
         let text = format!("The channel to {target} has halted: {problem}");
         let help = format!(
@@ -46,7 +47,7 @@ fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: Sys
              service resume-channel {name} {target}`."
         );
         Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help)
-    } else if channel.full || *backlog > 0 && *stalled >= MAX_STALL_SECONDS {
+    } else if channel.full || is_stalled {
         let is_critical = channel.full || *stalled >= critical_seconds;
         let level = finding::level(is_critical);
         let effect = if channel.full { ", so the service refuses calls" } else { "" };

@@ -82,20 +82,55 @@ impl Track {
     /// Adds `point` at `step`, after filling in its rate and its failures. Both come from the growth of the
     /// counters `now` in the `seconds` since the last sample.
     ///
-    /// If the track has no earlier sample, the counters are taken to have started at zero. With `is_first`,
-    /// `now` only becomes the baseline instead, and the step gets no data.
-    fn record(&mut self, step: u64, seconds: f64, now: Counters, point: Point, is_first: bool) {
-        let last = match self.last.replace(now) {
-            None if !is_first => Some(Counters::default()),
-            last => last,
-        };
-        let point = last.map(|last| Point {
-            rate: rounded(now.events.saturating_sub(last.events) as f64 / seconds),
-            // If the counter has decreased, the stage was restarted and has counted from 0 again.
-            failed: now.failures.checked_sub(last.failures).unwrap_or(now.failures) as f32,
-            ..point
-        });
-        self.put(step, point);
+    /// If the track has no earlier sample, the counters are taken to have started at zero. With
+    /// `needs_baseline`, `now` only becomes the baseline instead, and the step gets no data.
+    fn record(&mut self, step: u64, seconds: f64, now: Counters, point: Point, needs_baseline: bool) {
+        let last = self.last.replace(now);
+        if last.is_none() && needs_baseline {
+            self.put(step, None);
+            return;
+        }
+        let last = last.unwrap_or_default();
+        let rate = rounded(now.events.saturating_sub(last.events) as f64 / seconds);
+        // If the counter has decreased, the stage was restarted and has counted from 0 again.
+        let failed = now.failures.checked_sub(last.failures).unwrap_or(now.failures) as f32;
+        self.put(step, Some(Point { rate, failed, ..point }));
+    }
+}
+
+impl Tracks {
+    /// Adds a point for publishing, for each group and for each stage, and drops the tracks of those that no
+    /// longer exist. The other arguments are as in `Track::record`.
+    fn record(&mut self, step: u64, seconds: f64, sample: &Sample, needs_baseline: bool) {
+        let status = &sample.status;
+        let published = Counters { events: status.events, failures: 0 };
+        self.published.record(step, seconds, published, Point::default(), needs_baseline);
+
+        let groups: BTreeMap<_, _> = status.groups.iter().map(|it| (it.stage_name(), it)).collect();
+        let is_stage = |name: &String| status.stages.iter().any(|stage| stage.name == *name);
+        self.stages.retain(|name, _| groups.contains_key(name) || is_stage(name));
+
+        // A group's counts survive restarts and failovers, so its first sample is only a baseline.
+        let group_needs_baseline = true;
+        for (name, group) in groups {
+            let track = self.stages.entry(name).or_default();
+            let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
+            let counters = Counters { events: group.acknowledged, failures: group.dead };
+            track.record(step, seconds, counters, point, group_needs_baseline);
+        }
+
+        for (stage, details) in sample.stages() {
+            let track = self.stages.entry(stage.name.clone()).or_default();
+            let mut point = Point { backlog: rounded(stage.waiting as f64), ..Point::default() };
+            if let Some(histogram) = details.histogram().filter(|histogram| histogram.count() > 0) {
+                let before = track.latencies.replace(histogram.clone()).unwrap_or_default();
+                let Latency { p50, p99, .. } = histogram.since(&before).summary().unwrap_or_default();
+                point.p50 = rounded(p50.as_secs_f64());
+                point.p99 = rounded(p99.as_secs_f64());
+            }
+            let counters = Counters { events: stage.position, failures: stage.failed };
+            track.record(step, seconds, counters, point, needs_baseline);
+        }
     }
 }
 
@@ -115,49 +150,20 @@ impl History {
     /// Adds a point for each source, and drops the sources that no longer exist. `elapsed` is the time since
     /// the last call.
     pub(super) fn record(&mut self, now: SystemTime, elapsed: Duration, samples: &[Sample]) {
-        // The first interval after a start is shorter than a step, but its point stands for a whole step.
         let step = Self::step(now);
+        // The first interval after a start is shorter than a step, but its point stands for a whole step.
         let seconds = elapsed.as_secs_f64().max(STEP_SECONDS as f64);
         let is_first = !self.has_looked;
         self.has_looked = true;
         self.now = step;
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
         self.pipelines.retain(|name, _| names.contains(name));
-        for sample @ Sample { status, .. } in samples.iter().filter(|sample| !sample.is_closed) {
+        for sample in samples.iter().filter(|sample| !sample.is_closed) {
             // A new served pipeline counts from zero, so all its events belong to this step. An embedded
             // source may have run for a long time already, so its first sample only sets the baseline.
-            let is_first = is_first || !status.source.is_served();
-            let tracks = self.pipelines.entry(status.name.clone()).or_default();
-            tracks.published.record(
-                step,
-                seconds,
-                Counters { events: status.events, failures: 0 },
-                Point::default(),
-                is_first,
-            );
-            let groups: BTreeMap<_, _> = status.groups.iter().map(|it| (it.stage_name(), it)).collect();
-            let is_stage = |name: &String| status.stages.iter().any(|stage| stage.name == *name);
-            tracks.stages.retain(|name, _| groups.contains_key(name) || is_stage(name));
-            for (name, group) in groups {
-                let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
-                // A group's counts survive restarts and failovers, so its first sample is only a baseline.
-                let is_first = true;
-                let track = tracks.stages.entry(name).or_default();
-                let counters = Counters { events: group.acknowledged, failures: group.dead };
-                track.record(step, seconds, counters, point, is_first);
-            }
-            for (stage, details) in sample.stages() {
-                let track = tracks.stages.entry(stage.name.clone()).or_default();
-                let mut point = Point { backlog: rounded(stage.waiting as f64), ..Point::default() };
-                if let Some(histogram) = details.histogram().filter(|histogram| histogram.count() > 0) {
-                    let before = track.latencies.replace(histogram.clone()).unwrap_or_default();
-                    let Latency { p50, p99, .. } = histogram.since(&before).summary().unwrap_or_default();
-                    point.p50 = rounded(p50.as_secs_f64());
-                    point.p99 = rounded(p99.as_secs_f64());
-                }
-                let counters = Counters { events: stage.position, failures: stage.failed };
-                track.record(step, seconds, counters, point, is_first);
-            }
+            let needs_baseline = is_first || !sample.status.source.is_served();
+            let tracks = self.pipelines.entry(sample.status.name.clone()).or_default();
+            tracks.record(step, seconds, sample, needs_baseline);
         }
     }
 }

@@ -81,16 +81,23 @@ impl Series {
         if step <= self.end {
             self.cut_end(self.end + 1 - step);
         } else if self.length > 0 {
-            self.append(Run { point: None, length: step - self.end - 1 });
+            let gap = Run { point: None, length: step - self.end - 1 };
+            self.append(gap);
         }
         self.append(Run { point, length: 1 });
         self.end = step;
-        while self.length > most {
-            let excess = self.length - most;
-            let Some(first) = self.runs.front_mut() else { return };
-            let cut = excess.min(first.length);
+        self.cut_start(self.length.saturating_sub(most));
+    }
+
+    /// Removes the first `count` points.
+    fn cut_start(&mut self, mut count: u64) {
+        while count > 0
+            && let Some(first) = self.runs.front_mut()
+        {
+            let cut = count.min(first.length);
             first.length -= cut;
             self.length -= cut;
+            count -= cut;
             if first.length == 0 {
                 self.runs.pop_front();
             }

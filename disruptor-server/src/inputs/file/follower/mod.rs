@@ -227,6 +227,19 @@ impl Follower {
         Ok(())
     }
 
+    /// Stores and replicates the result of a scan, with its new fingerprints. This must come before the files
+    /// are read: after a restart or a failover, the input must be able to recognize every file from which it
+    /// may have published events.
+    fn store_scanned(&mut self, scanned: &mut AllKnown) -> Result<(), Stop> {
+        scanned.sequence = scanned.sequence.max(self.feed.next_sequence());
+        self.positions.store(scanned, &self.feed.progress)?;
+        self.positions.wait_for_replicas(&self.feed.progress)?;
+        self.stored = Instant::now();
+        self.has_advanced = false;
+        self.is_first = false;
+        Ok(())
+    }
+
     /// Scans for files, and reads any new data. Returns false if the scan has to be repeated.
     fn step(&mut self) -> Result<bool, Stop> {
         let held: Vec<_> = self.tails.values().filter_map(Tail::held).collect();
@@ -241,15 +254,7 @@ impl Follower {
             return Ok(false);
         };
         if scan.matches.has_changed || self.is_first {
-            // Store and replicate the new fingerprints before reading the files. After a restart or a
-            // failover, the input must be able to recognize every file from which it may have published
-            // events.
-            scan.known.sequence = scan.known.sequence.max(self.feed.next_sequence());
-            self.positions.store(&scan.known, &self.feed.progress)?;
-            self.positions.wait_for_replicas(&self.feed.progress)?;
-            self.stored = Instant::now();
-            self.has_advanced = false;
-            self.is_first = false;
+            self.store_scanned(&mut scan.known)?;
         }
         let scanned = std::mem::take(&mut scan.known);
         let mut before = std::mem::replace(&mut self.known, scanned);
@@ -279,56 +284,64 @@ impl Follower {
             progress.skip(reason.clone());
         }
         let listed = scan.entries.iter().filter(|it| !it.is_held());
-        let listed = LazyCell::new(|| listed.map(|it| it.id).collect::<HashSet<_>>());
-        for known in &mut self.known.files {
-            let Some(earlier) = before.get(known.number).filter(|it| !it.is_gone && !it.is_left_out) else {
+        let listed_ids = LazyCell::new(|| listed.map(|it| it.id).collect::<HashSet<_>>());
+        for at in 0..self.known.files.len() {
+            let Known { number, id, is_gone, .. } = self.known.files[at];
+            let Some(earlier) = before.get(number).filter(|it| !it.is_gone && !it.is_left_out) else {
                 continue;
             };
             let name = &earlier.name;
-            let has_left = known.id != earlier.id || known.is_gone;
+            let has_left_inode = id != earlier.id || is_gone;
             // The old inode is still there, but no longer has the content.
-            let is_truncated = has_left && listed.contains(&earlier.id);
+            let is_truncated = has_left_inode && listed_ids.contains(&earlier.id);
             if is_truncated {
                 let window =
                     "lines written just before the truncation are lost unless they were copied first";
                 progress.warn(format!("{name} was truncated: {window}; rotate by renaming instead"));
             }
-            if let Some(mut tail) = self.tails.remove(&known.number) {
-                if known.is_gone && tail.offset == known.length() {
-                    // Nothing more can follow, so an unterminated last line is complete.
-                    tail.reading.decoder.flush();
-                    match tail.publish(known, &mut self.feed) {
-                        Err(Stop::Asked) => return Err(Stop::Asked),
-                        Err(Stop::Error(reason)) => progress.warn(reason),
-                        Ok(()) => self.has_advanced = true,
-                    }
-                } else if !has_left && !scan.matches.rewritten.contains(&known.number) {
-                    self.tails.insert(known.number, tail);
-                }
-            }
-            if known.is_gone {
-                self.blocked.remove(&known.number);
-                let was_live = self.selector.single_file().is_some_and(|path| path.ends_with(name));
-                if !known.is_read() {
-                    progress.skip(format!("{name} disappeared before it was read to its end"));
-                } else if was_live && self.unseen.contains(&known.number) {
-                    progress.skip(format!(
-                        "{name} was removed while the input wasn't reading it: its last lines may be missing"
-                    ));
-                }
+            if is_gone {
+                self.close_gone_file(at, name)?;
+            } else if has_left_inode || scan.matches.rewritten.contains(&number) {
+                self.tails.remove(&number);
             }
         }
         self.forget_settled(scan);
         Ok(())
     }
 
-    /// Removes from `unseen` the files that the scan has found or recorded as gone, and from `inherited`
-    /// those that were found or whose name another file has taken. Also drops the tails and errors of files
-    /// that are no longer known.
+    /// Drops the tail and the error of the known file at `at`, which this scan has recorded as gone.
+    /// Publishes its last line if the tail has reached the end, and reports what may be lost.
+    fn close_gone_file(&mut self, at: usize, name: &str) -> Result<(), Stop> {
+        let known = &mut self.known.files[at];
+        if let Some(mut tail) = self.tails.remove(&known.number)
+            && tail.offset == known.length()
+        {
+            // Nothing more can follow, so an unterminated last line is complete.
+            tail.reading.decoder.flush();
+            match tail.publish(known, &mut self.feed) {
+                Err(Stop::Asked) => return Err(Stop::Asked),
+                Err(Stop::Error(reason)) => self.feed.progress.warn(reason),
+                Ok(()) => self.has_advanced = true,
+            }
+        }
+        self.blocked.remove(&known.number);
+        let progress = &self.feed.progress;
+        let was_live = self.selector.single_file().is_some_and(|path| path.ends_with(name));
+        if !known.is_read() {
+            progress.skip(format!("{name} disappeared before it was read to its end"));
+        } else if was_live && self.unseen.contains(&known.number) {
+            progress.skip(format!(
+                "{name} was removed while the input wasn't reading it: its last lines may be missing"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Keeps in `unseen` only the files that may still reappear, and in `inherited` only those that the scan
+    /// hasn't found and whose name no other file has taken. Keeps tails and errors only for known files.
     fn forget_settled(&mut self, scan: &Scan) {
-        self.unseen.retain(|number| {
-            self.known.get(*number).is_some_and(|it| it.missing_since.is_some() && !it.is_gone)
-        });
+        let may_reappear = |file: &mut Known| file.missing_since.is_some() && !file.is_gone;
+        self.unseen.retain(|number| self.known.get(*number).is_some_and(may_reappear));
         if !self.inherited.is_empty() {
             let found: HashSet<_> = scan.matches.numbers.iter().flatten().collect();
             let is_unsettled = |file: &mut Known| !file.is_replaced && !found.contains(&file.number);

@@ -67,9 +67,7 @@ impl Follower {
         let (reason, is_invalid) = match self.read(number, entry) {
             Ok(is_complete) => {
                 if is_complete {
-                    self.blocked.remove(&number);
-                    let was_invalid = std::mem::take(&mut self.known(number).is_invalid);
-                    self.has_advanced |= was_invalid;
+                    self.unblock(number);
                 }
                 return Ok(is_complete);
             }
@@ -80,11 +78,24 @@ impl Follower {
         // Wait at least ten times as long as this attempt took. Each attempt decodes a CSV file from its
         // start, which can be slow.
         let retry = Instant::now() + RETRY_INTERVAL.max(10 * started.elapsed());
-        self.blocked.insert(number, Blocked { reason, version: is_invalid.then_some(entry.version), retry });
+        self.block(number, Blocked { reason, version: is_invalid.then_some(entry.version), retry });
+        Ok(true)
+    }
+
+    /// Records a file's error, and has the positions stored at the end of this scan.
+    fn block(&mut self, number: u64, blocked: Blocked) {
+        let is_invalid = blocked.version.is_some();
+        self.blocked.insert(number, blocked);
         self.known(number).is_invalid |= is_invalid;
         self.has_advanced = true;
         self.is_store_due = true;
-        Ok(true)
+    }
+
+    /// Forgets a file's error. The positions include `is_invalid`, so clearing it counts as an advance.
+    fn unblock(&mut self, number: u64) {
+        self.blocked.remove(&number);
+        let was_invalid = std::mem::take(&mut self.known(number).is_invalid);
+        self.has_advanced |= was_invalid;
     }
 
     /// Publishes the events in a file, from its position to the end of its fingerprint. Returns false if the
@@ -178,29 +189,32 @@ impl Follower {
     /// stays open, or while a part of an event is buffered.
     fn reach_end(&mut self, file: Opened<'_>, mut tail: Tail) -> Result<(), ReadError> {
         let Opened { number, entry, content, .. } = file;
-        // Also require that this input has seen no change for a while. The file's modification time isn't
-        // reliable on its own, because it may come from another machine's clock.
-        let idle = tail.changed.elapsed();
-        let is_idle = idle >= IDLE_TIME || idle >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME;
         let has_ended = content.is_compressed || self.is_local;
-        if has_ended || !tail.reading.decoder.is_settled() {
+        if has_ended {
+            tail.reading.decoder.finish();
+            return self.publish(number, &mut tail);
+        }
+        // The file's modification time isn't reliable on its own, because it may come from another machine's
+        // clock. So this input must also have seen no change for a while.
+        let unchanged_for = tail.changed.elapsed();
+        let is_old = || unchanged_for >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME;
+        let is_idle = unchanged_for >= IDLE_TIME || is_old();
+        if !tail.reading.decoder.is_settled() {
             // A row with an unclosed quote would never end, even while more rows are appended. After
             // `IDLE_TIME`, flush the decoder so that it reports the error.
             let is_stuck = tail.ends_with_line && tail.unclosed_for(IDLE_TIME).is_some();
-            if has_ended {
-                tail.reading.decoder.finish();
-            } else if is_idle || is_stuck {
+            if is_idle || is_stuck {
                 tail.reading.decoder.flush();
             } else {
                 tail.reading.decoder.idle();
             }
             self.publish(number, &mut tail)?;
         }
-        // The input's single file always stays open. Others do while they aren't idle and the limit allows
-        // it.
-        let is_live = entry.is_named() && self.selector.single_file().is_some();
-        let stays_open = is_live || !is_idle && self.tails.len() < MAX_OPEN_FILES;
-        if !has_ended && (stays_open || !tail.reading.decoder.is_settled()) {
+        let is_single_file = entry.is_named() && self.selector.single_file().is_some();
+        let may_open_another = self.tails.len() < MAX_OPEN_FILES;
+        let stays_open = is_single_file || !is_idle && may_open_another;
+        if stays_open || !tail.reading.decoder.is_settled() {
+            // A held file can't be opened again by its name.
             tail.file = (stays_open || entry.is_held()).then_some(content.file);
             self.tails.insert(number, tail);
         }

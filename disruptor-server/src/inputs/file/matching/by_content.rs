@@ -35,40 +35,36 @@ enum Shorter {
 impl Matcher<'_> {
     /// Decides what the entry at `index` is, trying in this order: known content that has moved, a copy,
     /// known content that has grown, a rewritten file, a file that is still incomplete, and a new file.
-    /// `unmatched` has the entries that no inode has matched, and `all` the known files without an entry.
+    /// `unmatched` has the entries that no inode has matched, and `missing` the known files without an entry.
     pub(super) fn match_by_content(
         &mut self,
         index: usize,
         unmatched: &HashSet<usize>,
-        all: &Missing,
+        missing: &Missing,
     ) -> io::Result<()> {
         let entry = self.entries[index].clone();
         let file =
             Newcomer { index, fingerprint: entry.fingerprint()?, is_live: self.is_live(&entry), entry };
-        let mut missing = self.candidates(&file, unmatched, all)?;
-        let continued = self.find_continued(&file, &missing)?;
-        if let Some(at) = continued
-            && self.all.files[at].length() == file.fingerprint.length
-        {
-            return self.continue_in(at, index);
-        }
-        if !file.is_live
-            && let Some(original) = self.find_original(index)?
-        {
+        let mut candidates = self.candidates(&file, unmatched, missing)?;
+        let continued = self.find_continued(&file, &candidates)?;
+        let has_only_moved =
+            continued.is_some_and(|at| self.all.files[at].length() == file.fingerprint.length);
+        let may_be_copy = !has_only_moved && !file.is_live;
+        if may_be_copy && let Some(original) = self.find_original(index)? {
             return self.add_copy(index, original);
         }
         if let Some(at) = continued {
             return self.continue_in(at, index);
         }
-        missing.retain(|at| !self.all.files[*at].is_left_out);
-        if let Some(at) = self.find_rewritten(&file.entry, &missing)? {
+        candidates.retain(|at| !self.all.files[*at].is_left_out);
+        if let Some(at) = self.find_rewritten(&file.entry, &candidates)? {
             return self.restart(at, index);
         }
-        if let Some(at) = self.find_longer_original(&file.entry, &missing)? {
+        if let Some(at) = self.find_longer_original(&file.entry, &candidates)? {
             self.await_rest(&file, at);
             return Ok(());
         }
-        match self.explain_shorter(&file, &missing) {
+        match self.explain_shorter(&file, &candidates) {
             Some(Shorter::Unfinished) => {
                 self.postponed.insert(index);
                 Ok(())
@@ -79,58 +75,58 @@ impl Matcher<'_> {
     }
 
     /// Returns the indices of the known files that have no entry yet, and whose content `file` may hold. The
-    /// longest comes first. `unmatched` and `all` are as in `match_by_content`.
+    /// longest comes first. `unmatched` and `missing` are as in `match_by_content`.
     fn candidates(
         &self,
         file: &Newcomer,
         unmatched: &HashSet<usize>,
-        all: &Missing,
+        missing: &Missing,
     ) -> io::Result<Vec<usize>> {
-        let entry = &file.entry;
-        let mut missing = all.candidates(entry, &file.fingerprint)?;
-        missing.retain(|at| self.entry_of[*at].is_none());
-        missing.sort_by_key(|at| {
-            (Reverse(self.all.files[*at].length()), self.all.files[*at].is_gone, Reverse(*at))
-        });
+        let files = &self.all.files;
+        let mut candidates = missing.candidates(&file.entry, &file.fingerprint)?;
+        candidates.retain(|at| self.entry_of[*at].is_none());
+        candidates.sort_by_key(|at| (Reverse(files[*at].length()), files[*at].is_gone, Reverse(*at)));
         if file.is_live {
-            // A program is writing to this file. So it can only continue a known file with the same name or
-            // inode, and only if no other file, such as a rotated one, continues that known file.
-            missing.retain(|at| {
-                let known = &self.all.files[*at];
-                let continues_it = |it: &usize| {
-                    *it != file.index
-                        && unmatched.contains(it)
-                        && self.known_of[*it].is_none()
-                        && known.is_continued_by(&self.entries[*it]).unwrap_or(false)
-                };
-                let is_moved_back = known.name != entry.name && known.id.is_same(&entry.id);
-                let still_has_name = known.name == entry.name && !known.is_replaced;
-                (still_has_name || is_moved_back)
-                    && !known.is_left_out
-                    && !self.continuations(known).iter().any(continues_it)
-            });
+            candidates.retain(|at| self.may_live_file_continue(file, &files[*at], unmatched));
         }
         // A known file that was already recorded as gone can be continued only by a file with the same name,
         // or a rotated version of that name. Any other file is new.
-        missing.retain(|at| !self.all.files[*at].is_gone || is_related(entry, &self.all.files[*at]));
-        Ok(missing)
+        candidates.retain(|at| !files[*at].is_gone || is_related(&file.entry, &files[*at]));
+        Ok(candidates)
     }
 
-    /// Returns the first of the `missing` known files whose whole content is at the start of `file`.
+    /// Whether `file`, to which a program is writing, may continue `known`. It can only continue a file with
+    /// the same name or inode that isn't skipped, and only if no other file, such as a rotated one, does.
+    fn may_live_file_continue(&self, file: &Newcomer, known: &Known, unmatched: &HashSet<usize>) -> bool {
+        let entry = &file.entry;
+        let still_has_name = known.name == entry.name && !known.is_replaced;
+        let is_moved_back = known.name != entry.name && known.id.is_same(&entry.id);
+        let is_same_file = still_has_name || is_moved_back;
+        if !is_same_file || known.is_left_out {
+            return false;
+        }
+        let is_rival = |other: &usize| {
+            *other != file.index
+                && unmatched.contains(other)
+                && self.known_of[*other].is_none()
+                && known.is_continued_by(&self.entries[*other]).unwrap_or(false)
+        };
+        !self.continuations(known).iter().any(is_rival)
+    }
+
+    /// Returns the first of the `missing` known files whose whole content is at the start of `file`. A
+    /// skipped file normally doesn't match a longer file, so that the additional data is still read.
     fn find_continued(&self, file: &Newcomer, missing: &[usize]) -> io::Result<Option<usize>> {
         let Newcomer { entry, fingerprint, .. } = file;
         find(missing, |at| {
             let known = &self.all.files[at];
-            // If the known file was skipped, a longer file normally doesn't match it, so that the additional
-            // data is still read. The exception is a large archive, of which only the beginning was
-            // fingerprinted.
-            let may_grow =
-                !known.is_left_out || known.copy_of.is_none() && known.length() >= MAX_LEFT_OUT_BYTES;
-            // Without a fingerprint, the known length may be only that of the head, so the real length is
-            // unknown.
+            // The real length of a skipped file is unknown in two cases. Of a large archive, only the
+            // beginning was fingerprinted. Without a fingerprint, the length may be only that of the head.
+            let is_large_archive = known.copy_of.is_none() && known.length() >= MAX_LEFT_OUT_BYTES;
             let is_unmeasured = known.fingerprint.is_none() && known.length() == entry.start()?.len() as u64;
-            Ok((may_grow || is_unmeasured || known.length() == fingerprint.length)
-                && known.is_continued_by(entry)?)
+            let may_be_longer = !known.is_left_out || is_large_archive || is_unmeasured;
+            let has_fitting_length = may_be_longer || known.length() == fingerprint.length;
+            Ok(has_fitting_length && known.is_continued_by(entry)?)
         })
     }
 
@@ -170,12 +166,15 @@ impl Matcher<'_> {
             }
             let is_alike = known.fingerprint.is_some_and(|it| it.begins_like(fingerprint));
             // A shorter file under the same name may be in the middle of a rewrite, so give it time to grow.
+            let has_same_name = known.name == entry.name && entry.is_named();
+            let may_be_growing = || is_alike && entry.version.age() < SETTLE_TIME;
+            let may_be_mid_rewrite = || is_settling(known) || may_be_growing();
+            if self.rules.waits && has_same_name && may_be_mid_rewrite() {
+                return Some(Shorter::Unfinished);
+            }
             // A shorter rotated file that begins alike is a copy, if the original was read to its end.
-            if known.name == entry.name && entry.is_named() {
-                if self.rules.waits && (is_settling(known) || is_alike && entry.version.age() < SETTLE_TIME) {
-                    return Some(Shorter::Unfinished);
-                }
-            } else if is_alike && !entry.is_named() && known.is_read() {
+            let is_rotated_copy = is_alike && !entry.is_named() && known.is_read();
+            if is_rotated_copy {
                 return Some(Shorter::CopyOf(known.number));
             }
         }
@@ -205,35 +204,32 @@ impl Matcher<'_> {
         if let Some(at) = find(missing, |at| self.is_short_copy(&self.all.files[at], entry))? {
             return Ok(Some(at));
         }
-        // The names may differ, because only one of the two servers has rotated the file yet.
+        self.find_longer_under_other_name(entry)
+    }
+
+    /// Like `find_longer_original`, for a known file whose name isn't that of `entry`. The names may differ,
+    /// because only one of the two servers has rotated the file yet.
+    fn find_longer_under_other_name(&self, entry: &Entry) -> io::Result<Option<usize>> {
         let length = entry.fingerprint()?.length;
         let start = entry.start()?;
         let is_inherited = |known: &Known| self.rules.inherited.contains(&known.number);
         // The other server may have had a file with the name of `entry` that nothing here matches. This
         // server is then behind with its rotations, so `entry` may even be a file that the other server no
         // longer had.
-        let lacks_namesake = self.named(&entry.name).iter().any(|at| {
+        let is_behind = self.named(&entry.name).iter().any(|at| {
             let known = &self.all.files[*at];
             known.name == entry.name && self.entry_of[*at].is_none() && is_inherited(known)
         });
         // Without such an unmatched file, this server has rotated that name too. Then it isn't enough that
         // the first bytes may be equal: they must be known to be.
         let begins_alike = |known: &Known| {
-            if lacks_namesake {
-                known.may_begin_with(start, entry)
-            } else {
-                known.has_head(start) == Some(true)
-            }
+            if is_behind { known.may_begin_with(start, entry) } else { known.has_head(start) == Some(true) }
         };
         let is_wanted = |(known, found): (&Known, &Option<usize>)| {
-            found.is_none()
-                && (is_inherited(known) || known.is_gone && lacks_namesake)
-                && !known.is_left_out
-                && known.published > 0
-                && known.name != entry.name
-                && length <= known.length()
-                && is_related(entry, known)
-                && begins_alike(known)
+            let is_expected = found.is_none() && (is_inherited(known) || known.is_gone && is_behind);
+            let was_published = !known.is_left_out && known.published > 0;
+            let is_renamed = || known.name != entry.name && is_related(entry, known);
+            is_expected && was_published && length <= known.length() && is_renamed() && begins_alike(known)
         };
         Ok(self.all.files.iter().zip(&self.entry_of).position(is_wanted))
     }
@@ -288,17 +284,17 @@ impl Matcher<'_> {
         others.retain(is_decided);
         // Prefer an original that is read to one that is skipped.
         others.sort_by_key(|it| self.known_of[*it].is_some_and(|at| self.all.files[at].is_left_out));
-        find(&others, |other| {
-            let other = &self.entries[other];
-            match entry.is_prefix_of(other) {
-                // A file that was created before the currently written log file can't be a copy of that log
-                // file.
-                Ok(true) => Ok(entry.id.created.is_none()
-                    || entry.id.created >= other.id.created
-                    || !self.is_live(other)),
-                Err(error) if error.kind() == ErrorKind::NotFound => Err(error),
-                _ => Ok(false),
-            }
+        find(&others, |other_index| {
+            let other = &self.entries[other_index];
+            // `NotFound` means that the whole scan is out of date. Any other error only rules out this file.
+            let is_prefix = match entry.is_prefix_of(other) {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Err(error),
+                result => result.unwrap_or(false),
+            };
+            // A file that was created before the currently written log file can't be a copy of that log file.
+            let is_older = entry.id.created.is_some() && entry.id.created < other.id.created;
+            let predates_live_file = || is_older && self.is_live(other);
+            Ok(is_prefix && !predates_live_file())
         })
     }
 

@@ -91,16 +91,12 @@ pub(super) fn match_files(
     };
     matcher.match_by_inode()?;
     let unmatched = matcher.unmatched()?;
-    let invalid: Vec<_> =
-        (0..matcher.entry_of.len()).filter(|at| matcher.all.files[*at].is_invalid).collect();
-    for index in &unmatched {
-        matcher.attempt(*index, |matcher, index| matcher.match_correction(index, &invalid))?;
-    }
-    let is_unmatched = unmatched.iter().copied().collect();
-    matcher.hand_over_to_copies(&is_unmatched)?;
+    matcher.match_corrections(&unmatched)?;
+    let unmatched_set = unmatched.iter().copied().collect();
+    matcher.hand_over_to_copies(&unmatched_set)?;
     let missing = matcher.missing();
-    for index in &unmatched {
-        matcher.attempt(*index, |matcher, index| matcher.match_by_content(index, &is_unmatched, &missing))?;
+    for index in unmatched {
+        matcher.attempt(index, |matcher, index| matcher.match_by_content(index, &unmatched_set, &missing))?;
     }
     Ok(matcher.finish())
 }
@@ -193,42 +189,46 @@ impl Matcher<'_> {
         self.names.get_or_init(|| Names::new(&self.all.files)).get(name)
     }
 
-    /// Matches the entry at `index` to the known file at `known`, and updates that record to the entry's
-    /// name, inode and fingerprint. Reports an edit in the part that was already published, if it detects
-    /// one.
-    fn assign(&mut self, known: usize, index: usize) -> io::Result<()> {
-        let file = &mut self.all.files[known];
+    /// Matches the entry at `index` to the known file at `at`, and updates that record to the entry's name,
+    /// inode and fingerprint. Reports an edit in the part that was already published, if it detects one.
+    fn assign(&mut self, at: usize, index: usize) -> io::Result<()> {
+        let known = &self.all.files[at];
         let entry = &self.entries[index];
-        let fingerprint = if file.is_left_out && file.copy_of.is_none() {
+        let is_skipped_original = known.is_left_out && known.copy_of.is_none();
+        let fingerprint = if is_skipped_original {
             entry.open()?.fingerprint(entry.version.size, MAX_LEFT_OUT_BYTES)?
         } else {
             entry.fingerprint()?
         };
-        if let Some(earlier) = file.fingerprint
+        if let Some(earlier) = known.fingerprint
             && earlier.length <= fingerprint.length
         {
             self.result.evidence.push((index, earlier));
         }
-        // The fingerprint doesn't cover the middle of a file, so an edit in the middle can be detected only
-        // by comparing the events.
-        let may_be_edited = file.name == entry.name
-            && file.version.modified != entry.version.modified
-            && (!file.id.is_same(&entry.id) || file.length() == fingerprint.length);
-        if let Some((count, checksum)) = file.published_checksum
-            && may_be_edited
-            && file.fingerprint.is_some()
-            && fingerprint.length <= MAX_VERIFIED_BYTES
-            && checksum_of(entry, options(self.rules.input, file), count)? != Some(checksum)
-        {
-            let name = &file.name;
+        if self.is_edited(known, entry, fingerprint.length)? {
+            let name = &known.name;
             self.result
                 .skipped
                 .push(format!("{name} was edited in a part that was already read: the edit isn't published"));
         }
-        file.move_to(entry, fingerprint)?;
+        self.all.files[at].move_to(entry, fingerprint)?;
         self.result.has_changed = true;
-        self.link(known, index);
+        self.link(at, index);
         Ok(())
+    }
+
+    /// Whether `entry`, whose content has `length` bytes, is found to begin with other events than those that
+    /// were published from `known`. The fingerprint doesn't cover the middle of a file, so an edit in the
+    /// middle can be detected only by comparing the events.
+    fn is_edited(&self, known: &Known, entry: &Entry, length: u64) -> io::Result<bool> {
+        let Some((count, checksum)) = known.published_checksum else { return Ok(false) };
+        let was_written = known.name == entry.name && known.version.modified != entry.version.modified;
+        let looks_appended_to = known.id.is_same(&entry.id) && known.length() != length;
+        let can_be_verified = known.fingerprint.is_some() && length <= MAX_VERIFIED_BYTES;
+        if !was_written || looks_appended_to || !can_be_verified {
+            return Ok(false);
+        }
+        Ok(checksum_of(entry, options(self.rules.input, known), count)? != Some(checksum))
     }
 
     /// Matches the entry at `index` to the known file at `known`, whose published events the entry has in
@@ -257,7 +257,8 @@ impl Matcher<'_> {
 
     /// Matches each entry to the known file with the same inode, if the entry still has that file's content.
     fn match_by_inode(&mut self) -> io::Result<()> {
-        // If several known files have the same inode, prefer the file that was present most recently.
+        // If several known files have the same inode, prefer one that isn't missing. Those are sorted last,
+        // and the map keeps the last file for each inode.
         let mut files: Vec<_> = self.all.files.iter().enumerate().filter(|(_, it)| !it.is_gone).collect();
         files.sort_by_key(|(_, known)| known.missing_since.is_none());
         let inodes: HashMap<_, _> =
@@ -270,14 +271,18 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Matches an entry to the known file with its inode, unless the inode has other content by now.
+    /// Matches the entry at `index` to the known file at `at`, which has its inode, unless the inode has
+    /// other content by now. A copy that has changed is dropped from the known files instead.
     fn match_same_inode(&mut self, at: usize, index: usize) -> io::Result<()> {
         let known = &mut self.all.files[at];
         let entry = &self.entries[index];
+        if !known.id.is_same(&entry.id) {
+            return Ok(());
+        }
         let is_unchanged = known.version == entry.version;
         let is_deleted = matches!(entry.role, Role::Held { is_deleted: true, .. });
         // A deleted file that has nothing new stays unmatched, so that its content counts as missing.
-        if !known.id.is_same(&entry.id) || is_deleted && is_unchanged {
+        if is_deleted && is_unchanged {
             return Ok(());
         }
         if is_unchanged {
@@ -292,8 +297,8 @@ impl Matcher<'_> {
             return Ok(());
         }
         let result = match known.is_continued_by(entry) {
+            Ok(false) => return Ok(()),
             Ok(true) => self.assign(at, index),
-            Ok(false) => Ok(()),
             Err(error) => Err(error),
         };
         if result.is_err() {
@@ -322,6 +327,7 @@ impl Matcher<'_> {
                     return matcher.leave_out(index, None);
                 }
                 let length = entry.fingerprint()?.length;
+                // Read the first bytes now, so that a failure is recorded as an error of this entry.
                 entry.start()?;
                 let is_rotated = matcher.rules.selector.naming(&entry.name).is_some();
                 // Live files come first, then longer files, files without a rotated name, and older files.
@@ -357,6 +363,15 @@ impl Matcher<'_> {
         }
     }
 
+    /// Matches those of the `unmatched` entries that correct a file whose reading stopped at an error.
+    fn match_corrections(&mut self, unmatched: &[usize]) -> io::Result<()> {
+        let invalid: Vec<_> = (0..self.entry_of.len()).filter(|at| self.all.files[*at].is_invalid).collect();
+        for index in unmatched {
+            self.attempt(*index, |matcher, index| matcher.match_correction(index, &invalid))?;
+        }
+        Ok(())
+    }
+
     /// Matches the entry at `index` to a file whose reading stopped at an error, if the entry is a corrected
     /// version of that file. `invalid` has the indices of those known files. An editor may have kept the
     /// faulty file as a backup, which the inode has already matched. That backup is skipped from now on.
@@ -364,9 +379,12 @@ impl Matcher<'_> {
         for &at in invalid {
             let known = &self.all.files[at];
             let backup = self.entry_of[at];
-            let is_rotated =
-                || backup.is_some_and(|it| self.rules.selector.naming(&self.entries[it].name).is_some());
-            if known.published > 0 && !is_rotated() && self.is_rewritten(known, &self.entries[index])? {
+            // A faulty file that now has a rotated name was rotated, and isn't an editor's backup.
+            let is_rotated = |it: usize| self.rules.selector.naming(&self.entries[it].name).is_some();
+            if known.published == 0 || backup.is_some_and(is_rotated) {
+                continue;
+            }
+            if self.is_rewritten(known, &self.entries[index])? {
                 self.restart(at, index)?;
                 if let Some(backup) = backup {
                     self.leave_out(backup, None)?;
@@ -396,33 +414,39 @@ impl Matcher<'_> {
                 let file = &self.all.files[*copy];
                 Some(FoundCopy { length: file.length(), number: file.number, index: self.entry_of[*copy]? })
             });
-            let Some(FoundCopy { length, number, index }) = copies.max() else { continue };
-            // Don't switch to the copy if a newly found file has more of the missing file's content.
-            let has_more = |it: &usize| {
-                let entry = &self.entries[*it];
-                known.is_continued_by(entry).unwrap_or(false)
-                    && (length < known.length()
-                        || !self.is_live(entry) && self.entries[index].is_prefix_of(entry).unwrap_or(false))
-            };
-            let has_better_file =
-                self.continuations(known).iter().filter(|it| unmatched.contains(it)).any(has_more);
+            let Some(longest) = copies.max() else { continue };
+            let lost = known.length().saturating_sub(longest.length);
             // An incomplete copy has nothing to add if reading has already passed its end.
-            let is_short_and_read = length < known.length() && length <= known.consumed();
-            if has_better_file || is_short_and_read {
+            let is_short_and_read = lost > 0 && longest.length <= known.consumed();
+            if self.has_better_file(known, &longest, unmatched) || is_short_and_read {
                 continue;
             }
-            if length < known.length() {
+            if lost > 0 {
                 let name = &known.name;
-                let lost = known.length() - length;
                 self.result
                     .skipped
                     .push(format!("{name} was truncated, and its copy lacks the last {lost} bytes"));
             }
-            self.dropped.insert(number);
-            self.known_of[index] = None;
-            self.attempt(index, |matcher, index| matcher.assign(at, index))?;
+            // The copy's own record is dropped, and its entry goes to the missing file.
+            self.dropped.insert(longest.number);
+            self.known_of[longest.index] = None;
+            self.attempt(longest.index, |matcher, index| matcher.assign(at, index))?;
         }
         Ok(())
+    }
+
+    /// Whether one of the `unmatched` entries is a better successor of `known` than `copy`. It must have all
+    /// of the known content. If the copy has that too, the entry must also begin with the whole copy, and
+    /// must not be live.
+    fn has_better_file(&self, known: &Known, copy: &FoundCopy, unmatched: &HashSet<usize>) -> bool {
+        let is_copy_short = copy.length < known.length();
+        let extends_copy = |entry: &Entry| {
+            !self.is_live(entry) && self.entries[copy.index].is_prefix_of(entry).unwrap_or(false)
+        };
+        self.continuations(known).iter().filter(|it| unmatched.contains(it)).any(|index| {
+            let entry = &self.entries[*index];
+            known.is_continued_by(entry).unwrap_or(false) && (is_copy_short || extends_copy(entry))
+        })
     }
 
     /// Returns the known contents that aren't matched to a file yet.
@@ -447,32 +471,40 @@ impl Matcher<'_> {
         }
     }
 
-    /// Returns the result, after marking as gone the known files that have had no entry for [`SETTLE_TIME`].
-    /// A file isn't gone yet while the input still expects it, as after a failover. An input that doesn't
-    /// wait for missing files marks them all at once.
-    fn finish(mut self) -> Matches {
-        self.result.numbers = self.known_of.iter().map(|at| at.map(|at| self.all.files[at].number)).collect();
-        let postponed: HashSet<_> = self.postponed.iter().map(|index| &self.entries[*index].name).collect();
-        let listed = LazyCell::new(|| {
+    /// Marks as gone the known files that have had no entry for [`SETTLE_TIME`]. A file isn't gone yet while
+    /// the input still expects it, as after a failover. An input that doesn't wait for missing files marks
+    /// them all at once. Also records whether a gone file was replaced, or may still be on another server.
+    fn mark_gone_files(&mut self) {
+        let postponed_names: HashSet<_> =
+            self.postponed.iter().map(|index| &self.entries[*index].name).collect();
+        let listed_names = LazyCell::new(|| {
             self.entries.iter().filter(|it| !it.is_held()).map(|it| &it.name).collect::<HashSet<_>>()
         });
         for (known, entry) in self.all.files.iter_mut().zip(&self.entry_of) {
-            if entry.is_none() && !known.is_gone {
-                let since = known.missing_since.get_or_insert_with(Instant::now);
-                let has_settled = since.elapsed() >= SETTLE_TIME && !postponed.contains(&known.name);
-                let is_inherited = self.rules.inherited.contains(&known.number);
-                // This server's copy of the live file may be missing or empty only for now.
-                let is_live =
-                    self.rules.selector.single_file().is_some_and(|path| path.ends_with(&known.name));
-                let is_awaited =
-                    is_inherited && is_live && !known.is_replaced || self.awaited.contains(&known.number);
-                known.is_gone = !self.rules.waits || has_settled && !is_awaited;
-                known.is_replaced |= known.is_gone && !is_inherited && listed.contains(&known.name);
-                known.is_elsewhere =
-                    known.is_gone && is_inherited && self.rules.selector.single_file().is_none();
-                self.result.has_changed |= known.is_gone;
+            if entry.is_some() || known.is_gone {
+                continue;
             }
+            let since = known.missing_since.get_or_insert_with(Instant::now);
+            let has_settled = since.elapsed() >= SETTLE_TIME && !postponed_names.contains(&known.name);
+            let is_inherited = self.rules.inherited.contains(&known.number);
+            let single_file = self.rules.selector.single_file();
+            let is_live = single_file.as_ref().is_some_and(|path| path.ends_with(&known.name));
+            // This server's copy of the live file may be missing or empty only for now.
+            let may_arrive_later = is_inherited && is_live && !known.is_replaced;
+            let is_expected = !has_settled || may_arrive_later || self.awaited.contains(&known.number);
+            let keeps_waiting = self.rules.waits && is_expected;
+            known.is_gone = !keeps_waiting;
+            known.is_replaced |= known.is_gone && !is_inherited && listed_names.contains(&known.name);
+            known.is_elsewhere = known.is_gone && is_inherited && single_file.is_none();
+            self.result.has_changed |= known.is_gone;
         }
+    }
+
+    /// Returns the result, after marking the files that are gone, and removing the dropped copies and the
+    /// oldest gone files from the known files.
+    fn finish(mut self) -> Matches {
+        self.result.numbers = self.known_of.iter().map(|at| at.map(|at| self.all.files[at].number)).collect();
+        self.mark_gone_files();
         self.all.files.retain(|known| !self.dropped.contains(&known.number));
         self.all.forget();
         self.result
