@@ -244,11 +244,13 @@ impl Running {
         busy.extend(app.pipelines.close(left()));
         drop(traces);
         runtime.shutdown_background();
-        match (have_requests_ended, &busy[..]) {
-            (true, []) => Ok(()),
-            (false, []) => Err(Error::Busy("some requests haven't ended".to_owned())),
-            (_, stages) => Err(Error::Busy(format!("these stages are still busy: {}", stages.join(", ")))),
+        if !busy.is_empty() {
+            return Err(Error::Busy(format!("these stages are still busy: {}", busy.join(", "))));
         }
+        if !have_requests_ended {
+            return Err(Error::Busy("some requests haven't ended".to_owned()));
+        }
+        Ok(())
     }
 }
 

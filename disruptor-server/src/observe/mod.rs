@@ -156,11 +156,34 @@ impl Observer {
     pub(crate) fn evaluate(&self, overrides: &AlertOverrides) -> Overview {
         // Lock before sampling, so that concurrent evaluations give the rules their readings in order.
         let mut rules = lock(&self.alerts);
+        let observed = self.observe();
+        let now = SystemTime::now();
+        let mut alerts = rules.update(&observed, Instant::now(), now);
+        lock(&self.last_alerts).clone_from(&alerts);
+        if *overrides != AlertOverrides::default() {
+            alerts = rules.judge(&observed, overrides, now);
+        }
+        self.overview(observed, alerts)
+    }
+
+    /// Gathers everything that the alert rules judge.
+    fn observe(&self) -> Observed {
         let outages = self.outages();
         let samples = self.samples(&outages, |_| true);
         let space = disk::space(self.pipelines.directory());
         let mut observed = Observed { samples, outages, space, ..Observed::default() };
         observed.limits.clone_from(&lock(&self.limits));
+        self.observe_letters(&mut observed);
+        if let Some(cluster) = &self.cluster {
+            observe_cluster(cluster, &mut observed);
+        }
+        self.collect_damage();
+        observed.scrubs = self.scrubs.records();
+        observed
+    }
+
+    /// Adds each pipeline's open dead letters to an observation, or why they can't be read.
+    fn observe_letters(&self, observed: &mut Observed) {
         for hosted in self.pipelines.list() {
             let name = hosted.pipeline.spec().name.clone();
             match hosted.settled.open_letters() {
@@ -177,17 +200,10 @@ impl Observer {
                 }
             }
         }
-        if let Some(cluster) = &self.cluster {
-            observe_cluster(cluster, &mut observed);
-        }
-        self.collect_damage();
-        observed.scrubs = self.scrubs.records();
-        let now = SystemTime::now();
-        let mut alerts = rules.update(&observed, Instant::now(), now);
-        lock(&self.last_alerts).clone_from(&alerts);
-        if *overrides != AlertOverrides::default() {
-            alerts = rules.judge(&observed, overrides, now);
-        }
+    }
+
+    /// Combines an observation and its alerts with the last measurement of the disk.
+    fn overview(&self, mut observed: Observed, alerts: Vec<Alert>) -> Overview {
         // Omit replicas that are closed only for a handover, because they have no status to show.
         observed.samples.retain(|it| !it.is_closed || it.status.state == PipelineState::Unavailable);
         let mut pipelines: Vec<_> = observed.samples.into_iter().map(|sample| sample.status).collect();

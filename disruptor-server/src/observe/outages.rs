@@ -97,23 +97,13 @@ impl Detector {
         {
             outages.0.insert(CLUSTER.to_owned(), Outage { cause: Cause::Replication, reason });
         }
-        let hung = cluster.and_then(Cluster::disk_problem);
-        for hosted in pipelines.list() {
-            if let Some(reason) = hung.clone().or_else(|| hosted.pipeline.stream().unavailable()) {
-                let name = hosted.pipeline.spec().name.clone();
-                outages.0.insert(name, Outage { cause: Cause::Journal, reason });
-            } else if let Some(service) = hosted.pipeline.service()
-                && let Some(reason) = service.outage()
-            {
-                outages.0.entry(service.name.clone()).or_insert(Outage { cause: Cause::Service, reason });
-            }
-        }
+        add_open_pipelines(&mut outages, pipelines, cluster);
         outages
     }
 
     /// Returns the outages, without those of replicated pipelines that are still within their grace period.
     /// `replicated` has each replica's problem, or `None` if it works, and `unopened` says why pipelines are
-    /// closed.
+    /// closed. This also updates the grace periods.
     fn judge(
         &self,
         mut replicated: BTreeMap<String, Option<String>>,
@@ -129,8 +119,10 @@ impl Detector {
         for (name, reason) in unopened {
             // An unopened replica gets the grace period too, because a replica is briefly closed whenever its
             // leader or its definition changes.
-            if replicated.contains_key(&name) || before.contains_key(&name) {
-                replicated.entry(name).or_default().get_or_insert(reason);
+            let is_replica = replicated.contains_key(&name) || before.contains_key(&name);
+            if is_replica {
+                let problem = replicated.entry(name).or_default();
+                problem.get_or_insert(reason);
             } else {
                 outages.insert(name, Outage { cause: Cause::Unopened, reason });
             }
@@ -138,23 +130,40 @@ impl Detector {
         for (name, reason) in replicated {
             let has_problem = reason.is_some();
             // A replica that was opened during an outage of the whole cluster gets no new grace period.
-            let known = before.get(&name).or(before.get(CLUSTER));
+            let last_check = before.get(&name).or(before.get(CLUSTER));
+            let left = match last_check {
+                Some(Some(grace)) => grace.left_at(now),
+                _ => GRACE_TIME,
+            };
             // A server that has just started gets no grace period, so that it receives no requests until it
             // is ready.
-            let is_starting = is_first_check || known.is_some_and(Option::is_none);
-            let left = match known {
-                Some(Some(grace)) => Some(grace.left_at(now)),
-                _ if is_starting && has_problem => None,
-                _ => Some(GRACE_TIME),
-            };
+            let has_never_worked = has_problem && (is_first_check || matches!(last_check, Some(None)));
             if let Some(reason) = reason
-                && left.is_none_or(|left| left.is_zero())
+                && (has_never_worked || left.is_zero())
             {
                 outages.insert(name.clone(), Outage { cause: Cause::Replication, reason });
             }
-            graces.insert(name, left.map(|left| Grace { left, has_problem, checked_at: now }));
+            let grace = Grace { left, has_problem, checked_at: now };
+            graces.insert(name, if has_never_worked { None } else { Some(grace) });
         }
         Outages(outages)
+    }
+}
+
+/// Adds the open pipelines whose journal or service takes no events. A journal's outage replaces any other
+/// outage of its pipeline, and a service's outage doesn't.
+fn add_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, cluster: Option<&Cluster>) {
+    let disk_problem = cluster.and_then(Cluster::disk_problem);
+    for hosted in pipelines.list() {
+        let journal_problem = disk_problem.clone().or_else(|| hosted.pipeline.stream().unavailable());
+        if let Some(reason) = journal_problem {
+            let name = hosted.pipeline.spec().name.clone();
+            outages.0.insert(name, Outage { cause: Cause::Journal, reason });
+        } else if let Some(service) = hosted.pipeline.service()
+            && let Some(reason) = service.outage()
+        {
+            outages.0.entry(service.name.clone()).or_insert(Outage { cause: Cause::Service, reason });
+        }
     }
 }
 

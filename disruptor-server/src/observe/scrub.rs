@@ -92,17 +92,46 @@ impl Record {
             log(format_args!("{}: {repair}", subject(name)));
             self.add_repairs(1, repair);
         }
-        // The replica's count of repairs begins again with each change of the definition.
-        let known = std::mem::replace(&mut self.replica_repairs, details.repairs);
-        let added = details.repairs.checked_sub(known).unwrap_or(details.repairs);
+        self.add_replica_repairs(name, details.repairs, details.last_repair);
+    }
+
+    /// Records the repairs that a replica has made since its last report. `total` is the replica's own count,
+    /// and `last` describes its latest repair.
+    fn add_replica_repairs(&mut self, name: &str, total: u64, last: Option<String>) {
+        let earlier_total = std::mem::replace(&mut self.replica_repairs, total);
+        // The replica's count begins again with each change of the definition.
+        let added = if total < earlier_total { total } else { total - earlier_total };
         if added > 0
-            && let Some(repair) = details.last_repair
+            && let Some(repair) = last
         {
             // A pipeline's replica has logged it already.
             if name == CLUSTER {
                 log(format_args!("{}: {repair}", subject(name)));
             }
             self.add_repairs(added, repair);
+        }
+    }
+
+    /// Records the result of a pass that has read the whole stream.
+    fn add_pass(&mut self, pass: Pass, other_files: OtherFiles) {
+        self.failures = 0;
+        self.uncompared_events = pass.uncompared_events;
+        if pass.difference.is_some() {
+            self.difference = pass.difference;
+        } else if pass.uncompared_events == 0 {
+            // Only a full comparison clears an earlier difference, which may lie among any skipped events.
+            self.difference = None;
+        }
+        // While the replicas differ, the next pass follows soon.
+        self.rests_since = if self.difference.is_none() { Some(pass.began) } else { None };
+        match other_files {
+            OtherFiles::Intact => {
+                self.checked_at = Some(pass.began_at);
+                self.other_damage = None;
+            }
+            OtherFiles::Damaged(damage) => self.other_damage = Some(damage),
+            // Earlier damage stays reported, and the next pass follows soon.
+            OtherFiles::Unchecked => self.rests_since = None,
         }
     }
 
@@ -160,6 +189,15 @@ struct Found {
     details: Option<Details>,
 }
 
+/// When a pass began, and what its comparison with another replica has found.
+struct Pass {
+    began: Instant,
+    began_at: SystemTime,
+    uncompared_events: u64,
+    /// The first difference that this pass has found.
+    difference: Option<String>,
+}
+
 /// What a pass has found out about the files of a pipeline that aren't part of its stream.
 enum OtherFiles {
     Intact,
@@ -179,8 +217,22 @@ fn pause(stopped: &Receiver<()>, time: Duration) -> Result<(), Stopped> {
 impl Observer {
     /// Collects what the streams and replicas have found and repaired. This doesn't wait for the disk.
     pub(super) fn collect_damage(&self) {
+        let found = self.ask_streams_and_replicas();
+        let mut records = lock(&self.scrubs.records);
+        // A replica keeps its record, because it is missing from `found` for a moment while it is reopened.
+        records.retain(|name, _| {
+            found.contains_key(name) || self.cluster.as_ref().is_some_and(|it| it.has(name))
+        });
+        for (name, found) in found {
+            records.entry(name.clone()).or_default().add_found(&name, found);
+        }
+    }
+
+    /// Returns an entry for each pipeline, open or not, and for the cluster's list. A stream reports each of
+    /// its repairs only once, so the caller must record them.
+    fn ask_streams_and_replicas(&self) -> BTreeMap<String, Found> {
         let mut found: BTreeMap<String, Found> = BTreeMap::new();
-        found.extend(self.pipelines.failures().into_keys().map(|name| (name, Default::default())));
+        found.extend(self.pipelines.failures().into_keys().map(|name| (name, Found::default())));
         for hosted in self.pipelines.list() {
             let stream = hosted.pipeline.stream();
             let damage = stream.damage().filter(|it| !it.may_be_torn).map(|it| it.message);
@@ -190,24 +242,17 @@ impl Observer {
             );
         }
         if let Some(cluster) = &self.cluster {
-            for (name, found) in &mut found {
-                found.repairs.extend(cluster.take_repairs(name));
+            for (name, entry) in &mut found {
+                entry.repairs.extend(cluster.take_repairs(name));
             }
             for name in cluster.statuses().into_keys() {
                 found.entry(name.clone()).or_default().details = cluster.details(&name);
             }
-            if let details @ Some(_) = cluster.list_details() {
-                found.insert(CLUSTER.to_owned(), Found { details, ..Found::default() });
+            if let Some(details) = cluster.list_details() {
+                found.insert(CLUSTER.to_owned(), Found { details: Some(details), ..Found::default() });
             }
         }
-        let mut records = lock(&self.scrubs.records);
-        // A replica is in neither list for a moment while it is opened again.
-        records.retain(|name, _| {
-            found.contains_key(name) || self.cluster.as_ref().is_some_and(|it| it.has(name))
-        });
-        for (name, found) in found {
-            records.entry(name.clone()).or_default().add_found(&name, found);
-        }
+        found
     }
 
     /// Runs a pass over each pipeline that is due, again and again until the server stops. A pipeline is due
@@ -239,17 +284,20 @@ impl Observer {
     /// with another replica, and updates the pipeline's record.
     fn pass(&self, name: &str, stopped: &Receiver<()>) -> Result<(), Stopped> {
         let Some(mut scrub) = self.begin_pass(name) else { return Ok(()) };
-        let began = Instant::now();
-        let began_at = SystemTime::now();
+        let mut pass = Pass {
+            began: Instant::now(),
+            began_at: SystemTime::now(),
+            uncompared_events: 0,
+            difference: None,
+        };
         let mut comparison = self.cluster.as_deref().map(|cluster| Comparison::new(cluster, name));
-        let mut uncompared_events = 0;
-        let mut difference = None;
         loop {
             // The comparison needs the leader's epoch from before the events are read.
             let epoch = comparison.as_ref().and_then(Comparison::epoch);
             let scrubbed = match scrub.step() {
                 Ok(Some(scrubbed)) => scrubbed,
                 Ok(None) => break,
+                // A handover closes the stream, and the pass continues on the reopened one.
                 Err(Error::Fenced) if self.resume(name, &mut scrub, stopped)? => continue,
                 // The stream has recorded any damage. After other errors, too, the next pass follows soon.
                 Err(error) => {
@@ -259,37 +307,22 @@ impl Observer {
             };
             match comparison.as_mut().map_or(Verdict::Same, |it| it.compare(&scrubbed, epoch)) {
                 Verdict::Same => {}
-                Verdict::Unknown => uncompared_events += scrubbed.events.end.abs_diff(scrubbed.events.start),
+                Verdict::Unknown => {
+                    pass.uncompared_events += scrubbed.events.end.abs_diff(scrubbed.events.start);
+                }
                 Verdict::Differs(text) => {
-                    let first = difference.get_or_insert(text).clone();
+                    let first = pass.difference.get_or_insert(text).clone();
                     self.scrubs.update(name, |record| record.difference = Some(first));
                 }
             }
             self.scrubs.update(name, |record| record.read_bytes += scrubbed.bytes);
-            if !self.pause_after(scrubbed.bytes.max(MIN_STEP_BYTES), stopped)? {
+            let is_enabled = self.pause_after(scrubbed.bytes.max(MIN_STEP_BYTES), stopped)?;
+            if !is_enabled {
                 return Ok(());
             }
         }
         let other_files = self.check_other_files(name);
-        self.scrubs.update(name, |record| {
-            // An earlier difference may lie among the events that weren't compared.
-            if difference.is_some() || uncompared_events == 0 {
-                record.difference = difference;
-            }
-            // While the replicas differ, the next pass follows soon.
-            record.rests_since = if record.difference.is_none() { Some(began) } else { None };
-            record.failures = 0;
-            record.uncompared_events = uncompared_events;
-            match other_files {
-                OtherFiles::Intact => {
-                    record.checked_at = Some(began_at);
-                    record.other_damage = None;
-                }
-                OtherFiles::Damaged(damage) => record.other_damage = Some(damage),
-                // Earlier damage stays reported, and the next pass follows soon.
-                OtherFiles::Unchecked => record.rests_since = None,
-            }
-        });
+        self.scrubs.update(name, |record| record.add_pass(pass, other_files));
         Ok(())
     }
 

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{PipelineStatus, StageDefinition};
+use disruptor_api::{PipelineStatus, StageDefinition, StageStatus};
 use disruptor_engine::AlertLimits;
 use disruptor_engine::health::Reading;
 use disruptor_engine::supervise::{LatencyHistogram, Status};
@@ -65,7 +65,7 @@ impl Sample {
         Self { status, ..Self::default() }
     }
 
-    pub(super) fn stages(&self) -> impl Iterator<Item = (&disruptor_api::StageStatus, &StageSample)> {
+    pub(super) fn stages(&self) -> impl Iterator<Item = (&StageStatus, &StageSample)> {
         self.status.stages.iter().zip(&self.stages)
     }
 }
@@ -73,35 +73,18 @@ impl Sample {
 impl Source for Hosted {
     fn sample(&self, _: &str) -> Sample {
         let status = self.pipeline.report();
-        let definition = self.pipeline.spec();
+        let is_service = status.service.is_some();
         // A service's declared stages come last in the list. They have no supervisor, so pad with `None`.
         let supervised = self.pipeline.supervised().into_iter().map(Some).chain(std::iter::repeat(None));
-        let stages = status.stages.iter().zip(supervised).map(|(stage, supervised)| {
-            let target = match definition.stages.get(&stage.name) {
-                Some(StageDefinition::Http(stage)) => Some(without_secrets(&stage.url)),
-                _ => None,
-            };
-            let reading = Reading {
-                position: stage.position,
-                lag: stage.lag,
-                waiting: stage.waiting,
-                latency: stage.latency.map(Duration::from_secs_f64),
-                // Never report a single stage as paused. If its thread has exited while the pipeline is
-                // running, that must raise an alert.
-                is_paused: false,
-                ..supervised.as_ref().map(Reading::from).unwrap_or_default()
-            };
-            let log_latencies =
-                if status.service.is_some() { log_latencies(stage, self.pipeline.stream()) } else { None };
-            StageSample { reading, supervised, target, log_latencies }
-        });
+        let stages = status.stages.iter().zip(supervised);
+        let stages = stages.map(|(stage, supervised)| sample_stage(self, stage, supervised, is_service));
         // Disable the alert for restarts. Each retry counts as a restart, so even a short outage of a stage's
         // target would trigger it.
         let limits = AlertLimits::default().restarts(usize::MAX);
         Sample {
             stages: stages.collect(),
             limits,
-            has_counts: status.service.is_none(),
+            has_counts: !is_service,
             is_idle: self.idle_since().is_some(),
             ..Sample::new(status)
         }
@@ -114,6 +97,31 @@ impl Source for Hosted {
     fn idle_since(&self) -> Option<Instant> {
         self.pipeline.stream().idle_since()
     }
+}
+
+/// Returns the details of one stage of a served pipeline.
+fn sample_stage(
+    hosted: &Hosted,
+    stage: &StageStatus,
+    supervised: Option<Status>,
+    is_service: bool,
+) -> StageSample {
+    let target = match hosted.pipeline.spec().stages.get(&stage.name) {
+        Some(StageDefinition::Http(stage)) => Some(without_secrets(&stage.url)),
+        _ => None,
+    };
+    let reading = Reading {
+        position: stage.position,
+        lag: stage.lag,
+        waiting: stage.waiting,
+        latency: stage.latency.map(Duration::from_secs_f64),
+        // Never report a single stage as paused. If its thread has exited while the pipeline is
+        // running, that must raise an alert.
+        is_paused: false,
+        ..supervised.as_ref().map(Reading::from).unwrap_or_default()
+    };
+    let log_latencies = if is_service { log_latencies(stage, hosted.pipeline.stream()) } else { None };
+    StageSample { reading, supervised, target, log_latencies }
 }
 
 /// Removes the credentials and the query from a URL.

@@ -85,27 +85,27 @@ struct Files {
 }
 
 impl Observer {
-    /// Records the history, evaluates the alerts and looks for outages, each at its own interval, until the
-    /// server stops.
+    /// Runs the periodic jobs until the server stops: it records and saves the history, measures the disk and
+    /// the OS limits, and evaluates the alerts. In a cluster, it also looks for outages between evaluations.
     fn watch(&self, stopped: &Receiver<()>) {
         let start = Instant::now();
-        let mut recorded = start;
-        let mut saved = start;
+        let mut recorded_at = start;
+        let mut saved_at = start;
         let mut next_point = start;
         let mut next_alerts = start;
         let mut outage_interval = OUTAGE_INTERVAL;
         loop {
             let now = Instant::now();
-            if now >= next_point {
-                self.record(now - recorded);
-                recorded = now;
-                next_alerts = now;
+            let is_point_due = now >= next_point;
+            if is_point_due {
+                self.record(now - recorded_at);
+                recorded_at = now;
                 next_point = Instant::now() + History::until_next_point(SystemTime::now());
                 self.measure_disk();
                 *lock(&self.limits) = LimitUse::measure();
                 self.share_settled();
             }
-            if now >= next_alerts {
+            if is_point_due || now >= next_alerts {
                 crate::pipelines::adjust_reserve(self.pipelines.directory());
                 let begun = Instant::now();
                 self.evaluate(&AlertOverrides::default());
@@ -115,13 +115,13 @@ impl Observer {
                 self.outages();
                 outage_interval = (now.elapsed() * IDLE_RATIO).clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
             }
-            if now - saved >= SAVE_INTERVAL {
+            if now - saved_at >= SAVE_INTERVAL {
                 self.save_history();
-                saved = now;
+                saved_at = now;
             }
-            let left = next_point.min(next_alerts).saturating_duration_since(Instant::now());
-            let rest = if self.cluster.is_some() { left.min(outage_interval) } else { left };
-            if stopped.recv_timeout(rest) != Err(RecvTimeoutError::Timeout) {
+            let until_due = next_point.min(next_alerts).saturating_duration_since(Instant::now());
+            let pause = if self.cluster.is_some() { until_due.min(outage_interval) } else { until_due };
+            if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
         }
@@ -144,16 +144,19 @@ impl Observer {
         let now = Instant::now();
         let before = lock(&self.disk).clone();
         // This is `None` if all sources must be measured.
-        let began = before.began.filter(|began| now - began.complete < IDLE_DISK_INTERVAL);
+        let recent = before.began.filter(|began| now - began.complete < IDLE_DISK_INTERVAL);
         // Drop the sources before reading the disk, so that a pipeline that is deleted in the meantime can
         // close.
-        let mut all = Vec::new();
+        let mut files = Vec::new();
         for (name, source) in self.sources() {
-            let is_unchanged =
-                source.idle_since().zip(began).is_some_and(|(since, began)| since < began.last);
-            let known_bytes = if is_unchanged { before.bytes_by_source.get(&name).copied() } else { None };
+            let known_bytes = match (source.idle_since(), recent) {
+                (Some(idle_since), Some(Began { last, .. })) if idle_since < last => {
+                    before.bytes_by_source.get(&name).copied()
+                }
+                _ => None,
+            };
             if let Some(directory) = source.directory() {
-                all.push(Files { source: name, directory, known_bytes });
+                files.push(Files { source: name, directory, known_bytes });
             }
         }
         let measure = |Files { source, directory, known_bytes }| {
@@ -161,8 +164,8 @@ impl Observer {
         };
         let measured = DiskUse {
             space: disk::space(self.pipelines.directory()),
-            bytes_by_source: all.into_iter().map(measure).collect(),
-            began: Some(Began { last: now, complete: began.map_or(now, |began| began.complete) }),
+            bytes_by_source: files.into_iter().map(measure).collect(),
+            began: Some(Began { last: now, complete: recent.map_or(now, |began| began.complete) }),
         };
         *lock(&self.disk) = measured;
     }

@@ -78,13 +78,11 @@ impl Flow {
     /// are none.
     pub(super) fn consumers(&self) -> Option<String> {
         let mut chains = Vec::new();
-        for stage in self.plan.order().iter().filter(|stage| self.graph.name(**stage) != JOURNAL) {
-            let name = self.graph.name(*stage);
+        for name in self.names() {
             chains.push(format!("< {name} >"));
-            let before = self.plan.upstreams(*stage).iter().map(|before| self.graph.name(*before));
-            chains.extend(
-                before.filter(|before| *before != JOURNAL).map(|before| format!("< {before} -> {name} >")),
-            );
+            for upstream in self.after(name).filter(|upstream| *upstream != JOURNAL) {
+                chains.push(format!("< {upstream} -> {name} >"));
+            }
         }
         if chains.is_empty() { None } else { Some(chains.join(" ")) }
     }
@@ -129,27 +127,25 @@ fn offset_of(text: &str, name: &str) -> usize {
     names.filter(|known| known.value == name).map(|known| known.range.start).next().unwrap_or(0)
 }
 
-/// Finds names in the flow that match no stage, and stages that are missing from the flow.
+/// Finds the names in the flow that a server can't run, and then the defined stages that don't fit the flow.
 fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Registry) -> Vec<Problem> {
     let mut problems = Vec::new();
-    // A stage that is suggested for a misspelt name isn't also reported as missing from the flow.
     let mut suggested = Vec::new();
     let in_flow = |name, message| Problem::new(message).at("/flow").offset(offset_of(text, name));
     for stage in graph.stages() {
         let name = graph.name(stage);
+        let is_defined = definition.stages.contains_key(name);
+        let is_known = is_defined || name == JOURNAL || name == REPLICATE || custom.has(name);
         if !name.is_ascii() || name.contains('#') {
             let problem = in_flow(name, format!("`{name}` can't be a stage's name here"));
             problems.push(problem.help("use ASCII letters, digits and `_`"));
         } else if graph.workers(stage) > 1 {
             let problem = in_flow(name, format!("`{name}` can't have several workers here"));
             problems.push(problem.help(format!("write `{name}`: on a server, each stage has one thread")));
-        } else if name == REPLICATE && !definition.is_replicated() && !definition.stages.contains_key(name) {
+        } else if name == REPLICATE && !definition.is_replicated() && !is_defined {
             let problem = in_flow(name, format!("`{REPLICATE}` has no effect in a local pipeline"));
             problems.push(problem.help("add `consistency: quorum`, or remove the stage from the flow"));
-        } else if ![JOURNAL, REPLICATE].contains(&name)
-            && !definition.stages.contains_key(name)
-            && !custom.has(name)
-        {
+        } else if !is_known {
             let known = definition.stages.keys().map(String::as_str).chain(custom.names()).chain([JOURNAL]);
             let help = match closest(name, known) {
                 Some(closest) => {
@@ -163,9 +159,18 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
             problems.push(in_flow(name, format!("there is no stage `{name}`")).help(help));
         }
     }
+    problems.extend(defined_stage_problems(graph, definition, &suggested));
+    problems
+}
+
+/// Finds defined stages that have a built-in name, or are missing from the flow. A stage that was `suggested`
+/// for a misspelt name isn't also reported as missing.
+fn defined_stage_problems(graph: &Graph, definition: &Definition, suggested: &[&str]) -> Vec<Problem> {
+    let mut problems = Vec::new();
     for name in definition.stages.keys() {
         let place = format!("/stages/{name}");
-        if name == JOURNAL || name == REPLICATE && definition.is_replicated() {
+        let is_built_in = name == JOURNAL || (name == REPLICATE && definition.is_replicated());
+        if is_built_in {
             let text = format!("`{name}` is built in, and can't be defined");
             problems.push(Problem::new(text).at(place).help("remove it, or give the stage another name"));
         } else if graph.stage_named(name).is_none() && !suggested.contains(&name.as_str()) {
@@ -186,36 +191,51 @@ pub(crate) fn as_local(definition: &Definition) -> Definition {
     local.consistency = None;
     let graph = definition.flow.as_deref().and_then(|flow| parse(flow).ok()).unwrap_or_default();
     let Some(replicate) = graph.stage_named(REPLICATE) else { return local };
-    let edges = || graph.edges().map(|(_, from, to)| (from, to));
-    // Each stage after `replicate` instead waits for the stages before `replicate`.
-    let around = edges().filter(|(_, to)| *to == replicate).flat_map(|(before, _)| {
-        edges().filter(|(from, _)| *from == replicate).map(move |(_, after)| (before, after))
-    });
-    let mut kept: Vec<_> = edges().filter(|(from, to)| ![*from, *to].contains(&replicate)).collect();
-    for edge in around {
-        if !kept.contains(&edge) {
-            kept.push(edge);
+    let edges = edges_without(&graph, replicate);
+    let mut chains = Vec::new();
+    for (from, to) in &edges {
+        chains.push(format!("< {} -> {} >", graph.name(*from), graph.name(*to)));
+    }
+    for stage in graph.stages().filter(|stage| *stage != replicate) {
+        let has_edge = edges.iter().any(|(from, to)| *from == stage || *to == stage);
+        if !has_edge {
+            chains.push(format!("< {} >", graph.name(stage)));
         }
     }
-    kept.sort_by_key(|(from, to)| (from.index(), to.index()));
-    let is_alone =
-        |stage: &_| *stage != replicate && !kept.iter().any(|(from, to)| from == stage || to == stage);
-    let alone = graph.stages().filter(is_alone).map(|stage| format!("< {} >", graph.name(stage)));
-    let chains = kept.iter().map(|(from, to)| format!("< {} -> {} >", graph.name(*from), graph.name(*to)));
-    local.flow = Some(chains.chain(alone).collect::<Vec<_>>().join(" ")).filter(|flow| !flow.is_empty());
+    local.flow = if chains.is_empty() { None } else { Some(chains.join(" ")) };
     local
 }
 
-/// Makes the journal the first stage, even if the flow omits it.
-fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph {
-    if let Some(journal) = graph.stage_named(JOURNAL) {
-        let before = graph.edges().find(|(_, _, to)| *to == journal);
-        if let Some((_, before, _)) = before {
-            let message = format!("`{JOURNAL}` comes after `{}`", graph.name(before));
-            let help = format!("put `{JOURNAL}` first: every event is on the disk before a stage gets it");
-            problems.push(Problem::new(message).at("/flow").offset(offset_of(text, JOURNAL)).help(help));
-            return graph;
+/// Returns the sorted edges that remain if a stage is taken out. Each stage after it instead waits for the
+/// stages before it.
+fn edges_without(graph: &Graph, removed: StageId) -> Vec<(StageId, StageId)> {
+    let edges = || graph.edges().map(|(_, from, to)| (from, to));
+    let mut kept: Vec<_> = edges().filter(|(from, to)| *from != removed && *to != removed).collect();
+    for (before, _) in edges().filter(|(_, to)| *to == removed) {
+        for (_, after) in edges().filter(|(from, _)| *from == removed) {
+            if !kept.contains(&(before, after)) {
+                kept.push((before, after));
+            }
         }
+    }
+    kept.sort_by_key(|(from, to)| (from.index(), to.index()));
+    kept
+}
+
+/// Returns a stage that the journal waits for, if there is one.
+fn stage_before_journal(graph: &Graph) -> Option<StageId> {
+    let journal = graph.stage_named(JOURNAL)?;
+    graph.edges().find(|(_, _, to)| *to == journal).map(|(_, from, _)| from)
+}
+
+/// Makes the journal the first stage, even if the flow omits it. If the flow has a stage before the journal,
+/// this adds a problem, and returns the graph unchanged.
+fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph {
+    if let Some(before) = stage_before_journal(&graph) {
+        let message = format!("`{JOURNAL}` comes after `{}`", graph.name(before));
+        let help = format!("put `{JOURNAL}` first: every event is on the disk before a stage gets it");
+        problems.push(Problem::new(message).at("/flow").offset(offset_of(text, JOURNAL)).help(help));
+        return graph;
     }
     let mut rebuilt = Graph::new();
     let journal = rebuilt.add_stage(JOURNAL);
@@ -238,20 +258,27 @@ fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph 
     rebuilt
 }
 
-/// Turns a finding about the graph into a problem that points into the flow's text.
-fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
-    let owner = |id| graph.stages().find(|stage| graph.accesses(*stage).any(|(access, _)| access == id));
-    let stage_of = |concern: &Concern| match concern {
+/// Returns the stage that a finding's concern points to. For an edge, that is the later stage.
+fn stage_of(concern: &Concern, graph: &Graph) -> Option<StageId> {
+    match concern {
         Concern::Stage(stage) => Some(*stage),
         Concern::Edge(id) => graph.edges().find(|(edge, _, _)| edge == id).map(|(_, _, to)| to),
-        Concern::Access(id) => owner(*id),
+        Concern::Access(id) => {
+            graph.stages().find(|stage| graph.accesses(*stage).any(|(access, _)| access == *id))
+        }
         Concern::Text(_) => None,
+    }
+}
+
+/// Turns a finding about the graph into a problem that points into the flow's text.
+fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
+    let stage_name = |concern: &Concern| stage_of(concern, graph).map(|stage| graph.name(stage));
+    let offset = match finding.concerns.first() {
+        Some(Concern::Text(range)) => range.start,
+        Some(concern) => stage_name(concern).map_or(0, |name| offset_of(text, name)),
+        None => 0,
     };
-    let offset = finding.concerns.first().map_or(0, |concern| match concern {
-        Concern::Text(range) => range.start,
-        other => stage_of(other).map_or(0, |stage| offset_of(text, graph.name(stage))),
-    });
-    let names: Vec<_> = finding.concerns.iter().filter_map(stage_of).map(|stage| graph.name(stage)).collect();
+    let names: Vec<_> = finding.concerns.iter().filter_map(stage_name).collect();
     let help = match (finding.code, &names[..]) {
         // Replace the standard hint. It also suggests listing each stage's fields, which is possible only in
         // `disruptor!`.

@@ -323,14 +323,16 @@ impl Pipeline {
         let Ok(Some(_)) = consumer.try_next() else { return Ok(outcome) };
         view.charge_to(self.stream.memory());
         let Some((view, passage)) = view.pass_async(consumer).await else { return Ok(outcome) };
-        Ok(match passage {
-            Passage::Passed | Passage::TooLarge(..) | Passage::Interrupted => outcome,
-            Passage::Stopped(index) | Passage::Failed(index, _) if view.name(index) != stage => {
-                Outcome::Withheld { by: view.name(index).to_owned() }
-            }
-            Passage::Stopped(_) => Outcome::Rejected(format!("`{stage}` doesn't let it pass")),
-            Passage::Failed(_, reason) => Outcome::Rejected(reason),
-        })
+        let (index, failure) = match passage {
+            Passage::Passed | Passage::TooLarge(..) | Passage::Interrupted => return Ok(outcome),
+            Passage::Stopped(index) => (index, None),
+            Passage::Failed(index, reason) => (index, Some(reason)),
+        };
+        let stopped_by = view.name(index);
+        if stopped_by != stage {
+            return Ok(Outcome::Withheld { by: stopped_by.to_owned() });
+        }
+        Ok(Outcome::Rejected(failure.unwrap_or_else(|| format!("`{stage}` doesn't let it pass"))))
     }
 
     /// Acquires the right to publish until the result is dropped. Returns `None` if the pipeline allows only

@@ -48,16 +48,18 @@ pub(crate) fn remove_leftovers(data: &Path) -> io::Result<()> {
     for entry in fs::read_dir(data)? {
         let entry = entry?;
         let path = entry.path();
-        // Earlier releases put no number in the name. With a definition, such a directory is somebody's copy
-        // of a pipeline.
-        let has_extension = path.extension().is_some_and(|extension| extension == EXTENSION);
-        let is_earlier_leftover = has_extension && !path.join(DEFINITION).exists();
-        let is_leftover = is_earlier_leftover || is_deleted(&entry.file_name().to_string_lossy());
+        let is_leftover = is_unnumbered_leftover(&path) || is_deleted(&entry.file_name().to_string_lossy());
         if is_leftover && path.is_dir() {
             remove_files(path);
         }
     }
     Ok(())
+}
+
+/// Whether an earlier release, which put no number in the name, has left this path of a deleted pipeline.
+/// With a definition, such a directory is somebody's copy of a pipeline instead.
+fn is_unnumbered_leftover(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == EXTENSION) && !path.join(DEFINITION).exists()
 }
 
 /// Tries once to remove a renamed directory.

@@ -58,13 +58,13 @@ impl Runner {
             return Ok(());
         }
         let runner = Arc::clone(&self);
-        match (thread::Builder::new().name(self.name.clone()).spawn(move || runner.run()), &self.policy) {
-            (Ok(_), _) => {
+        match thread::Builder::new().name(self.name.clone()).spawn(move || runner.run()) {
+            Ok(_) => {
                 state.has_thread = true;
                 state.retry = None;
             }
-            (Err(error), None) => return Err(error),
-            (Err(error), Some(policy)) => {
+            Err(error) => {
+                let Some(policy) = &self.policy else { return Err(error) };
                 self.progress.set_error(system::explain(&format_args!("cannot start a thread: {error}")));
                 state.retry = Some(policy.wake_at(Instant::now() + RETRY_DELAY, Arc::clone(&self).into()));
             }

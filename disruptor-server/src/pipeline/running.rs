@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_api::{Definition, StageCounts, StageStatus, build};
-use disruptor_engine::supervise::{AgentState, Counts, Parking, Progress, Status};
+use disruptor_engine::supervise::{AgentState, Counts, Parking, Progress, Status, Supervisor};
 use disruptor_engine::{BoxError, Start, Stopper, Stream, system};
 
 use super::flow::{JOURNAL, REPLICATE};
@@ -117,27 +117,36 @@ impl Stage {
         let view = self.view.clone();
         let lease = self.lease.clone();
         let supervisor = Worker::supervised(&self.name, recipe, view, lease, consumer, guard, &progress);
-        let mut supervisor = Some(supervisor);
-        let mut parking = Parking::default();
-        let shared = Arc::clone(&self.running);
-        let job = move |waker: &Waker| {
-            while let Some(own) = &mut supervisor {
-                std::task::ready!(own.run_until_idle(&mut parking, waker));
-                let mut running = lock(&shared);
-                // Check the stop request again under the lock. The stage may have been started again since
-                // the supervisor returned, in which case this thread continues.
-                if running.stopper.as_ref().is_none_or(Stopper::is_stopped) || own.has_ended() {
-                    // Dropping the supervisor frees the stage's name for the next run, even if a custom stage
-                    // panics when it is dropped.
-                    let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor.take())));
-                    running.progress.set_state(AgentState::Stopped);
-                    running.is_alive = false;
-                }
-            }
-            Poll::Ready(())
-        };
+        let job = stage_job(supervisor, Arc::clone(&self.running));
         Runner::start(&self.name, Arc::clone(&progress), stream.idle_policy().cloned(), Box::new(job))?;
         Ok(Running { stopper: Some(stopper), progress, is_alive: true, has_failed_to_start: false })
+    }
+}
+
+/// Returns a job that runs the supervisor, and is pending while the pipeline is idle. Once the stage has
+/// stopped or ended, the job drops the supervisor, and marks the run in `shared` as over.
+fn stage_job(
+    supervisor: Supervisor<Worker>,
+    shared: Arc<Mutex<Running>>,
+) -> impl FnMut(&Waker) -> Poll<()> + Send {
+    let mut supervisor = Some(supervisor);
+    let mut parking = Parking::default();
+    move |waker: &Waker| {
+        while let Some(alive) = &mut supervisor {
+            std::task::ready!(alive.run_until_idle(&mut parking, waker));
+            let mut running = lock(&shared);
+            // Check the stop request again under the lock. The stage may have been started again since
+            // the supervisor returned, in which case this thread continues.
+            let is_told_to_stop = running.stopper.as_ref().is_none_or(Stopper::is_stopped);
+            if is_told_to_stop || alive.has_ended() {
+                // Dropping the supervisor frees the stage's name for the next run, even if a custom stage
+                // panics when it is dropped.
+                let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor.take())));
+                running.progress.set_state(AgentState::Stopped);
+                running.is_alive = false;
+            }
+        }
+        Poll::Ready(())
     }
 }
 

@@ -46,23 +46,23 @@ pub(crate) fn defined_micros(directory: &Path) -> Option<u64> {
     modified.duration_since(std::time::UNIX_EPOCH).ok()?.as_micros().try_into().ok()
 }
 
+/// Stores the definition, unless its file already has this content and the right mode.
 pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -> io::Result<()> {
-    // The definition contains secrets, so only the owner may read the file.
     let path = directory.join(DEFINITION);
+    // The definition contains secrets, so only the owner may read the file.
     let mode = 0o600;
-    let sealed = files::seal(stages::to_stored(definition)?.as_bytes());
-    let metadata = fs::metadata(&path).ok();
-    let stored = fs::read(&path).unwrap_or_default();
-    let has_mode = metadata.as_ref().is_some_and(|it| it.permissions().mode() & 0o777 == mode);
+    let new_bytes = files::seal(stages::to_stored(definition)?.as_bytes());
+    let old_metadata = fs::metadata(&path).ok();
+    let old_bytes = fs::read(&path).unwrap_or_default();
+    let has_mode = old_metadata.as_ref().is_some_and(|it| it.permissions().mode() & 0o777 == mode);
     // Skip the write if nothing has changed. Its two syncs add up when a server opens thousands of pipelines.
-    if !has_mode || stored != sealed {
-        files::replace_with_mode(&path, &sealed, mode)?;
+    if !has_mode || old_bytes != new_bytes {
+        files::replace_with_mode(&path, &new_bytes, mode)?;
         // Backups date a definition by its file, so the file keeps its time if only the seal or the mode is
-        // new.
-        if let Some(old) = metadata
-            && stored.trim_ascii_end() == sealed.trim_ascii_end()
-        {
-            fs::File::open(&path)?.set_modified(old.modified()?)?;
+        // new. The seal is trailing whitespace.
+        let is_same_definition = old_bytes.trim_ascii_end() == new_bytes.trim_ascii_end();
+        if is_same_definition && let Some(old_metadata) = old_metadata {
+            fs::File::open(&path)?.set_modified(old_metadata.modified()?)?;
         }
     }
     // The witness is an empty file that lets `check_definition_exists` notice a lost definition.

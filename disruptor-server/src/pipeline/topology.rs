@@ -18,17 +18,17 @@ pub(super) fn topology(definition: &Definition, flow: &Flow) -> Topology {
         size,
         producers,
     );
-    let name = |stage: &disruptor_topology::StageId| flow.graph.name(*stage).to_owned();
-    let kind = |name: &str| if name == JOURNAL { JOURNAL } else { kind_name(definition, name) };
-    let stage = |stage| TopologyStage {
-        name: name(stage),
-        kind: kind(&name(stage)).to_owned(),
-        after: flow.plan.upstreams(*stage).iter().map(name).collect(),
-    };
+    let mut stages = Vec::new();
+    for &stage in flow.plan.order() {
+        let name = flow.graph.name(stage);
+        let kind = if name == JOURNAL { JOURNAL } else { kind_name(definition, name) };
+        let after = flow.after(name).map(str::to_owned).collect();
+        stages.push(TopologyStage { name: name.to_owned(), kind: kind.to_owned(), after });
+    }
     Topology {
         name: definition.name.clone(),
         flow: drawing.chains(),
-        stages: flow.plan.order().iter().map(stage).collect(),
+        stages,
         text: drawing.text(),
         mermaid: drawing.mermaid(),
         dot: drawing.dot(),

@@ -183,7 +183,18 @@ impl Stage {
         }
     }
 
-    /// Ends the batch, and returns the events that the handler has refused.
+    /// Releases the batch's memory after a failure, or if other stages are waiting for memory.
+    fn release_after_batch(&mut self, has_failed: bool) {
+        // An empty batch keeps its memory, because that was reserved for the next event.
+        if self.memory.bytes() == 0 || self.batch_bytes == 0 {
+            return;
+        }
+        if has_failed || self.memory.account().is_contended(Use::Stages) {
+            self.release();
+        }
+    }
+
+    /// Ends the batch, records its latency, and returns the events that the handler has refused.
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
         let handler = self.handler.as_mut().expect(STARTED);
         let finished = handler.finish().map(|()| handler.refused());
@@ -192,12 +203,7 @@ impl Stage {
         for span in self.spans.drain(..) {
             span.in_scope(|| ());
         }
-        // Release the memory after a failure, or if other stages are waiting for memory. But keep it if the
-        // batch was empty, because it was then reserved for the next event.
-        let has_memory = self.memory.bytes() > 0 && self.batch_bytes > 0;
-        if has_memory && (finished.is_err() || self.memory.account().is_contended(Use::Stages)) {
-            self.release();
-        }
+        self.release_after_batch(finished.is_err());
         if finished.is_ok()
             && let Some(Batch { published, events }) = self.batch
         {
@@ -281,14 +287,12 @@ impl Task for Worker {
             lease.check()?;
         }
         let taken = guard.handle(event.sequence, stopper, || stage.take(event, is_replay, stopper));
-        match taken {
-            Err(_) => stage.release(),
-            Ok(Taken::Deferred) => {}
-            Ok(_) if is_replay => {}
-            Ok(_) => {
-                let batch = stage.batch.get_or_insert_with(|| Batch { published: event.time(), events: 0 });
-                batch.events += 1;
-            }
+        let joins_batch = !is_replay && !matches!(taken, Ok(Taken::Deferred));
+        if taken.is_err() {
+            stage.release();
+        } else if joins_batch {
+            let batch = stage.batch.get_or_insert_with(|| Batch { published: event.time(), events: 0 });
+            batch.events += 1;
         }
         taken
     }

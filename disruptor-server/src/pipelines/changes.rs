@@ -46,13 +46,12 @@ impl Pipelines {
             return Err(Refusal::Conflict(problem.help("choose another name")));
         }
         let has_failed_to_open = self.failure(&name).is_some() && Pipeline::exists(&directory);
-        if !has_failed_to_open {
-            self.prepare_cycle_check(&definition);
-            return self.create_new(definition).map(Created::New);
+        if has_failed_to_open {
+            // Try again with its stored definition, because a creation must not change an existing pipeline.
+            return Ok(Created::existing(self.open_stored(&name)?, &definition));
         }
-        // The pipeline exists, but couldn't be opened earlier. Try again with its stored definition, because
-        // a creation must not change an existing pipeline.
-        Ok(Created::existing(self.open_stored(&name)?, &definition))
+        self.prepare_cycle_check(&definition);
+        self.create_new(definition).map(Created::New)
     }
 
     /// Creates a local pipeline that doesn't exist yet.

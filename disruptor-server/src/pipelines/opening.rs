@@ -127,42 +127,42 @@ impl Pipelines {
         let _ = self.unopened.is_empty.subscribe().wait_for(|is_empty| *is_empty).await;
     }
 
-    /// Takes the replicas out of the waiting pipelines, because the cluster opens them itself. Each replica
+    /// Leaves only the local pipelines waiting, because the cluster opens the replicas itself. Each replica
     /// is recorded as a failure until then, so that the cluster knows about it when it starts.
     pub(crate) fn find_replicas(&self) {
-        self.unopened.change(|state| {
-            state.waiting.retain(|name, _| {
-                let directory = self.directory.join(name);
-                // Record no failure for a directory without a definition, because the cluster may still
-                // create a replica in it.
-                if !Pipeline::exists(&directory) {
-                    // A local pipeline keeps waiting, so that the attempt to open it reports the loss.
-                    let has_lost_definition = check_definition_exists(&directory).is_err();
-                    return has_lost_definition && !is_replica(&directory);
-                }
-                let is_replica = is_replica(&directory);
-                if is_replica {
-                    self.fail(name, vec![needs_cluster()]);
-                }
-                !is_replica
-            });
-        });
+        let keeps_waiting = |name: &str| {
+            let directory = self.directory.join(name);
+            if !Pipeline::exists(&directory) {
+                // Record no failure, because the cluster may still create a replica in this directory. A
+                // local pipeline that has lost its definition keeps waiting, so that the attempt to open it
+                // reports the loss.
+                let has_lost_definition = check_definition_exists(&directory).is_err();
+                return has_lost_definition && !is_replica(&directory);
+            }
+            if is_replica(&directory) {
+                self.fail(name, vec![needs_cluster()]);
+                return false;
+            }
+            true
+        };
+        self.unopened.change(|state| state.waiting.retain(|name, _| keeps_waiting(name)));
     }
 
-    /// Adds the configuration's local pipelines to the waiting pipelines. A request for one that doesn't
-    /// exist yet then creates it, instead of finding nothing.
+    /// Adds the configuration's local pipelines to the waiting pipelines, unless they are open, failed or
+    /// claimed, or the cluster has their name. A request for one that doesn't exist yet then creates it,
+    /// instead of finding nothing.
     pub(crate) fn expect(&self, configured: &[Definition]) {
-        let is_local = |it: &&Definition| {
-            !it.is_replicated()
-                && self.failure(&it.name).is_none()
-                && self.get_open(&it.name).is_none()
-                && !self.cluster().is_some_and(|cluster| cluster.has(&it.name))
+        let is_taken = |name: &str| {
+            self.failure(name).is_some()
+                || self.get_open(name).is_some()
+                || self.cluster().is_some_and(|cluster| cluster.has(name))
         };
-        let local: Vec<_> = configured.iter().filter(is_local).collect();
+        let expected: Vec<_> =
+            configured.iter().filter(|it| !it.is_replicated() && !is_taken(&it.name)).collect();
         self.unopened.change(|State { waiting, claimed }| {
-            for definition in local.into_iter().filter(|it| !claimed.contains(&it.name)) {
-                let entry = waiting.entry(definition.name.clone()).or_default();
-                entry.get_or_insert_with(|| Box::new(definition.clone()));
+            for definition in expected.into_iter().filter(|it| !claimed.contains(&it.name)) {
+                let first_definition = waiting.entry(definition.name.clone()).or_default();
+                first_definition.get_or_insert_with(|| Box::new(definition.clone()));
             }
         });
     }
@@ -228,14 +228,15 @@ impl Pipelines {
     /// operator, who may be in the middle of restoring the files.
     pub(crate) fn retry_after_disk_errors(&self) {
         for (name, problems) in self.failures() {
-            let may_pass = |cause| matches!(cause, ProblemCause::DiskError | ProblemCause::Unreadable);
-            if !problems.iter().any(|problem| may_pass(problem.cause)) {
+            let is_io_error = |cause| matches!(cause, ProblemCause::DiskError | ProblemCause::Unreadable);
+            if !problems.iter().any(|problem| is_io_error(problem.cause)) {
                 continue;
             }
             let Some(_one_at_a_time) = self.try_lock_changes() else { return };
             let directory = self.directory.join(&name);
             // An unreadable definition could be that of a replica.
             let is_local = read_definition(&directory).is_ok() && !is_replica(&directory);
+            // The pipeline may have been opened or deleted before the lock was taken.
             if !is_local || self.failure(&name).is_none() {
                 continue;
             }
@@ -289,11 +290,11 @@ impl Opener {
                 break;
             }
         }
-        let is_left = !lock(&pipelines.unopened.state).waiting.is_empty();
-        if is_left && let Ok(opener) = Self::spawn(Arc::clone(pipelines), done) {
+        let is_any_waiting = !lock(&pipelines.unopened.state).waiting.is_empty();
+        if is_any_waiting && let Ok(opener) = Self::spawn(Arc::clone(pipelines), done) {
             return Some(opener);
         }
-        // If the OS can't create a thread, this thread opens the rest.
+        // Open the rest here if the OS can't create a thread, and wait for those that requests are opening.
         pipelines.open_all();
         None
     }

@@ -204,8 +204,11 @@ impl Pipelines {
             move_into_place(restored, &self.directory, &name).and_then(|()| self.open_restored(&name));
         drop(one_at_a_time);
         let Some(cluster) = cluster else { return opened };
-        // The conversion reopens the stream, so no handle may remain.
-        let replicated = opened.map(drop).and_then(|()| self.replicate_restored(&definition));
+        let replicated = opened.and_then(|local| {
+            // The conversion reopens the stream, so no handle may remain.
+            drop(local);
+            self.replicate_restored(&definition)
+        });
         match &replicated {
             Ok(_) => self.end_restore(&name),
             Err(_) => cluster.finish_restore(definition),

@@ -1,6 +1,7 @@
 //! Combines a builder with its configuration file, and checks the result.
 
 use std::net::SocketAddr;
+use std::path::Path;
 
 use disruptor_api::{Consistency, Definition, Problem, build};
 use disruptor_engine::config::Document;
@@ -53,6 +54,17 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
         Some(path) => Config::open(path, &mut kinds)?,
         None => Config::default(),
     };
+    config = with_cluster_settings(config, builder)?;
+    add_access(&mut config, builder)?;
+    add_pipelines(&mut config, builder, &kinds)?;
+    let is_cluster = config.server.cluster.is_some();
+    kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
+    Ok((config, kinds))
+}
+
+/// Lets the builder's cluster settings override the file's. Fails if the builder needs a cluster, but has no
+/// peers and the file has no cluster.
+fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config, Error> {
     let has_peers = builder.cluster_options.peers.is_some();
     if builder.needs_cluster && !has_peers && config.server.cluster.is_none() {
         let problem = Problem::new("`--node` needs a cluster");
@@ -65,6 +77,11 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
         config.server.cluster = Some(cluster.or(config.server.cluster.unwrap_or_default()));
     }
     config.cluster_options = builder.cluster_options.clone().or(config.cluster_options);
+    Ok(config)
+}
+
+/// Adds the builder's tokens and origins, and checks the scopes of all tokens.
+fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
     config.server.tokens.extend(builder.tokens.iter().map(Grant::token));
     config.server.origins.extend(builder.origins.iter().cloned());
     config.options.grants.extend(builder.tokens.iter().cloned());
@@ -72,18 +89,22 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
     if !problems.is_empty() {
         return Err(problems.into_iter().map(|it| it.within("/server/tokens")).collect::<Vec<_>>().into());
     }
+    Ok(())
+}
+
+/// Adds the builder's pipelines, and then a pipeline without stages for each of its streams whose name has no
+/// definition yet.
+fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> Result<(), Error> {
     config.pipelines.extend(builder.pipelines.iter().cloned());
     let consistency = if config.cluster_options.peers.is_some() { Some(Consistency::Quorum) } else { None };
     for name in &builder.streams {
         if config.pipelines.iter().all(|defined| defined.name != *name) {
             let definition = build!(Definition { consistency, ..Definition::new(name) });
-            Pipeline::validate(&definition, &kinds)?;
+            Pipeline::validate(&definition, kinds)?;
             config.pipelines.push(definition);
         }
     }
-    let is_cluster = config.server.cluster.is_some();
-    kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
-    Ok((config, kinds))
+    Ok(())
 }
 
 /// Returns why a server would refuse to listen on this address.
@@ -117,22 +138,27 @@ pub(super) fn place_services(builder: &Builder, config: &Config) -> Result<(), E
 pub(super) fn check_service_directories(builder: &Builder) -> Result<(), Error> {
     for service in builder.kinds.services.all().map(|host| &host.name) {
         for directory in [service, &outputs_name(service)].map(|name| builder.data.join(name)) {
-            let problem = if read_definition(&directory).is_ok_and(|it| it.service.as_ref() != Some(service))
-            {
-                let text = format!("{} holds a pipeline that isn't part of the service", directory.display());
-                Problem::new(text).help("choose another data directory, or delete that pipeline")
-            } else if !Pipeline::exists(&directory) && directory.join("log").is_dir() {
-                let text = format!("{} holds a service that ran without a server", directory.display());
-                let path = directory.display();
-                let outputs = builder.data.join(outputs_name(service));
-                let outputs = outputs.display();
-                Problem::new(text)
-                    .help(format!("move {path}/log to {path}/stream, and {path}/outputs to {outputs}/stream"))
-            } else {
-                continue;
-            };
-            return Err(vec![problem].into());
+            if let Some(problem) = check_service_directory(&directory, service, &builder.data) {
+                return Err(vec![problem].into());
+            }
         }
     }
     Ok(())
+}
+
+/// Returns why a service can't use this directory, which is in the data directory `data`.
+fn check_service_directory(directory: &Path, service: &str, data: &Path) -> Option<Problem> {
+    let path = directory.display();
+    if read_definition(directory).is_ok_and(|it| it.service.as_deref() != Some(service)) {
+        let text = format!("{path} holds a pipeline that isn't part of the service");
+        return Some(Problem::new(text).help("choose another data directory, or delete that pipeline"));
+    }
+    if !Pipeline::exists(directory) && directory.join("log").is_dir() {
+        let text = format!("{path} holds a service that ran without a server");
+        let outputs = data.join(outputs_name(service));
+        let outputs = outputs.display();
+        let help = format!("move {path}/log to {path}/stream, and {path}/outputs to {outputs}/stream");
+        return Some(Problem::new(text).help(help));
+    }
+    None
 }

@@ -11,6 +11,7 @@ use disruptor_engine::memory::Budget;
 use tokio::net::TcpListener;
 use tokio::runtime::{self, Runtime};
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use super::configuration::{check_service_directories, place_services, read_config};
 use super::{Running, Server};
@@ -49,15 +50,8 @@ const MAX_START_DELAY: Duration = Duration::from_millis(500);
 impl Server {
     pub(super) fn start(mut builder: Builder) -> Result<Self, Error> {
         let (config, kinds) = prepare(&mut builder)?;
-        let address = builder.address.clone().or_else(|| config.server.bind.clone());
-        let address = address.unwrap_or_else(|| ADDRESS.to_owned());
         let runtime = start_runtime(&config)?;
-        let failed = |error| Error::Bind { address: address.clone(), error };
-        let listener = runtime.block_on(TcpListener::bind(&address)).map_err(failed)?;
-        let local = listener.local_addr().map_err(failed)?;
-        if !local.ip().is_loopback() && config.server.tokens.is_empty() {
-            return Err(Error::Open { address });
-        }
+        let (listener, local) = listen(&runtime, &builder, &config)?;
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         let traces = builder.traces.as_deref().map(Traces::start).transpose()?.flatten();
         for host in kinds.services.all() {
@@ -72,18 +66,8 @@ impl Server {
         let policy = Policy::new(&config.server, &config.options, &builder.data);
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
         app.pipelines.expect(&config.pipelines);
-        let (started, has_started) = oneshot::channel();
-        let serve = http::serve(listener, Arc::clone(&app), http::routes(Arc::clone(&app)));
-        let delay =
-            MAX_START_DELAY + if builder.services.is_empty() { Duration::ZERO } else { RECOVERY_WAIT };
-        let connections = runtime.spawn(async move {
-            // Serve requests once the start has finished or the delay has passed. If the start fails, the
-            // channel is closed without a message, and nothing is served.
-            let has_failed = matches!(tokio::time::timeout(delay, has_started).await, Ok(Err(_)));
-            if !has_failed {
-                serve.await;
-            }
-        });
+        let recovery_wait = if builder.services.is_empty() { Duration::ZERO } else { RECOVERY_WAIT };
+        let (started, connections) = serve_later(&runtime, listener, &app, MAX_START_DELAY + recovery_wait);
         let own = Arc::clone(&app);
         let opener = Opener::start(&app.pipelines, move || log_failures(&own));
         create_pipelines(&app, config)?;
@@ -107,9 +91,11 @@ fn prepare(builder: &mut Builder) -> Result<(Config, StageKinds), Error> {
     // Another server may have been started from a clone of this builder. Make sure that the two servers
     // share no pipelines, services or crash records.
     builder.kinds = builder.kinds.apart();
+    // The budget gets its real limit below, once the configuration has been read and checked.
     builder.kinds.set_memory(Budget::new(usize::MAX));
     builder.kinds.services = Services::new(&builder.services)?;
     let (config, mut kinds) = read_config(builder)?;
+    // The builder keeps the policy too, because a reload derives its kinds from the builder.
     builder.kinds.idle = Some(IdlePolicy::new(config.options.idle_timeout()).map_err(Error::Start)?);
     kinds.idle.clone_from(&builder.kinds.idle);
     check_service_directories(builder)?;
@@ -134,6 +120,40 @@ fn start_runtime(config: &Config) -> Result<Runtime, Error> {
         .enable_all()
         .build()
         .map_err(Error::Start)
+}
+
+/// Binds the server's address, and returns the listener with its actual address. Fails if that isn't a
+/// loopback address and no token protects it.
+fn listen(runtime: &Runtime, builder: &Builder, config: &Config) -> Result<(TcpListener, SocketAddr), Error> {
+    let address = builder.address.clone().or_else(|| config.server.bind.clone());
+    let address = address.unwrap_or_else(|| ADDRESS.to_owned());
+    let failed = |error| Error::Bind { address: address.clone(), error };
+    let listener = runtime.block_on(TcpListener::bind(&address)).map_err(failed)?;
+    let local = listener.local_addr().map_err(failed)?;
+    if !local.ip().is_loopback() && config.server.tokens.is_empty() {
+        return Err(Error::Open { address });
+    }
+    Ok((listener, local))
+}
+
+/// Spawns the task that serves requests, which begins once the returned sender reports that the start has
+/// finished, or after `max_delay`. If the sender is dropped before then, the start has failed, and nothing is
+/// served.
+fn serve_later(
+    runtime: &Runtime,
+    listener: TcpListener,
+    app: &Arc<App>,
+    max_delay: Duration,
+) -> (oneshot::Sender<()>, JoinHandle<()>) {
+    let (started, has_started) = oneshot::channel();
+    let serve = http::serve(listener, Arc::clone(app), http::routes(Arc::clone(app)));
+    let connections = runtime.spawn(async move {
+        let has_failed = matches!(tokio::time::timeout(max_delay, has_started).await, Ok(Err(_)));
+        if !has_failed {
+            serve.await;
+        }
+    });
+    (started, connections)
 }
 
 /// Joins the configured cluster, if there is one. `local` is where the server listens for clients.
@@ -167,7 +187,8 @@ fn open_observer(
     observer
 }
 
-/// Creates the configured pipelines that don't exist yet.
+/// Creates the configured pipelines that don't exist yet. In a cluster, the replicated ones are left to the
+/// cluster.
 pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
     for definition in config.pipelines {
         let name = definition.name.clone();
@@ -178,14 +199,14 @@ pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             continue;
         }
         // If the configuration gives only a name, accept an existing pipeline with any definition.
-        let is_bare = definition
-            == build!(Definition { service: definition.service.clone(), ..Definition::new(&name) });
-        if is_bare && app.pipelines.get(&name).is_some() {
+        let bare = build!(Definition { service: definition.service.clone(), ..Definition::new(&name) });
+        let has_only_name = definition == bare;
+        if has_only_name && app.pipelines.get(&name).is_some() {
             continue;
         }
         match app.pipelines.create(definition) {
             Ok(Created::New(_) | Created::Known(_)) => {}
-            Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) if is_bare => {}
+            Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) if has_only_name => {}
             Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) => {
                 log(format_args!(
                     "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"

@@ -139,6 +139,14 @@ impl<D: Declaration> TypedCalls<D> {
         Ok(connection.encode(&formats.parse(body).map_err(RequestError::Invalid)?)?)
     }
 
+    /// Returns the sequence of the next outcome that will be written, or `None` if no outcome is waiting. An
+    /// error has no sequence and waits for no message, so it gets -1, which precedes every message.
+    #[inline]
+    fn next_reply_sequence(&self) -> Option<Sequence> {
+        let (_, outcome) = self.outcomes.front()?;
+        Some(outcome.as_ref().map_or(-1, |answer| answer.sequence))
+    }
+
     /// Appends a call's reply as a frame.
     #[inline]
     fn write_reply(
@@ -287,12 +295,10 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         max_bytes: usize,
     ) -> (usize, Option<(u64, RequestError)>) {
         let mut replies = 0;
-        let mut replies_bytes = 0;
+        let mut total_bytes = 0;
         while message.len() < max_bytes {
-            // Private messages go out before the replies to later calls. An error has no sequence, so it
-            // waits for no message.
-            let before =
-                self.outcomes.front().map(|(_, it)| it.as_ref().map_or(-1, |answer| answer.sequence));
+            // Private messages go out before the replies to later calls.
+            let before = self.next_reply_sequence();
             if self.connection.has_messages(before) {
                 self.connection.read_messages(before, |number, it| {
                     Frame::Message { number, sequence: it.sequence, time: it.time, payload: &it.json }
@@ -311,9 +317,11 @@ impl<D: Declaration> Calls for TypedCalls<D> {
                 return (replies, Some((number, error)));
             }
             replies += 1;
-            replies_bytes += message.len() - start;
+            total_bytes += message.len() - start;
         }
-        self.reply_bytes = usize::checked_div(replies_bytes, replies).unwrap_or(self.reply_bytes);
+        if let Some(average) = usize::checked_div(total_bytes, replies) {
+            self.reply_bytes = average;
+        }
         (replies, None)
     }
 

@@ -110,16 +110,18 @@ impl Published {
 /// any type is written differently than it is read, every type that is both read and written gets a second
 /// schema with the suffix `Written`.
 fn with_definitions(mut document: Value, read: &Map<String, Value>, written: &Map<String, Value>) -> Value {
+    let keep_name = str::to_owned;
+    let differs = |(name, as_written): (&String, &Value)| {
+        read.get(name).is_some_and(|as_read| *as_read != with_references(as_written.clone(), &keep_name))
+    };
     // One difference is enough to rename them all, because the types that contain the differing type need two
     // schemas too.
-    let differs = |(name, schema): (&String, &Value)| {
-        read.get(name).is_some_and(|read| *read != with_references(schema.clone(), &str::to_owned))
-    };
     let suffix = if written.iter().any(differs) { "Written" } else { "" };
     let rename = |name: &str| format!("{name}{}", if read.contains_key(name) { suffix } else { "" });
-    let written = written.iter().map(|(name, schema)| (rename(name), schema.clone()));
     let schemas = document["components"]["schemas"].as_object_mut().expect("it is an object");
-    schemas.extend(written.chain(read.clone()).chain([("ServiceProblem".to_owned(), problem())]));
+    schemas.extend(written.iter().map(|(name, schema)| (rename(name), schema.clone())));
+    schemas.extend(read.clone());
+    schemas.insert("ServiceProblem".to_owned(), problem());
     with_references(document, &rename)
 }
 
@@ -139,20 +141,25 @@ fn with_references(mut value: Value, rename: &dyn Fn(&str) -> String) -> Value {
         }
         _ => {}
     }
-    // Generators ignore `patternProperties`, and would read a map with integer keys as empty.
-    let patterns = value.get("patternProperties").and_then(Value::as_object).filter(|it| it.len() == 1);
-    if let Some((pattern, values)) = patterns.and_then(|it| it.clone().into_iter().next())
-        && value["additionalProperties"] == false
-        && value.get("properties").is_none()
-    {
-        value.as_object_mut().expect("it has fields").remove("patternProperties");
-        value["propertyNames"] = json!({"pattern": pattern});
-        value["additionalProperties"] = values;
-    }
+    replace_pattern_properties(&mut value);
     if let Some(name) = value.get("$ref").and_then(|it| it.as_str()?.strip_prefix(WRITTEN)) {
         value["$ref"] = format!("{SCHEMAS}{}", rename(name)).into();
     }
     value
+}
+
+/// Rewrites a map's schema from `patternProperties` to `propertyNames`, and leaves any other value alone.
+/// Generators ignore `patternProperties`, and would read a map with integer keys as empty.
+fn replace_pattern_properties(schema: &mut Value) {
+    let Some(patterns) = schema.get("patternProperties").and_then(Value::as_object) else { return };
+    let has_other_keys = schema["additionalProperties"] != false || schema.get("properties").is_some();
+    if patterns.len() != 1 || has_other_keys {
+        return;
+    }
+    let Some((pattern, values)) = patterns.clone().into_iter().next() else { return };
+    schema.as_object_mut().expect("it has fields").remove("patternProperties");
+    schema["propertyNames"] = json!({"pattern": pattern});
+    schema["additionalProperties"] = values;
 }
 
 /// Gives each enum variant with fields a named schema of its own, such as `CommandBid` for `Command::Bid`.
@@ -160,21 +167,31 @@ fn with_references(mut value: Value, rename: &dyn Fn(&str) -> String) -> Value {
 fn name_variants(schemas: &mut Map<String, Value>) {
     for (name, mut schema) in schemas.clone() {
         for variant in schema.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten() {
-            let Some(fields) = variant["properties"].as_object() else { continue };
-            // serde names a variant by the constant in its tag field, or else by its only key.
-            let tag = fields.values().find_map(|field| field["const"].as_str());
-            let tag = tag.or(fields.keys().next().map(String::as_str)).unwrap_or_default();
-            let words = tag.split(|sign: char| !sign.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-            let append_capitalized = |name: String, word: &str| name + &word[..1].to_uppercase() + &word[1..];
-            let variant_name = words.fold(name.clone(), append_capitalized);
-            let is_identifier = variant_name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-            if is_identifier && !schemas.contains_key(&variant_name) {
+            if let Some(variant_name) = name_of_variant(&name, variant)
+                && !schemas.contains_key(&variant_name)
+            {
                 let reference = json!({"$ref": format!("{SCHEMAS}{variant_name}")});
                 schemas.insert(variant_name, std::mem::replace(variant, reference));
             }
         }
         schemas.insert(name, schema);
     }
+}
+
+/// Returns the enum's name followed by the variant's name in camel case. Returns `None` if the variant has no
+/// fields, or if the result isn't an identifier.
+fn name_of_variant(enum_name: &str, variant: &Value) -> Option<String> {
+    let fields = variant["properties"].as_object()?;
+    // serde names a variant by the constant in its tag field, or else by its only key.
+    let constant = fields.values().find_map(|field| field["const"].as_str());
+    let tag = constant.or(fields.keys().next().map(String::as_str)).unwrap_or_default();
+    let mut name = enum_name.to_owned();
+    for word in tag.split(|sign: char| !sign.is_ascii_alphanumeric()).filter(|word| !word.is_empty()) {
+        name.push_str(&word[..1].to_uppercase());
+        name.push_str(&word[1..]);
+    }
+    let is_identifier = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    is_identifier.then_some(name)
 }
 
 fn parameter(name: &str, location: &str, kind: &str, description: &str) -> Value {
@@ -194,7 +211,8 @@ fn operation(id: &str, parameters: Value, body: Value, reply: Value) -> Value {
         },
     });
     // A query that takes `()` needs no body.
-    if body["type"] != "null" || id == "call" {
+    let is_unit_query = id != "call" && body["type"] == "null";
+    if !is_unit_query {
         operation["requestBody"] =
             json!({"required": true, "content": {"application/json": {"schema": body}}});
     }

@@ -33,6 +33,18 @@ pub(super) enum Syntax {
     Custom,
 }
 
+/// Returns the body itself as the input if `T` is `Vec<u8>` or `String`, and `None` for any other type.
+#[inline]
+fn unparsed_input<T: Any>(body: &[u8]) -> Result<Option<T>, BoxError> {
+    let mut input = None::<T>;
+    if let Some(bytes) = (&mut input as &mut dyn Any).downcast_mut::<Option<Vec<u8>>>() {
+        *bytes = Some(body.to_vec());
+    } else if let Some(text) = (&mut input as &mut dyn Any).downcast_mut::<Option<String>>() {
+        *text = Some(str::from_utf8(body)?.to_owned());
+    }
+    Ok(input)
+}
+
 impl<D: Declaration> Formats<D> {
     /// Returns the formats for types with serde's traits: JSON, and postcard for binary calls. If the input's
     /// type is `Vec<u8>` or `String`, the body isn't parsed as JSON, but becomes the input unchanged.
@@ -42,19 +54,17 @@ impl<D: Declaration> Formats<D> {
         D::Reply: Serialize,
     {
         let parse = |body: &[u8]| -> Result<D::Input, BoxError> {
-            // A downcast succeeds, and fills `input`, only if the input's type is `Vec<u8>` or `String`.
-            let mut input = None::<D::Input>;
-            if let Some(bytes) = (&mut input as &mut dyn Any).downcast_mut() {
-                *bytes = Some(body.to_vec());
-            } else if let Some(text) = (&mut input as &mut dyn Any).downcast_mut() {
-                *text = Some(str::from_utf8(body)?.to_owned());
+            match unparsed_input::<D::Input>(body)? {
+                Some(input) => Ok(input),
+                None => Ok(serde_json::from_slice(body)?),
             }
-            Ok(input.map_or_else(|| serde_json::from_slice(body), Ok)?)
         };
-        let show = |reply: D::Reply, into: &mut Vec<u8>| match (&reply as &dyn Any).downcast_ref::<Vec<u8>>()
-        {
-            Some(bytes) => serde_json::to_writer(into, &crate::lines::data_as_json(bytes)),
-            None => serde_json::to_writer(into, &reply),
+        let show = |reply: D::Reply, into: &mut Vec<u8>| {
+            let as_bytes = (&reply as &dyn Any).downcast_ref::<Vec<u8>>();
+            match as_bytes {
+                Some(bytes) => serde_json::to_writer(into, &crate::lines::data_as_json(bytes)),
+                None => serde_json::to_writer(into, &reply),
+            }
         };
         let is_encoded =
             [TypeId::of::<Vec<u8>>(), TypeId::of::<String>()].contains(&TypeId::of::<D::Input>());

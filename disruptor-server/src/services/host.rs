@@ -115,10 +115,12 @@ impl ServiceHost {
             return options.first_sequence(first);
         }
         let Some(log) = lock(&self.streams).log.clone() else { return options };
+        // The log's stream is in `DATA/NAME/stream`.
+        let data = log.directory().ancestors().nth(2);
+        let has_outputs =
+            data.is_some_and(|data| data.join(outputs_name(&self.name)).join("stream").exists());
         // `first_output` reads a whole snapshot, so avoid it for an existing stream.
-        let data_directory = log.directory().ancestors().nth(2);
-        let outputs = data_directory.map(|data| data.join(outputs_name(&self.name)));
-        if outputs.is_some_and(|outputs| outputs.join("stream").exists()) {
+        if has_outputs {
             return options;
         }
         // If the snapshot can't be read, the service's recovery reports the error.

@@ -10,27 +10,34 @@ const MAX_SEARCHED_ENTRIES: Sequence = 1 << 18;
 /// entries aren't counted, because readers don't receive them. `calls` must be at least 1.
 ///
 /// It searches backwards in growing steps, through at most `MAX_SEARCHED_ENTRIES` entries.
-pub(crate) fn find_last_calls(log: &Stream, mut calls: u64) -> Result<Sequence, ConsumeError> {
+pub(crate) fn find_last_calls(log: &Stream, calls: u64) -> Result<Sequence, ConsumeError> {
+    let mut missing = calls;
     let mut end = log.committed();
     let mut step = 64;
     let first = log.first_sequence()?;
-    let floor = first.max(end - MAX_SEARCHED_ENTRIES);
-    while end > floor {
-        let start = floor.max(end - step);
-        let mut entries = log.consumer(Start::At(start));
-        let mut found = Vec::new();
-        while let Some(entry) = entries.try_next()?.filter(|entry| entry.sequence < end) {
-            if !is_internal(&entry) {
-                found.push(entry.sequence);
-            }
+    let search_limit = first.max(end - MAX_SEARCHED_ENTRIES);
+    while end > search_limit {
+        let start = search_limit.max(end - step);
+        let found = calls_between(log, start, end)?;
+        if let Some(surplus) = (found.len() as u64).checked_sub(missing) {
+            return Ok(found[surplus as usize]);
         }
-        if let Some(index) = (found.len() as u64).checked_sub(calls) {
-            return Ok(found[index as usize]);
-        }
-        calls -= found.len() as u64;
+        missing -= found.len() as u64;
         end = start;
         step *= 4;
     }
     // Beyond the searched range, assume that every entry is a call.
-    Ok(end.saturating_sub_unsigned(calls).max(first))
+    Ok(end.saturating_sub_unsigned(missing).max(first))
+}
+
+/// Returns the sequences of the calls in `start..end`.
+fn calls_between(log: &Stream, start: Sequence, end: Sequence) -> Result<Vec<Sequence>, ConsumeError> {
+    let mut entries = log.consumer(Start::At(start));
+    let mut found = Vec::new();
+    while let Some(entry) = entries.try_next()?.filter(|entry| entry.sequence < end) {
+        if !is_internal(&entry) {
+            found.push(entry.sequence);
+        }
+    }
+    Ok(found)
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use disruptor_api::{Alert, AlertLevel, PipelineStatus, StageStatus};
+use disruptor_api::{Alert, AlertLevel, StageStatus};
 use disruptor_engine::supervise::LatencyHistogram;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet, text};
@@ -161,34 +161,24 @@ impl Scrape {
         for Metric { name, help, read } in PIPELINES {
             // Omit the counters of a pipeline that isn't open. Prometheus would interpret their value of 0 as
             // a counter reset.
-            let known = self.samples.iter().filter(|it| !it.is_closed || !name.ends_with("_total"));
-            family(out, name, help, known.map(|it| (labels(&it.status.name, []), read(&it.status))))?;
+            let is_counter = name.ends_with("_total");
+            let shown = self.samples.iter().filter(|it| !(is_counter && it.is_closed));
+            family(out, name, help, shown.map(|it| (labels(&it.status.name, []), read(&it.status))))?;
         }
-        let bytes =
-            |it: &PipelineStatus| Some((labels(&it.name, []), *self.disk.bytes_by_source.get(&it.name)?));
-        family(
-            out,
-            "pipeline_disk_bytes",
-            "Size of the pipeline's directory",
-            pipelines().filter_map(bytes),
-        )?;
+        let sizes = pipelines().filter_map(|it| {
+            let bytes = self.disk.bytes_by_source.get(&it.name)?;
+            Some((labels(&it.name, []), *bytes))
+        });
+        family(out, "pipeline_disk_bytes", "Size of the pipeline's directory", sizes)?;
         for Metric { name, help, read } in GROUPS {
             let groups = pipelines().flat_map(|it| it.groups.iter().map(move |group| (&it.name, group)));
-            family(
-                out,
-                name,
-                help,
-                groups.map(|(name, it)| (labels(name, [("group", &it.name)]), read(it))),
-            )?;
+            let values = groups.map(|(pipeline, it)| (labels(pipeline, [("group", &it.name)]), read(it)));
+            family(out, name, help, values)?;
         }
         for Metric { name, help, read } in INPUTS {
             let inputs = pipelines().flat_map(|it| it.inputs.iter().map(move |input| (&it.name, input)));
-            family(
-                out,
-                name,
-                help,
-                inputs.map(|(name, it)| (labels(name, [("input", &it.name)]), read(it))),
-            )?;
+            let values = inputs.map(|(pipeline, it)| (labels(pipeline, [("input", &it.name)]), read(it)));
+            family(out, name, help, values)?;
         }
         let served = self.samples.iter().filter(|it| it.status.source.is_served() && !it.is_closed);
         let idle = served.map(|it| (labels(&it.status.name, []), u64::from(it.is_idle)));
@@ -202,7 +192,8 @@ impl Scrape {
             return Ok(());
         }
         for Metric { name, help, read } in services::METRICS {
-            family(out, name, help, all().filter_map(|(name, it)| Some((labels(name, []), read(it)?))))?;
+            let values = all().filter_map(|(service, it)| Some((labels(service, []), read(it)?)));
+            family(out, name, help, values)?;
         }
         let channels = || all().flat_map(|(name, it)| it.channels.iter().map(move |channel| (name, channel)));
         if channels().next().is_some() {
@@ -228,46 +219,48 @@ impl Scrape {
             }
         }
         for StageMetric { name, help, read } in STAGES {
-            family(
-                out,
-                name,
-                help,
-                stages.iter().map(|it| (it.labels.clone(), read(it.status, it.details))),
-            )?;
+            let values = stages.iter().map(|it| (it.labels.clone(), read(it.status, it.details)));
+            family(out, name, help, values)?;
         }
         let busy = stages.iter().map(|it| (it.labels.clone(), it.status.busy_for.unwrap_or_default()));
         family(out, "stage_busy_seconds", "Time since the stage began its current event", busy)?;
-
-        let counted = stages.iter().filter(|it| it.has_counts);
-        let outcomes = counted.flat_map(|Stage { labels, status, .. }| {
-            let it = &status.counts;
-            let label = |outcome: &str| [&labels[..], &[("outcome", outcome.to_owned())]].concat();
-            [
-                (label("passed"), it.passed),
-                (label("filtered"), it.filtered),
-                (label("rejected"), it.rejected),
-                (label("dead"), it.dead),
-                (label("expired"), it.expired),
-                (label("uncounted"), it.uncounted),
-            ]
-        });
-        family(out, "stage_outcomes_total", "Events before the stage's position, by outcome", outcomes)?;
-
-        let help = "Time from an event's publication until the stage handled it";
-        let mut metric = out.encode_descriptor("stage_latency_seconds", help, None, MetricType::Histogram)?;
-        for Stage { labels, details, .. } in &stages {
-            let Some(histogram) = details.histogram() else { continue };
-            let sum = histogram.sum().as_secs_f64();
-            let count = histogram.count();
-            metric.encode_family(labels)?.encode_histogram::<NoLabelSet>(
-                sum,
-                count,
-                &buckets(histogram),
-                None,
-            )?;
-        }
-        Ok(())
+        encode_outcomes(&stages, out)?;
+        encode_latencies(&stages, out)
     }
+}
+
+fn encode_outcomes(stages: &[Stage<'_>], out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let counted = stages.iter().filter(|it| it.has_counts);
+    let outcomes = counted.flat_map(|Stage { labels, status, .. }| {
+        let it = &status.counts;
+        let label = |outcome: &str| [&labels[..], &[("outcome", outcome.to_owned())]].concat();
+        [
+            (label("passed"), it.passed),
+            (label("filtered"), it.filtered),
+            (label("rejected"), it.rejected),
+            (label("dead"), it.dead),
+            (label("expired"), it.expired),
+            (label("uncounted"), it.uncounted),
+        ]
+    });
+    family(out, "stage_outcomes_total", "Events before the stage's position, by outcome", outcomes)
+}
+
+fn encode_latencies(stages: &[Stage<'_>], out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let help = "Time from an event's publication until the stage handled it";
+    let mut metric = out.encode_descriptor("stage_latency_seconds", help, None, MetricType::Histogram)?;
+    for Stage { labels, details, .. } in stages {
+        let Some(histogram) = details.histogram() else { continue };
+        let sum = histogram.sum().as_secs_f64();
+        let count = histogram.count();
+        metric.encode_family(labels)?.encode_histogram::<NoLabelSet>(
+            sum,
+            count,
+            &buckets(histogram),
+            None,
+        )?;
+    }
+    Ok(())
 }
 
 fn labels<const N: usize>(pipeline: &str, more: [(&'static str, &str); N]) -> Labels {
