@@ -100,19 +100,28 @@ impl TicketKeys {
     fn keys(&self, may_create: bool) -> io::Result<Vec<hmac::Key>> {
         let mut keys = lock(&self.keys);
         if keys.is_empty() {
-            let secret = match fs::read_to_string(&self.file) {
-                Ok(secret) if secret.len() >= MIN_SECRET_BYTES => secret,
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ if !may_create => return Ok(Vec::new()),
-                _ => {
+            let secret = match self.stored_secret()? {
+                Some(secret) => secret,
+                None if may_create => {
                     let secret = random_secret()?;
                     files::replace_with_mode(&self.file, secret.as_bytes(), 0o600)?;
                     secret
                 }
+                None => return Ok(Vec::new()),
             };
             keys.push(key(&secret));
         }
         Ok(keys.clone())
+    }
+
+    /// Reads a single server's secret. Returns `None` if the file is missing or too short.
+    fn stored_secret(&self) -> io::Result<Option<String>> {
+        match fs::read_to_string(&self.file) {
+            Ok(secret) if secret.len() >= MIN_SECRET_BYTES => Ok(Some(secret)),
+            Ok(_) => Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns a ticket. The first call may write to the disk.

@@ -44,6 +44,21 @@ fn exporter_variable(name: &str) -> Option<String> {
         .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
 }
 
+/// Returns true if the environment variable has this value, whatever its case.
+fn is_set_to(name: &str, wanted: &str) -> bool {
+    variable(name).is_some_and(|value| value.eq_ignore_ascii_case(wanted))
+}
+
+/// Returns the URL to which the spans are sent.
+fn traces_url(collector: &str) -> String {
+    // `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` is a complete URL, so no path is appended to it. It is ignored
+    // only if a flag or the program has chosen a different collector.
+    match variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
+        Some(url) if url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector) => url,
+        _ => format!("{}/v1/traces", collector.trim_end_matches('/')),
+    }
+}
+
 /// Describes this process to the collector.
 fn resource() -> Resource {
     let name = |name| KeyValue::new("service.name", name);
@@ -67,7 +82,6 @@ impl Traces {
     /// Starts to collect spans from the whole process, unless the environment switches that off. The SDK
     /// reads the variables for headers, compression, sampling, batching and the resource by itself.
     pub(crate) fn start(collector: &str) -> Result<Option<Self>, Error> {
-        let is_set_to = |name, wanted| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(wanted));
         if is_set_to("OTEL_SDK_DISABLED", "true") || is_set_to("OTEL_TRACES_EXPORTER", "none") {
             return Ok(None);
         }
@@ -78,11 +92,7 @@ impl Traces {
         if let Some(protocol) = exporter_variable("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
             log(format_args!("warning: traces are sent as http/protobuf; `{protocol}` isn't supported"));
         }
-        // `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` is a complete URL, so no path is appended to it. It is ignored
-        // only if a flag or the program has chosen a different collector.
-        let endpoint = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
-            .filter(|url| url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector))
-            .unwrap_or_else(|| format!("{}/v1/traces", collector.trim_end_matches('/')));
+        let endpoint = traces_url(collector);
         let millis = exporter_variable("TIMEOUT").and_then(|millis| millis.parse::<NonZeroU32>().ok());
         let timeout = millis.map_or(DEFAULT_TIMEOUT, |millis| Duration::from_millis(millis.get().into()));
         let read = |path: String| {

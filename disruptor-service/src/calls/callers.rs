@@ -57,6 +57,16 @@ impl<R> Caller<R> {
         }
     }
 
+    /// Stops expecting replies to the calls that a disk failure has lost.
+    fn cut_lost_calls(&mut self) {
+        if let Some(first_lost) = self.receipt.lost_from()
+            && first_lost < self.end
+        {
+            self.end = first_lost;
+            self.is_cut = true;
+        }
+    }
+
     /// Fails the calls that have no reply.
     fn fail(self, error: &CallError) {
         match self.target {
@@ -154,12 +164,8 @@ impl<R> Callers<R> {
         // later caller has lost a call either.
         if self.new.front().is_some_and(|oldest| oldest.receipt.lost_from().is_some()) {
             for mut caller in std::mem::take(&mut self.new) {
-                if let Some(lost) = caller.receipt.lost_from()
-                    && lost < caller.end
-                {
-                    caller.end = lost;
-                    caller.is_cut = true;
-                }
+                caller.cut_lost_calls();
+                // A caller that was cut short first gets its earlier replies, and then fails in `answer`.
                 if caller.next < caller.end {
                     self.new.push_back(caller)
                 } else {
@@ -181,7 +187,8 @@ impl<R> Callers<R> {
     }
 
     /// Passes on the replies to consecutive calls, of which the first has this sequence. Some of these calls
-    /// may have no caller.
+    /// may have no caller. A caller that has missed a reply fails, and one that was cut short fails after its
+    /// last reply.
     pub(crate) fn answer(&mut self, mut sequence: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
         while let Some(caller) = self.new.front_mut()
             && caller.next < sequence + replies.len() as Sequence
@@ -189,16 +196,19 @@ impl<R> Callers<R> {
             // A call without a reply leaves a gap, after which its caller can't be served.
             let has_missed_reply = caller.next < sequence;
             if !has_missed_reply {
-                let unwanted = (caller.next - sequence) as usize;
-                replies.by_ref().take(unwanted).for_each(drop);
-                caller.answer(replies.by_ref().take((caller.end - caller.next) as usize));
+                let without_caller = (caller.next - sequence) as usize;
+                replies.by_ref().take(without_caller).for_each(drop);
+                let awaited = (caller.end - caller.next) as usize;
+                caller.answer(replies.by_ref().take(awaited));
                 sequence = caller.next;
-                if caller.next < caller.end {
+                let have_replies_run_out = caller.next < caller.end;
+                if have_replies_run_out {
                     return;
                 }
             }
             let caller = self.new.pop_front().expect("the queue isn't empty");
-            if caller.is_cut || caller.next < caller.end {
+            let has_all_replies = !caller.is_cut && caller.next >= caller.end;
+            if !has_all_replies {
                 caller.fail(&CallError::lost());
             }
         }

@@ -292,22 +292,25 @@ impl Context {
     /// Sets a plain timer, in place of any timer with this id. Timers that set one another for the same
     /// instant form a chain, and `depths` counts its length, so that a cycle of timers can't run forever.
     fn set_timer_nanos(&mut self, id: u64, due: u64) {
-        let next_entry = self.header.time.saturating_add(1);
+        let just_after_now = self.header.time.saturating_add(1);
         self.depths.remove(&id);
-        let due = match self.firing {
+        let due = if !self.header.has(Header::STRICT) {
             // Entries before `strict_from` keep the rule under which they were answered: an overdue timer
             // waits for a later entry.
-            _ if !self.header.has(Header::STRICT) => due.max(next_entry),
-            // An overdue timer waits for a later entry if it sets itself, or if the chain is too long.
-            Some(firing) if due <= firing.due && (firing.id == id || firing.depth == MAX_CHAINED_TIMERS) => {
-                next_entry
-            }
-            // Any other overdue timer joins the chain, at the due time of the timer that has set it.
-            Some(firing) if due <= firing.due => {
+            due.max(just_after_now)
+        } else if let Some(firing) = self.firing
+            && due <= firing.due
+        {
+            let must_wait_for_later_entry = firing.id == id || firing.depth == MAX_CHAINED_TIMERS;
+            if must_wait_for_later_entry {
+                just_after_now
+            } else {
+                // The overdue timer joins the chain, at the due time of the timer that has set it.
                 self.depths.insert(id, firing.depth + 1);
                 firing.due
             }
-            _ => due,
+        } else {
+            due
         };
         self.cancel_timer(id);
         self.timers.set(id, due, None);

@@ -107,10 +107,13 @@ fn options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) 
             !wiring.ports.is_stage_process()
         }
     };
-    let names = topology.stages.iter().map(|stage| stage.name);
-    let here = names.clone().enumerate().filter(|(stage, _)| is_here(*stage)).map(|(_, name)| name);
-    let options = Options::new(ring).stages(here).on_producer_death(OnDeath::End);
-    names.fold(options, |options, name| options.on_death(name, OnDeath::End))
+    let stages = topology.stages;
+    let names_here = (0..stages.len()).filter(|index| is_here(*index)).map(|index| stages[index].name);
+    let mut options = Options::new(ring).stages(names_here).on_producer_death(OnDeath::End);
+    for stage in stages {
+        options = options.on_death(stage.name, OnDeath::End);
+    }
+    options
 }
 
 /// Describes why a stage process can't attach. If the failure's kind is `Version`, the process doesn't retry.
@@ -130,7 +133,7 @@ fn not_attached(error: disruptor_ipc::Error) -> Failure {
 /// Starts the stage processes on the new ring, and waits until they are ready. Returns the launched ring with
 /// a `join` that also closes the links, and joins their threads. After a failure, the ring is halted.
 fn connect<D: Declaration>(
-    Launched { feed, monitor, join, .. }: Launched<D>,
+    Launched { feed, monitor, join: join_ring, .. }: Launched<D>,
     wiring: &Wiring<D>,
     ring: &str,
     links: Vec<Arc<Link>>,
@@ -158,7 +161,7 @@ fn connect<D: Declaration>(
         for link in &links {
             drop(link.send(&Down::Status(status(&ports)), &[]));
         }
-        join(timeout);
+        join_ring(timeout);
         ports.receive();
         for link in &links {
             link.close();
@@ -168,13 +171,13 @@ fn connect<D: Declaration>(
             drop(thread.join());
         }
     });
-    let Err(failure) = ready else {
-        return Ok(Launched { feed, monitor, join, host: None, replicate: None });
-    };
-    // Halt the stages without waiting. No slot has been published yet, and a stage whose process is missing
-    // would never finish.
-    join(Duration::ZERO);
-    Err(failure)
+    if let Err(failure) = ready {
+        // Halt the stages without waiting. No slot has been published yet, and a stage whose process is
+        // missing would never finish.
+        join(Duration::ZERO);
+        return Err(failure);
+    }
+    Ok(Launched { feed, monitor, join, host: None, replicate: None })
 }
 
 fn wait_until_ready(

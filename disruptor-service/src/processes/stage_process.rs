@@ -147,17 +147,18 @@ impl<D: Declaration> Builder<D> {
         let mut wiring = Wiring::new(Arc::clone(&ports), start.basis, states, &self.config);
         wiring.elsewhere = (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect();
         wiring.role = Some(Role::Stages { ring: start.ring });
-        let launched = catch(|| (self.recipe.launch)(&mut wiring));
+        let caught = catch(|| (self.recipe.launch)(&mut wiring));
         drop(wiring);
-        let launched =
-            match launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}"))) {
-                Ok(Ok(launched)) => launched,
-                Ok(Err(failure)) if failure.kind == FailureKind::Version => return Err(failure.reason),
-                Ok(Err(failure)) | Err(failure) => {
-                    uplink.tell(&ports, &Up::Failed(failure), &[]);
-                    return Ok(());
-                }
-            };
+        let result =
+            caught.unwrap_or_else(|panic| Err(Failure::storage(format!("creating the stages {panic}"))));
+        let launched = match result {
+            Ok(launched) => launched,
+            Err(failure) if failure.kind == FailureKind::Version => return Err(failure.reason),
+            Err(failure) => {
+                uplink.tell(&ports, &Up::Failed(failure), &[]);
+                return Ok(());
+            }
+        };
         let has_effect = ports.effects.iter().any(|effect| start.stages.contains(&effect.stage));
         let interval = if has_effect { PROGRESS_INTERVAL } else { Duration::MAX };
         thread::scope(|scope| {
@@ -167,14 +168,15 @@ impl<D: Declaration> Builder<D> {
                 Ok(_) => uplink.tell(ports, &Up::Ready, &[]),
                 Err(error) => uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]),
             }
-            let joined = self.follow(scope, offer, reader, uplink, ports);
+            let followed = self.follow(scope, offer, reader, uplink, ports);
             ports.is_stopping.set(true);
             drop(stream.shutdown(Shutdown::Both));
             ports.identities.close();
             // The main process has waited for a side run's stages already, unless it has died.
-            (launched.join)(if ports.side_run.is_aside() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT });
+            let timeout = if ports.side_run.is_aside() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
+            (launched.join)(timeout);
             ports.contribute(Part::End);
-            joined
+            followed
         })
     }
 

@@ -153,12 +153,13 @@ impl Draft<'_> {
     /// but their hashes can no longer be compared.
     fn outdate_snapshots(&mut self) {
         let old = &self.survey.manifest;
-        // A stage that starts at the end of the log adds nothing to the earlier hashes.
-        let saved_ids = |it: &Manifest| -> Vec<String> {
-            let is_saved = |stage: &&Stage| !stage.is_effect && old.stages.iter().any(|it| it.id == stage.id);
-            it.stages.iter().filter(is_saved).map(|stage| stage.id.clone()).collect()
+        let is_new = |stage: &Stage| !old.stages.iter().any(|stored| stored.id == stage.id);
+        // A new stage that starts at the end of the log adds nothing to the earlier hashes.
+        let hashed_ids = |manifest: &Manifest| -> Vec<String> {
+            let hashed = manifest.stages.iter().filter(|stage| !stage.is_effect && !is_new(stage));
+            hashed.map(|stage| stage.id.clone()).collect()
         };
-        if self.rebuilds || saved_ids(&self.manifest) != saved_ids(old) {
+        if self.rebuilds || hashed_ids(&self.manifest) != hashed_ids(old) {
             self.manifest.hashes_from = UNRECORDED;
         }
         if self.rebuilds {
@@ -203,18 +204,19 @@ fn check_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(),
     Err(Failure::new(FailureKind::Settings, reason).at(sequence))
 }
 
-/// Adds the build's schemas to the manifest, unless its types can't read the stored data.
+/// Keeps only the manifest's schemas of data that this build will read, and adds the build's schemas. Fails
+/// if its types can't read that data.
 fn judge_types(
     Manifest { stages, schemas, .. }: &mut Manifest,
     config: &Config,
     is_empty: bool,
 ) -> Result<(), Failure> {
-    // Forget the schemas of data that this build won't read: all of them for an empty log, and otherwise
-    // those of the states that aren't loaded.
-    let is_loaded = |id| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
-    schemas.0.retain(|key, _| {
-        !is_empty && key.strip_prefix(STATE_PREFIX).is_none_or(|id| is_loaded(id.to_owned()))
+    let is_loaded = |id: &str| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
+    schemas.0.retain(|key, _| match key.strip_prefix(STATE_PREFIX) {
+        Some(stage_id) => !is_empty && is_loaded(stage_id),
+        None => !is_empty,
     });
+    // The contract names a state by its stage's name, and the manifest by the stage's id.
     let key_of = |part: &str| {
         let stage = stages.iter().find(|stage| part.strip_prefix(STATE_PREFIX) == Some(&stage.name));
         stage.map_or_else(|| part.to_owned(), |stage| format!("{STATE_PREFIX}{}", stage.id))
@@ -235,22 +237,23 @@ fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Fa
         // An outdated snapshot is better than none, once retention has shortened the log.
         .filter(|(_, it)| log.start > 0 || !is_outdated(it))
         .collect();
-    let found = usable.iter().find(|(_, it)| written.is_none_or(|written| written.includes(it.produced)));
-    match (found, usable.last()) {
-        (Some((index, _)), _) => Ok(Some(*index)),
-        // A complete log needs no snapshot. But once `reshard` has moved a state, only a later snapshot leads
-        // to the current states, so the whole log is replayed only if no snapshot is usable.
-        _ if log.start == 0 && (manifest.moved_at() == 0 || usable.is_empty()) => Ok(None),
-        (_, Some((_, oldest))) => {
-            let reason = "the output stream ends before the oldest snapshot";
-            Err(Failure::new(FailureKind::OutputsBehind, reason).at(oldest.cursor.next))
-        }
-        (_, None) => {
-            let cause = survey.problem.as_deref().unwrap_or("there is no usable snapshot");
-            let reason = format!("retention has removed the log before this sequence, and {cause}");
-            Err(Failure::new(FailureKind::Snapshot, reason).at(log.start))
-        }
+    let has_its_outputs = |it: &Snapshot| written.is_none_or(|written| written.includes(it.produced));
+    if let Some((index, _)) = usable.iter().find(|(_, it)| has_its_outputs(it)) {
+        return Ok(Some(*index));
     }
+    // A complete log needs no snapshot. But once `reshard` has moved a state, only a later snapshot leads to
+    // the current states, so the whole log is replayed only if no snapshot is usable.
+    let must_use_snapshot = manifest.moved_at() != 0 && !usable.is_empty();
+    if log.start == 0 && !must_use_snapshot {
+        return Ok(None);
+    }
+    if let Some((_, oldest)) = usable.last() {
+        let reason = "the output stream ends before the oldest snapshot";
+        return Err(Failure::new(FailureKind::OutputsBehind, reason).at(oldest.cursor.next));
+    }
+    let cause = survey.problem.as_deref().unwrap_or("there is no usable snapshot");
+    let reason = format!("retention has removed the log before this sequence, and {cause}");
+    Err(Failure::new(FailureKind::Snapshot, reason).at(log.start))
 }
 
 struct Matches<'a> {
@@ -258,6 +261,55 @@ struct Matches<'a> {
     continued: Vec<Option<&'a Stage>>,
     /// The stored stages that none continues.
     vanished: Vec<&'a Stage>,
+}
+
+impl Matches<'_> {
+    /// Pairs the declared and the stored stages that are still unmatched, by one rule.
+    fn pair(&mut self, declared: &[&StageInfo], is_pair: impl Fn(&Stage, &StageInfo) -> bool) {
+        for (&info, continued) in declared.iter().zip(&mut self.continued) {
+            if continued.is_none() {
+                let found = self.vanished.iter().position(|&stage| is_pair(stage, info));
+                *continued = found.map(|index| self.vanished.remove(index));
+            }
+        }
+    }
+
+    /// Fails if a stateful stage has vanished without `removed_stage`. With `ignore_snapshots`, it pairs that
+    /// stage with its obvious successor or lets it go, and fails only if a rename is ambiguous.
+    fn settle_lost(&mut self, declared: &[&StageInfo], config: &Config) -> Result<(), Failure> {
+        let is_lost = |stage: &Stage| !stage.is_effect && !config.removed_stages.contains(&stage.name);
+        let Some(lost_index) = self.vanished.iter().position(|&stage| is_lost(stage)) else { return Ok(()) };
+        let lost = self.vanished[lost_index];
+        let is_only_loss = self.vanished.iter().filter(|&&stage| is_lost(stage)).count() == 1;
+        let successors: Vec<usize> = (0..declared.len())
+            .filter(|&index| self.continued[index].is_none() && may_continue(lost, declared[index], config))
+            .collect();
+        // `ignore_snapshots` gives up all saved states, so only the random seed of a renamed stage is at
+        // stake. One lost stage and one added stage are then taken for a rename, which keeps that seed.
+        if config.ignores_snapshots && successors.is_empty() {
+            return Ok(());
+        }
+        if config.ignores_snapshots && is_only_loss && successors.len() == 1 {
+            self.continued[successors[0]] = Some(self.vanished.remove(lost_index));
+            return Ok(());
+        }
+        let name = &lost.name;
+        let renamed = successors.first().map_or("NEW_NAME", |index| declared[*index].name);
+        let reason = format!(
+            "the stored data has a stateful stage `{name}` that this build lacks; call \
+             `removed_stage({name:?})` to drop its state, or \
+             `renamed_stage({name:?}, {renamed:?})` to keep it"
+        );
+        Err(Failure::new(FailureKind::Settings, reason))
+    }
+}
+
+/// Returns true if the declared stage may be the stored one under another name: both are effects or neither
+/// is, and the program has announced neither the one as new nor the other as removed.
+fn may_continue(stored: &Stage, info: &StageInfo, config: &Config) -> bool {
+    stored.is(&stored.name, info)
+        && !config.new_stages.iter().any(|name| name == info.name)
+        && !config.removed_stages.contains(&stored.name)
 }
 
 /// Returns the program's renames of stages that the stored manifest doesn't have yet. Fails if the old and
@@ -290,50 +342,21 @@ fn match_stages<'a>(
     config: &Config,
     is_empty: bool,
 ) -> Result<Matches<'a>, Failure> {
-    let mut unmatched = Vec::from_iter(&old.stages);
-    let mut matched = vec![None; declared.len()];
-    // Each call matches the remaining stages by one rule, so the earlier rules take precedence.
-    let mut pair = |is_pair: &dyn Fn(&Stage, &StageInfo) -> bool| {
-        for (info, found) in declared.iter().zip(&mut matched).filter(|(_, found)| found.is_none()) {
-            *found =
-                unmatched.iter().position(|stage| is_pair(stage, info)).map(|index| unmatched.remove(index));
-        }
-    };
-    let is_listed = |names: &[String], name: &str| names.iter().any(|listed| listed == name);
     let renames = open_renames(old, config, is_empty)?;
-    pair(&|stage, info| renames.iter().any(|rename| rename.new == info.name && stage.is(&rename.old, info)));
-    pair(&|stage, info| stage.is(info.name, info));
+    let mut matches =
+        Matches { continued: vec![None; declared.len()], vanished: Vec::from_iter(&old.stages) };
+    matches.pair(declared, |stage, info| {
+        renames.iter().any(|rename| rename.new == info.name && stage.is(&rename.old, info))
+    });
+    matches.pair(declared, |stage, info| stage.is(info.name, info));
     // The build from before a rename needs no setting, so that it can be deployed again.
-    let is_unannounced = |stage: &Stage, info: &StageInfo| {
-        stage.is(&stage.name, info)
-            && !is_listed(&config.new_stages, info.name)
-            && !is_listed(&config.removed_stages, &stage.name)
-    };
-    pair(&|stage, info| is_unannounced(stage, info) && is_listed(&stage.former_names, info.name));
-
-    let is_lost = |stage: &Stage| !stage.is_effect && !is_listed(&config.removed_stages, &stage.name);
-    let lost: Vec<_> = (0..unmatched.len()).filter(|index| is_lost(unmatched[*index]) && !is_empty).collect();
-    let Some(&first) = lost.first() else { return Ok(Matches { continued: matched, vanished: unmatched }) };
-    let is_added =
-        |index: &usize| matched[*index].is_none() && is_unannounced(unmatched[first], declared[*index]);
-    let added: Vec<_> = (0..declared.len()).filter(is_added).collect();
-    // `ignore_snapshots` gives up all saved states, so only the random seed of a renamed stage is at stake.
-    // One lost stage and one added stage are then taken for a rename, which keeps that seed.
-    match (config.ignores_snapshots, &lost[..], &added[..]) {
-        (true, _, []) => {}
-        (true, [_], [index]) => matched[*index] = Some(unmatched.remove(first)),
-        _ => {
-            let name = &unmatched[first].name;
-            let renamed = added.first().map_or("NEW_NAME", |index| declared[*index].name);
-            let reason = format!(
-                "the stored data has a stateful stage `{name}` that this build lacks; call \
-                 `removed_stage({name:?})` to drop its state, or \
-                 `renamed_stage({name:?}, {renamed:?})` to keep it"
-            );
-            return Err(Failure::new(FailureKind::Settings, reason));
-        }
+    matches.pair(declared, |stage, info| {
+        may_continue(stage, info, config) && stage.former_names.iter().any(|former| former == info.name)
+    });
+    if !is_empty {
+        matches.settle_lost(declared, config)?;
     }
-    Ok(Matches { continued: matched, vanished: unmatched })
+    Ok(matches)
 }
 
 /// Returns the id for a new stage: its name, with a number if a stored or removed stage has that id.
@@ -348,22 +371,29 @@ fn layout_change(stored: &Stage, info: &StageInfo, config: &Config, is_rerouted:
     if let Some(workers) = stored.workers.filter(|workers| *workers != info.workers) {
         return Some(format!("the stored stage has {workers} workers, and this build has {}", info.workers));
     }
-    let is_renamed =
-        |old: &str| config.renamed_shard_keys.iter().any(|it| it.stage == info.name && it.old == old);
-    match (stored.shard_key.as_deref(), info.shard_key) {
-        _ if info.workers == 1 => None,
-        _ if is_rerouted => Some("this build computes other shard keys for recent calls".to_owned()),
-        (Some(old), Some(new)) if old != new && !is_renamed(old) => Some(format!(
-            "the stored stage has the shard key `{old}`, and this build has `{new}` (if every call keeps its \
-             key, call `renamed_shard_key({:?}, {old:?})`)",
-            info.name
-        )),
-        _ => None,
+    // A single worker gets every call, whatever its key is.
+    if info.workers == 1 {
+        return None;
     }
+    if is_rerouted {
+        return Some("this build computes other shard keys for recent calls".to_owned());
+    }
+    let old = stored.shard_key.as_deref()?;
+    let new = info.shard_key?;
+    let is_renamed = config.renamed_shard_keys.iter().any(|it| it.stage == info.name && it.old == old);
+    if old == new || is_renamed {
+        return None;
+    }
+    Some(format!(
+        "the stored stage has the shard key `{old}`, and this build has `{new}` (if every call keeps its \
+         key, call `renamed_shard_key({:?}, {old:?})`)",
+        info.name
+    ))
 }
 
-/// Returns true if the stage's states in this snapshot must move to other workers, and fails if this build
-/// can't move them. `change` is the result of [`layout_change`].
+/// Returns true if the stage's states in this snapshot must move to other workers. Fails if the snapshot
+/// should have states and lacks them, or if this build can't move them. `change` is the result of
+/// [`layout_change`].
 fn must_reshard(
     stage: &Stage,
     info: &StageInfo,
@@ -371,57 +401,65 @@ fn must_reshard(
     Candidate { snapshot, next_change, .. }: &Candidate,
     change: Option<&str>,
 ) -> Result<bool, Failure> {
-    let workers = snapshot.states.iter().filter(|saved| saved.stage == stage.id).count();
-    if workers == 0 && stage.first < snapshot.cursor.next {
-        let reason = "the snapshot has no state for this stage";
-        return Err(unloadable(info, snapshot, reason));
+    let saved_workers = snapshot.states.iter().filter(|saved| saved.stage == stage.id).count();
+    let has_states = saved_workers > 0;
+    if !has_states && stage.first < snapshot.cursor.next {
+        return Err(unloadable(info, snapshot, "the snapshot has no state for this stage"));
     }
     // The snapshot may be from before a recorded change, so compare the build with the snapshot as well.
-    let saved = snapshot.manifest.iter().flat_map(|it| &it.stages).find(|saved| saved.id == stage.id);
-    let is_older = workers != info.workers || saved.map_or(0, |it| it.reshards) != stage.reshards;
+    let saved_stage = snapshot.manifest.iter().flat_map(|it| &it.stages).find(|it| it.id == stage.id);
+    let saved_reshards = saved_stage.map_or(0, |it| it.reshards);
+    let has_other_workers = saved_workers != info.workers || saved_reshards != stage.reshards;
     let change = match change {
         Some(change) => change,
-        None if workers > 0 && is_older => "the snapshot has other workers",
+        None if has_states && has_other_workers => "the snapshot has other workers",
         None => return Ok(false),
     };
-    let way_out = match next_change {
-        // The stage had handled no call, so the new workers start empty.
-        _ if workers == 0 && next_change.is_none() => return Ok(false),
-        _ if !config.reshards.iter().any(|(name, _)| *name == info.name) => {
-            "call `reshard` to move the state to the new workers"
-        }
-        Some(sequence) if *sequence < stage.resharded_at => {
+    // The stage had handled no call, so the new workers start empty.
+    if !has_states && next_change.is_none() {
+        return Ok(false);
+    }
+    let refusal = |way_out: &str| unloadable(info, snapshot, &format!("{change}; {way_out}"));
+    if !config.reshards.iter().any(|(name, _)| *name == info.name) {
+        return Err(refusal("call `reshard` to move the state to the new workers"));
+    }
+    if next_change.is_some_and(|sequence| sequence < stage.resharded_at) {
+        return Err(refusal(
             "the old workers have handled calls since their last snapshot, so start the old build and stop \
-             it gracefully first"
-        }
-        _ => return Ok(workers > 0),
-    };
-    Err(unloadable(info, snapshot, &format!("{change}; {way_out}")))
+             it gracefully first",
+        ));
+    }
+    Ok(has_states)
 }
 
 fn unloadable(info: &StageInfo, snapshot: &Snapshot, reason: &str) -> Failure {
     Failure::new(FailureKind::Snapshot, reason).at(snapshot.cursor.next).in_stage(info.name)
 }
 
-/// Fails if the new manifest drops an effect that still has calls to handle. Only a leader can tell, because
-/// a standby's positions lag.
+/// Fails if the new manifest drops an effect that still has calls to handle, unless `removed_stage` names it.
+/// Only a leader can tell, because a standby's positions lag.
 pub(crate) fn pending_effect(
     old: &Manifest,
     new: &Manifest,
     pending: &[(String, Sequence)],
     config: &Config,
 ) -> Result<(), Failure> {
-    for (position, call) in pending {
-        let owns_position = |stage: &&Stage| position_name(&stage.id) == *position;
-        let name = old.effects().find(owns_position).map_or(&position[EFFECT_PREFIX.len()..], |it| &it.name);
-        let is_removed = |removed: &String| removed == name || position_name(removed) == *position;
-        let is_kept = new.effects().any(|stage| owns_position(&stage));
-        if !is_kept && !config.removed_stages.iter().any(is_removed) {
+    for (position, first_pending) in pending {
+        let owns_position = |stage: &Stage| position_name(&stage.id) == *position;
+        if new.effects().any(owns_position) {
+            continue;
+        }
+        let name = match old.effects().find(|&stage| owns_position(stage)) {
+            Some(stage) => stage.name.as_str(),
+            None => &position[EFFECT_PREFIX.len()..],
+        };
+        let names_effect = |removed: &String| removed == name || position_name(removed) == *position;
+        if !config.removed_stages.iter().any(names_effect) {
             let reason = format!(
                 "this build lacks the effect `{name}`, which hasn't handled the calls from this sequence on; \
                  call `removed_stage` to discard the pending effects, or `renamed_stage` to keep them"
             );
-            return Err(Failure::new(FailureKind::Settings, reason).at(*call));
+            return Err(Failure::new(FailureKind::Settings, reason).at(*first_pending));
         }
     }
     Ok(())

@@ -73,40 +73,10 @@ pub(crate) fn survey<D: Declaration>(
     written: Option<Written>,
 ) -> Result<Survey, Failure> {
     let sequences = log.sequences()?;
-    let mut snapshots = Vec::new();
     let mut problem = None;
-    for name in NOTES {
-        let bytes = match log.note(name) {
-            Ok(Some(bytes)) => bytes,
-            Ok(None) => continue,
-            Err(error @ Error::Damaged { .. }) => {
-                problem = Some(format!("recovery ignored a damaged snapshot: {error}"));
-                continue;
-            }
-            Err(error) => return Err(Failure::storage(error)),
-        };
-        let snapshot = match Snapshot::decode(&bytes) {
-            Err(failure) if failure.kind == FailureKind::Version && config.ignores_snapshots => continue,
-            decoded => decoded?,
-        };
-        let changes = |_, entry: Entry<'_>| entry.can_change_state();
-        let next = snapshot.cursor.next;
-        let next_change = if next < sequences.end { log.find(next, changes)? } else { None };
-        snapshots.push(Candidate { snapshot: snapshot.into(), bytes: bytes.len(), next_change });
-    }
-    snapshots.sort_by_key(|it| std::cmp::Reverse(it.snapshot.age()));
+    let snapshots = read_snapshots(log, sequences.end, config, &mut problem)?;
     let newest = snapshots.first().map(|it| &*it.snapshot);
-    // Each snapshot has a copy of the manifest. A copy can be newer than the manifest's own note, if that
-    // note's last change was lost together with the end of the log.
-    let copies = snapshots.iter().filter_map(|it| it.snapshot.manifest.clone());
-    let note = match log.note(manifest::NOTE) {
-        Err(error @ Error::Damaged { .. }) if copies.clone().next().is_some() => {
-            problem = Some(format!("recovery took the manifest from a snapshot: {error}"));
-            None
-        }
-        note => note.map_err(Failure::storage)?.map(|note| Manifest::decode(&note)).transpose()?,
-    };
-    let recorded = copies.chain(note).max_by_key(|it| it.generation);
+    let recorded = read_manifest(log, &snapshots, &mut problem)?;
     let knows_stages = recorded.is_some() || newest.is_some();
     let manifest = recorded.unwrap_or_else(|| {
         infer(newest, decisions, &log.listed_effects().ok().flatten().unwrap_or_default())
@@ -125,6 +95,60 @@ pub(crate) fn survey<D: Declaration>(
     })
 }
 
+/// Returns the snapshots, the newest first. It leaves out a damaged one, and describes that in `problem`.
+/// With `ignore_snapshots`, it also leaves out one whose format this build doesn't know.
+fn read_snapshots(
+    log: &impl Source,
+    log_end: Sequence,
+    config: &Config,
+    problem: &mut Option<String>,
+) -> Result<Vec<Candidate>, Failure> {
+    let mut snapshots = Vec::new();
+    for name in NOTES {
+        let bytes = match log.note(name) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => continue,
+            Err(error @ Error::Damaged { .. }) => {
+                *problem = Some(format!("recovery ignored a damaged snapshot: {error}"));
+                continue;
+            }
+            Err(error) => return Err(Failure::storage(error)),
+        };
+        let snapshot = match Snapshot::decode(&bytes) {
+            Err(failure) if failure.kind == FailureKind::Version && config.ignores_snapshots => continue,
+            decoded => decoded?,
+        };
+        let changes = |_, entry: Entry<'_>| entry.can_change_state();
+        let next = snapshot.cursor.next;
+        let next_change = if next < log_end { log.find(next, changes)? } else { None };
+        snapshots.push(Candidate { snapshot: snapshot.into(), bytes: bytes.len(), next_change });
+    }
+    snapshots.sort_by_key(|it| std::cmp::Reverse(it.snapshot.age()));
+    Ok(snapshots)
+}
+
+/// Returns the newest manifest among its own note and the snapshots' copies. If a copy must stand in for a
+/// damaged note, it describes that in `problem`.
+fn read_manifest(
+    log: &impl Source,
+    snapshots: &[Candidate],
+    problem: &mut Option<String>,
+) -> Result<Option<Manifest>, Failure> {
+    let has_copy = snapshots.iter().any(|it| it.snapshot.manifest.is_some());
+    let from_note = match log.note(manifest::NOTE) {
+        Ok(Some(bytes)) => Some(Manifest::decode(&bytes)?),
+        Ok(None) => None,
+        Err(error @ Error::Damaged { .. }) if has_copy => {
+            *problem = Some(format!("recovery took the manifest from a snapshot: {error}"));
+            None
+        }
+        Err(error) => return Err(Failure::storage(error)),
+    };
+    // A copy can be newer than the note, if the note's last change was lost together with the end of the log.
+    let copies = snapshots.iter().filter_map(|it| it.snapshot.manifest.clone());
+    Ok(copies.chain(from_note).max_by_key(|it| it.generation))
+}
+
 /// Reconstructs a manifest for data that was stored without one. The stateful stages follow from the snapshot
 /// and from the recorded `new_stages`, and `effects` has the names of the effects.
 fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
@@ -136,11 +160,14 @@ fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String])
         stages.push(Stage { workers: Some(workers.len()), ..Stage::new(&workers[0].stage, false, first) });
     }
     for (name, &first) in &decisions.new_stages {
-        match snapshot {
-            _ if saved.iter().any(|saved| saved.stage == *name) => {}
-            // The stage had started before the snapshot, but has no state in it, so it was removed.
-            Some(snapshot) if snapshot.cursor.next > first => retired.push(name.clone()),
-            _ => stages.push(Stage::new(name, false, first)),
+        if saved.iter().any(|saved| saved.stage == *name) {
+            continue;
+        }
+        // If the stage had started before the snapshot, but has no state in it, then it was removed.
+        if snapshot.is_some_and(|snapshot| first < snapshot.cursor.next) {
+            retired.push(name.clone());
+        } else {
+            stages.push(Stage::new(name, false, first));
         }
     }
     stages.extend(effects.iter().map(|name| Stage::new(name, true, 0)));

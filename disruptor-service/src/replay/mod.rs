@@ -99,14 +99,15 @@ impl<D: Declaration> Replay<D> {
     pub fn verify(&self) -> Result<Verification, Failure> {
         let mut stored = self.open()?;
         let manifest = self.plan(stored.survey.clone())?.manifest;
-        let start = self.recover(&mut stored, &manifest)?;
+        let recovery = self.recover(&mut stored, &manifest)?;
         // Replay once more from the oldest start whose results this build can reproduce, if that lies before
         // the start of the recovery above.
         let mut earlier = self.earlier_starts(&stored, &manifest);
-        earlier.retain(|(first, _)| (manifest.replays_from..start.first).contains(first));
-        let Some((_, oldest)) = earlier.pop() else { return Ok(start) };
-        let whole = self.check(&stored, &oldest, &manifest)?;
-        Ok(Verification { difference: whole.difference.or(start.difference), starts: start.starts, ..whole })
+        earlier.retain(|(first, _)| (manifest.replays_from..recovery.first).contains(first));
+        let Some((_, oldest)) = earlier.pop() else { return Ok(recovery) };
+        let from_oldest = self.check(&stored, &oldest, &manifest)?;
+        let difference = from_oldest.difference.or(recovery.difference);
+        Ok(Verification { difference, starts: recovery.starts, ..from_oldest })
     }
 
     /// Replays from the snapshot that a real start would choose. Like that start, it skips a call that the
@@ -116,8 +117,6 @@ impl<D: Declaration> Replay<D> {
         let end = stored.survey.log.end;
         let mut skips = self.shared.config.skips.clone();
         let mut accepted = self.shared.config.accepted_divergences.clone();
-        // Each permission is used only once.
-        let use_up = |allowed: &mut Vec<Sequence>, at| allowed.extract_if(.., |it| *it == at).count() > 0;
         loop {
             match self.check(stored, &stored.survey, manifest) {
                 Ok(Verification { difference: Some(it), .. }) if use_up(&mut accepted, it.sequence) => {
@@ -127,20 +126,30 @@ impl<D: Declaration> Replay<D> {
                     return Ok(Verification { starts: verified.difference.is_none(), ..verified });
                 }
                 Err(failure) => {
-                    let at = match failure.sequence {
-                        Some(at) if failure.can_be_skipped() => at,
-                        _ => return Err(failure),
-                    };
-                    let is_refused = failure.is_refusal && !self.is_handled(stored, at)?;
-                    let is_skipped =
-                        is_refused || (use_up(&mut skips, at) && self.may_skip(stored, &failure, at)?);
-                    if !is_skipped {
+                    if !self.would_skip(stored, &failure, &mut skips)? {
                         return Err(failure);
                     }
                     stored.decisions.allow(&failure, Some(manifest), end);
                 }
             }
         }
+    }
+
+    /// Returns true if a real start would skip this failure: by itself, or by using up one of the `skips`.
+    fn would_skip(
+        &self,
+        stored: &Stored,
+        failure: &Failure,
+        skips: &mut Vec<Sequence>,
+    ) -> Result<bool, Failure> {
+        let sequence = match failure.sequence {
+            Some(sequence) if failure.can_be_skipped() => sequence,
+            _ => return Ok(false),
+        };
+        if failure.is_refusal && !self.is_handled(stored, sequence)? {
+            return Ok(true);
+        }
+        Ok(use_up(skips, sequence) && self.may_skip(stored, failure, sequence)?)
     }
 
     /// Returns the state after the entry with this sequence.
@@ -150,19 +159,21 @@ impl<D: Declaration> Replay<D> {
     pub fn state_at(&self, sequence: Sequence) -> Result<StateAt<D>, Failure> {
         let stored = self.open()?;
         let starts = self.earlier_starts(&stored, &self.plan(stored.survey.clone())?.manifest);
-        let oldest = starts.last().map_or(0, |(first, _)| (first - 1).max(0));
         let last = stored.survey.log.end - 1;
-        let start = starts.into_iter().find(|(first, _)| *first <= sequence + 1);
-        let start = match start {
-            Some((_, start)) if (oldest..=last).contains(&sequence) => start,
-            _ if last < 0 => return Err(unreadable("the log is empty")),
+        if last < 0 {
+            return Err(unreadable("the log is empty"));
+        }
+        // A start already has the state after the entry before its first one.
+        let oldest = starts.last().map_or(0, |(first, _)| (first - 1).max(0));
+        let survey = match starts.into_iter().find(|(first, _)| *first <= sequence + 1) {
+            Some((_, survey)) if (oldest..=last).contains(&sequence) => survey,
             _ => {
                 let reason =
                     format!("the log has no state at sequence {sequence}; choose from {oldest} to {last}");
                 return Err(unreadable(reason));
             }
         };
-        let mut pass = self.start(&stored, start)?;
+        let mut pass = self.start(&stored, survey)?;
         while pass.machine.next() <= sequence && pass.step()?.is_some() {}
         Ok(StateAt { saved: pass.machine.snapshot()?, machine: pass.machine })
     }
@@ -173,7 +184,7 @@ impl<D: Declaration> Replay<D> {
     pub fn print(&self, state_at: Option<Sequence>) -> ExitCode {
         let result = match state_at {
             Some(sequence) => self.state_at(sequence).map(|state| (state.to_string(), 0)),
-            None => self.verify().map(|it| (it.to_string(), it.difference.is_some().into())),
+            None => self.verify().map(|it| (it.to_string(), u8::from(it.difference.is_some()))),
         };
         // Ignore errors while printing, so that the exit code is correct even if the output is closed.
         ExitCode::from(match result {
@@ -266,6 +277,12 @@ impl<D: Declaration> Replay<D> {
         let explain = |failure| self.start(stored, survey.clone())?.explain(failure, &self.outputs);
         Ok(Verification { difference: divergence.map(explain).transpose()?, ..report })
     }
+}
+
+/// Returns true if the sequence is among the `allowed` ones, and removes it, so that each permission is used
+/// only once.
+fn use_up(allowed: &mut Vec<Sequence>, sequence: Sequence) -> bool {
+    allowed.extract_if(.., |it| *it == sequence).count() > 0
 }
 
 impl<D: Declaration> StateAt<D> {

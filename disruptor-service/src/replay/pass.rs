@@ -56,7 +56,9 @@ impl<D: Declaration> Pass<D> {
         Ok(Some(Stepped { sequence: event.sequence, entry, results, machine: &mut self.machine }))
     }
 
-    /// Replays the rest of the log. Returns the counts, and the first divergence.
+    /// Replays the rest of the log, and compares it with the recorded hashes of entries and snapshots, or
+    /// with the output stream where there are no hashes yet. Returns the counts, and the first divergence
+    /// that isn't accepted.
     pub(super) fn verify(
         mut self,
         compared: Compared<'_>,
@@ -85,6 +87,7 @@ impl<D: Declaration> Pass<D> {
             let verified = match entry {
                 Entry::Hashes(record) => {
                     let verified = hashes.verify(sequence, record);
+                    // Keep only the entries that no record has covered yet.
                     unverified = unverified.split_off(&hashes.first());
                     verified
                 }
@@ -120,15 +123,17 @@ impl<D: Declaration> Pass<D> {
             }
         }
         report.unverified = unverified.values().filter(|entry| entry.is_call).count() as u64;
-        let outputs = || differing_outputs(&unverified.split_off(&compared.accepted_below), compared.outputs);
-        Ok((report, divergence.or_else(outputs)))
+        if divergence.is_none() {
+            let unaccepted = unverified.split_off(&compared.accepted_below);
+            divergence = differing_outputs(&unaccepted, compared.outputs);
+        }
+        Ok((report, divergence))
     }
 
     /// Describes a divergence with its entry's input and results. It replays up to that entry, because
     /// [`verify`](Self::verify) keeps only hashes.
-    pub(super) fn explain(mut self, failure: Failure, outputs: &Path) -> Result<Difference, Failure> {
+    pub(super) fn explain(mut self, failure: Failure, stream: &Path) -> Result<Difference, Failure> {
         let sequence = failure.sequence.unwrap_or_default();
-        let mut reason = failure.reason;
         let mut input = None;
         let mut results = Results::default();
         while self.machine.next() <= sequence
@@ -137,16 +142,14 @@ impl<D: Declaration> Pass<D> {
             input = if let Entry::Call { input, .. } = entry { Some(input.to_vec()) } else { None };
             results = latest;
         }
-        let recorded = recorded_outputs(outputs, sequence..sequence + 1);
+        let recorded = recorded_outputs(stream, sequence..sequence + 1);
         let outputs = results.payloads();
         let recorded_outputs = recorded.map(|mut it| it.remove(&sequence).unwrap_or_default());
-        match &recorded_outputs {
-            Some(recorded) if *recorded != outputs => "the outputs differ".clone_into(&mut reason),
-            Some(_) if input.is_some() => {
-                "the reply, a message or an output's key differs".clone_into(&mut reason)
-            }
-            _ => {}
-        }
+        let reason = match &recorded_outputs {
+            Some(recorded) if *recorded != outputs => "the outputs differ".to_owned(),
+            Some(_) if input.is_some() => "the reply, a message or an output's key differs".to_owned(),
+            _ => failure.reason,
+        };
         Ok(Difference { sequence, reason, input, reply: results.reply, outputs, recorded_outputs })
     }
 }

@@ -159,8 +159,11 @@ impl<D: Declaration> Connection<D> {
         let run = if session.is_some() { shared.run() } else { None };
         // The session must not expire while this waits for the service.
         let _hold = run.and_then(|run| Hold::new(&run.ports.sessions, client));
-        let mut opening = None;
+        // A build without sessions still serves those that it has inherited.
+        let has_sessions = shared.config.grace.is_some();
+        let session = session.filter(|resume| has_sessions || resume.session.is_some());
         let caller_text = caller.as_ref().map(Caller::as_str);
+        let mut opening = None;
         let mut attachment = None;
         let mut ending = None;
         // If the client has no session yet, another round logs the entry that opens one.
@@ -171,10 +174,7 @@ impl<D: Declaration> Connection<D> {
             {
                 return Err(CallError::HistoryLost { sequence: call.sequence });
             }
-            // A build without sessions still serves those that it has inherited.
-            if let Some(resume) = session
-                && (resume.session.is_some() || shared.config.grace.is_some())
-            {
+            if let Some(resume) = session {
                 match registration.attach(resume, caller.as_ref())? {
                     Attached::Missing => {
                         opening = Some(Entry::Session(SessionEntry::Open { client }, caller_text));
@@ -182,6 +182,7 @@ impl<D: Declaration> Connection<D> {
                     }
                     Attached::Open(open) => attachment = Some(open),
                     Attached::Closed(closed) => ending = Some(closed),
+                    // `attach` has turned this case into an error.
                     Attached::Closing => {}
                 }
             }
@@ -377,23 +378,26 @@ impl<D: Declaration> Connection<D> {
             );
             return Err(CallError::Invalid { reason });
         };
-        // The calls below this number are retries, and the others are new.
-        let number = self.resumed.next.clamp(first, end);
-        if number < end {
+        // The calls below this number are retries.
+        let first_new = self.resumed.next.clamp(first, end);
+        if first_new < end {
             if self.ending.is_some() {
                 return Err(CallError::SessionClosed);
             }
             let Registration { shared, client, mailbox } = &self.registration;
-            let call = ClientCall { client: *client, number, acknowledged: acknowledged.min(first) };
+            let call =
+                ClientCall { client: *client, number: first_new, acknowledged: acknowledged.min(first) };
             self.causation.clear();
             call.encode(&mut self.causation);
-            let inputs = inputs.skip((number - first) as usize);
+            let new_inputs = inputs.skip((first_new - first) as usize);
             let caller = self.caller.as_ref().map(Caller::as_str);
-            let calls = NumberedCalls { mailbox, number, causation: &self.causation, caller, arrived };
-            let admitted = shared.gate.admit_from_connection(calls, inputs, &mut self.previous);
+            let calls =
+                NumberedCalls { mailbox, number: first_new, causation: &self.causation, caller, arrived };
+            let admitted = shared.gate.admit_from_connection(calls, new_inputs, &mut self.previous);
             admitted.map_err(|error| shared.explain(error))?;
         }
-        self.retries.extend(first..number);
+        self.retries.extend(first..first_new);
+        // A retry that still needs its outcome takes it from the stored replies.
         if self.retries.is_empty() {
             self.resumed.acknowledge(acknowledged);
         }

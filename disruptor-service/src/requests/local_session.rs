@@ -17,7 +17,7 @@ use crate::base::error::CallError;
 use crate::base::identity::Caller;
 use crate::base::session::Session;
 use crate::base::sync::{block_on, lock};
-use crate::calls::pending::Answer;
+use crate::calls::pending::{Answer, Outcome};
 use crate::run::shared::Shared;
 use crate::sessions::{Ending, Resume};
 
@@ -54,19 +54,26 @@ struct Inner<D: Declaration> {
 }
 
 impl<D: Declaration> Inner<D> {
-    /// Connects if necessary, and sends the calls that the connection lacks.
+    /// Opens a new connection, to which all unanswered calls have yet to be sent.
+    fn connect(&mut self, shared: &Arc<Shared<D>>) -> Result<(), CallError> {
+        if self.unanswered.is_empty() {
+            self.hello.since = None;
+        }
+        let mut opening = pin!(Connection::open(shared, self.hello.clone()));
+        let deadline = Instant::now().checked_add(shared.config.timeout);
+        let opened = block_on(deadline, |context| opening.as_mut().poll(context));
+        let Some(opened) = opened else { return Err(CallError::Recovering) };
+        self.connection = Some(opened?);
+        self.sent = 0;
+        self.replies.clear();
+        Ok(())
+    }
+
+    /// Connects if necessary, and sends the calls that the connection lacks. If the gateway has closed the
+    /// session, the connection then leaves it.
     fn flush(&mut self, shared: &Arc<Shared<D>>) -> Result<&mut Connection<D>, CallError> {
         if self.connection.is_none() {
-            if self.unanswered.is_empty() {
-                self.hello.since = None;
-            }
-            let mut opening = pin!(Connection::open(shared, self.hello.clone()));
-            let deadline = Instant::now().checked_add(shared.config.timeout);
-            let opened = block_on(deadline, |context| opening.as_mut().poll(context));
-            let Some(opened) = opened else { return Err(CallError::Recovering) };
-            self.connection = Some(opened?);
-            self.sent = 0;
-            self.replies.clear();
+            self.connect(shared)?;
         }
         let connection = self.connection.as_mut().expect("it is connected");
         for input in self.unanswered.range(self.sent..) {
@@ -92,26 +99,27 @@ impl<D: Declaration> Inner<D> {
         if self.is_closing {
             return Err(CallError::SessionClosed);
         }
-        let number = self.first + self.unanswered.len() as u64;
-        let waiting = self.unanswered.len();
-        let first = self.first;
+        let acknowledged = self.first;
+        let unanswered_calls = self.unanswered.len();
+        let number = acknowledged + unanswered_calls as u64;
         let connection = self.flush(shared)?;
-        let since = connection.processed();
+        let processed = connection.processed();
         let max_bytes = connection.max_input_bytes();
         let input = connection.encode(input)?.to_vec();
         if input.len() > max_bytes {
             return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most: max_bytes }));
-        } else if waiting >= connection.max_calls() {
+        }
+        if unanswered_calls >= connection.max_calls() {
             return Err(CallError::Busy);
         }
-        let sent = connection.try_send(number, first, Instant::now(), std::iter::once(&input[..]));
+        let sent = connection.try_send(number, acknowledged, Instant::now(), std::iter::once(&input[..]));
         if sent == Err(CallError::Recovering) {
             self.connection = None;
         }
         sent?;
         // `since` is a sequence from before the oldest unanswered call, which a new connection must name.
-        if waiting == 0 || self.hello.since.is_none() {
-            self.hello.since = Some(since);
+        if unanswered_calls == 0 || self.hello.since.is_none() {
+            self.hello.since = Some(processed);
         }
         self.unanswered.push_back(input);
         self.sent += 1;
@@ -130,35 +138,31 @@ impl<D: Declaration> Inner<D> {
         connection.acknowledge(self.first);
         connection.acknowledge_messages(resume.received);
         let polled = connection.poll_replies(context, |_, outcome| self.replies.push_back(outcome));
-        let mut message = None;
         // Only the messages of earlier entries precede a reply. An error has no sequence, and comes first.
-        let before =
-            self.replies.front().map(|outcome| outcome.as_ref().map_or(-1, |answer| answer.sequence));
-        connection.read_messages(before, |number, found| {
+        let next_reply_sequence = match self.replies.front() {
+            Some(Ok(answer)) => Some(answer.sequence),
+            Some(Err(_)) => Some(-1),
+            None => None,
+        };
+        let mut first_message = None;
+        connection.read_messages(next_reply_sequence, |number, message| {
             resume.received = number + 1;
-            resume.time = found.time;
-            message = Some(String::from_utf8_lossy(&found.json).into_owned());
+            resume.time = message.time;
+            first_message = Some(String::from_utf8_lossy(&message.json).into_owned());
             false
         });
-        if let Some(message) = message {
+        if let Some(message) = first_message {
             return Poll::Ready(Ok(Delivery::Message(message)));
-        } else if let Some(outcome) = self.replies.pop_front() {
-            // The remaining calls may have been sent before this reply was seen, but they follow its call in
-            // the log. So the reply's sequence can serve as their `since`.
-            if let Ok(answer) = &outcome {
-                self.hello.since = Some(answer.sequence);
-            }
-            self.first += 1;
-            self.sent -= 1;
-            if self.unanswered.len() >= connection.max_calls() {
-                // A sender waits for this room.
-                shared.gate.changed.notify(usize::MAX);
-            }
-            self.unanswered.pop_front();
+        }
+        if let Some(outcome) = self.replies.pop_front() {
+            let max_calls = connection.max_calls();
+            self.finish_oldest_call(shared, &outcome, max_calls);
             return Poll::Ready(Ok(Delivery::Reply(outcome)));
-        } else if connection.ending().is_some() {
+        }
+        if connection.ending().is_some() {
             return Poll::Ready(Err(CallError::SessionClosed));
-        } else if let Poll::Ready(Err(error)) = polled {
+        }
+        if let Poll::Ready(Err(error)) = polled {
             self.connection = None;
             return Poll::Ready(Err(error));
         }
@@ -166,6 +170,22 @@ impl<D: Declaration> Inner<D> {
             Ok(()) => Poll::Pending,
             Err(error) => Poll::Ready(Err(error)),
         }
+    }
+
+    /// Forgets the oldest unanswered call, which has got this outcome.
+    fn finish_oldest_call(&mut self, shared: &Shared<D>, outcome: &Outcome<D::Reply>, max_calls: usize) {
+        // The remaining calls may have been sent before this reply was seen, but they follow its call in the
+        // log. So the reply's sequence can serve as their `since`.
+        if let Ok(answer) = outcome {
+            self.hello.since = Some(answer.sequence);
+        }
+        self.first += 1;
+        self.sent -= 1;
+        if self.unanswered.len() >= max_calls {
+            // A sender waits for this room.
+            shared.gate.changed.notify(usize::MAX);
+        }
+        self.unanswered.pop_front();
     }
 }
 

@@ -279,35 +279,37 @@ impl<'a, D: Declaration> Request<'a, D> {
         if self.id == Some("") {
             return Err(invalid("the id is empty: use a unique id, or none".to_owned()));
         }
+        let encoded = match input {
+            Ok(encoded) => encoded,
+            Err(reason) => {
+                let retry = self.try_send_again(input, body, deadline)?;
+                return retry.ok_or_else(|| invalid(reason.to_owned()));
+            }
+        };
         let gate = &self.shared.gate;
         let arrived = self.arrival(deadline);
-        let refusal = match input {
-            Ok(input) => {
-                let caller = self.caller_text();
-                let admitted = match self.logged_id() {
-                    None => gate
-                        .admit(input, caller, arrived, Deadline::At(deadline))
-                        .map(|pending| (pending, Admission::New)),
-                    Some(id) => gate.admit_once(&id, body.map(Body::hash), input, caller, arrived, deadline),
-                };
-                match admitted {
-                    Ok((pending, admission)) => {
-                        if let Admission::Retry = admission {
-                            self.shared.send_marker();
-                        }
-                        return Ok(Sent { pending, doubt: None });
-                    }
-                    // The log has this id with other bytes. Those may still encode the same input, so
-                    // `try_send_again` admits the call as a possible retry. `Busy` is returned only if the
-                    // log has forgotten the id by then, and the next attempt is then a new call.
-                    Err(CallError::IdReused { .. }) => CallError::Busy,
-                    Err(error) => return Err(self.shared.explain(error)),
-                }
-            }
-            Err(reason) => invalid(reason.to_owned()),
+        let caller = self.caller_text();
+        let admitted = match self.logged_id() {
+            None => gate
+                .admit(encoded, caller, arrived, Deadline::At(deadline))
+                .map(|pending| (pending, Admission::New)),
+            Some(id) => gate.admit_once(&id, body.map(Body::hash), encoded, caller, arrived, deadline),
         };
-        let retry = self.try_send_again(input, body, deadline)?;
-        retry.ok_or(refusal)
+        match admitted {
+            Ok((pending, admission)) => {
+                if let Admission::Retry = admission {
+                    self.shared.send_marker();
+                }
+                Ok(Sent { pending, doubt: None })
+            }
+            // The log has this id with other bytes. Those may still encode the same input, so the call is
+            // admitted as a possible retry. `Busy` is returned only if the log has forgotten the id by then,
+            // and the next attempt is then a new call.
+            Err(CallError::IdReused { .. }) => {
+                self.try_send_again(input, body, deadline)?.ok_or(CallError::Busy)
+            }
+            Err(error) => Err(self.shared.explain(error)),
+        }
     }
 
     /// Registers the caller for the reply to the logged call with the same id, and logs nothing. The result
@@ -425,7 +427,16 @@ impl<'a, D: Declaration> Request<'a, D> {
         (0..D::STAGES[stage].workers).map(send).collect()
     }
 
-    /// Retries until the service accepts the request, or until the deadline.
+    /// Returns when a refused request must try again even if the service hasn't changed, or `None` if never.
+    fn next_attempt_at(&self, deadline: Option<Instant>) -> Option<Instant> {
+        let effect_check = acting_effect(&self.shared.signals).map(|_| EFFECT_CHECK_INTERVAL);
+        let Some(interval) = self.shared.gate.retry_interval().or(effect_check) else { return deadline };
+        let retry_at = Instant::now() + interval;
+        Some(deadline.map_or(retry_at, |deadline| deadline.min(retry_at)))
+    }
+
+    /// Repeats the attempt while the service is busy or recovering, until the deadline. An effect that would
+    /// deadlock by waiting for its own service fails instead.
     pub(crate) fn retry<T>(
         &self,
         mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
@@ -449,10 +460,7 @@ impl<'a, D: Declaration> Request<'a, D> {
             let changed = self.shared.gate.changed.listen();
             result = attempt(deadline);
             if must_wait(&result, deadline) {
-                let effect_check = acting_effect(&self.shared.signals).map(|_| EFFECT_CHECK_INTERVAL);
-                let interval = self.shared.gate.retry_interval().or(effect_check);
-                let retry_at = interval.map(|interval| Instant::now() + interval);
-                match retry_at.into_iter().chain(deadline).min() {
+                match self.next_attempt_at(deadline) {
                     Some(time) => drop(changed.wait_deadline(time)),
                     None => changed.wait(),
                 }
@@ -468,8 +476,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
     ) -> Result<T, CallError> {
         let deadline = Instant::now().checked_add(self.timeout);
-        let mut changed = None::<Changed<D::Reply>>;
-        let mut timeout = None::<Delay>;
+        let mut listener = None::<Changed<D::Reply>>;
+        let mut timer = None::<Delay>;
         loop {
             // The block ends the result's life, so that the future needn't hold it while it waits.
             {
@@ -478,18 +486,22 @@ impl<'a, D: Declaration> Request<'a, D> {
                     return result;
                 }
             }
-            // Listening costs an allocation, so it begins only after the first refusal.
-            if let Some(mut changed) = changed.take() {
-                let left = |deadline: Instant| Delay::new(deadline.saturating_duration_since(Instant::now()));
-                timeout = timeout.or_else(|| deadline.map(left));
+            // Listening costs an allocation, so it begins only after the first refusal. The second attempt
+            // then follows without a wait, so that no change since the first one is missed.
+            if let Some(mut changed) = listener.take() {
+                if timer.is_none()
+                    && let Some(deadline) = deadline
+                {
+                    timer = Some(Delay::new(deadline.saturating_duration_since(Instant::now())));
+                }
                 std::future::poll_fn(|context| {
                     let has_timed_out =
-                        timeout.as_mut().is_some_and(|delay| Pin::new(delay).poll(context).is_ready());
+                        timer.as_mut().is_some_and(|delay| Pin::new(delay).poll(context).is_ready());
                     if has_timed_out { Poll::Ready(()) } else { Pin::new(&mut changed).poll(context) }
                 })
                 .await;
             }
-            changed = Some(self.shared.gate.changed());
+            listener = Some(self.shared.gate.changed());
         }
     }
 }

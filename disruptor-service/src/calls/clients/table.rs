@@ -169,14 +169,15 @@ impl<R: Clone> Resumed<R> {
             });
         };
         let Stored { sequence, ref reply, .. } = self.calls[index];
-        reply.clone().map(|reply| Answer::new(sequence, reply)).map_err(|why| match why {
-            NoReply::Skipped => CallError::Skipped { sequence },
-            NoReply::Unavailable => {
+        match reply {
+            Ok(reply) => Ok(Answer::new(sequence, reply.clone())),
+            Err(NoReply::Skipped) => Err(CallError::Skipped { sequence }),
+            Err(NoReply::Unavailable) => {
                 let reason = "the client's unacknowledged replies took too much memory, or a snapshot couldn't \
                               keep it";
-                CallError::ReplyUnavailable { sequence, reason: reason.to_owned() }
+                Err(CallError::ReplyUnavailable { sequence, reason: reason.to_owned() })
             }
-        })
+        }
     }
 
     /// Returns the sequence of the first stored call from this number on.
@@ -247,9 +248,12 @@ impl<R> Clients<R> {
         ClientCall { client: id, number, acknowledged }: ClientCall,
         Stamp { sequence, time }: Stamp,
     ) {
-        let current = self.current.take_if(|(current, _)| *current == id).map(|(_, client)| client);
-        let known = current.or_else(|| self.others.remove(&id));
-        self.others.extend(self.current.take());
+        let known = match self.current.take_if(|(current_id, _)| *current_id == id) {
+            Some((_, client)) => Some(client),
+            None => self.others.remove(&id),
+        };
+        let displaced = self.current.take();
+        self.others.extend(displaced);
         let no_call = Stamp::new(-1, 0);
         let mut client = known.unwrap_or(Client::new(number, number, no_call));
         self.stored_bytes -= client.acknowledge(acknowledged);
@@ -257,10 +261,8 @@ impl<R> Clients<R> {
         // `push` takes a call only if it directly follows the current client's last one.
         client.last.sequence = sequence - 1;
         self.current = Some((id, client));
-        if time >= self.next_expiry
-            || self.others.len() >= MAX_CLIENTS
-            || self.stored_bytes > MAX_STORED_BYTES
-        {
+        let is_full = self.others.len() >= MAX_CLIENTS || self.stored_bytes > MAX_STORED_BYTES;
+        if time >= self.next_expiry || is_full {
             self.forget(time);
         }
     }
@@ -293,41 +295,40 @@ impl<R> Clients<R> {
     /// table doesn't know the client, but may have forgotten some of its unanswered calls.
     ///
     /// The client sent all its unanswered calls after it saw the sequence `since`, which is `None` if it has
-    /// no such calls. The table includes the entries below `next`.
+    /// no such calls. The table includes the entries below `end`.
     pub(crate) fn resume(
         &self,
         id: u128,
         since: Option<Sequence>,
-        next: Sequence,
+        end: Sequence,
     ) -> Result<Resumed<R>, CallError>
     where
         R: Clone,
     {
+        let has_forgotten_anyone = self.forgotten > -1;
         // The table doesn't know whom it has forgotten. If any forgotten client has a call after `since`,
         // that call may be one of this client's unanswered calls.
         let is_in_doubt = match since {
             None => false,
-            Some(since) if since < next => self.forgotten > since,
+            Some(since) if since < end => self.forgotten > since,
             // A sequence beyond the log's end belongs to a history that a restore has replaced.
-            Some(_) => self.forgotten > -1,
+            Some(_) => has_forgotten_anyone,
         };
-        let current = self.current.as_ref().filter(|(current, _)| *current == id);
-        let unknown = Resumed {
-            next: 0,
-            forgotten_below: 0,
-            forgotten: self.forgotten,
-            end: next,
-            calls: VecDeque::new(),
+        let known = match &self.current {
+            Some((current_id, client)) if *current_id == id => Some(client),
+            _ => self.others.get(&id),
         };
-        match current.map(|(_, client)| client).or_else(|| self.others.get(&id)) {
-            Some(Client { first, next, calls, .. }) => Ok(Resumed {
-                next: *next,
-                forgotten_below: if is_in_doubt { *first } else { 0 },
-                calls: calls.clone(),
-                ..unknown
+        let without_calls =
+            Resumed { next: 0, forgotten_below: 0, forgotten: self.forgotten, end, calls: VecDeque::new() };
+        match known {
+            Some(client) => Ok(Resumed {
+                next: client.next,
+                forgotten_below: if is_in_doubt { client.first } else { 0 },
+                calls: client.calls.clone(),
+                ..without_calls
             }),
             None if is_in_doubt => Err(forgotten()),
-            None => Ok(unknown),
+            None => Ok(without_calls),
         }
     }
 
@@ -351,12 +352,14 @@ impl<R> Clients<R> {
             ];
             into.extend(head.into_iter().flat_map(u64::to_le_bytes));
             for call in &client.calls {
-                let (kind, bytes) =
-                    match call.reply.as_ref().map(|reply| encode_reply(&mut buffer, reply, is_checked)) {
-                        Ok(Ok(bytes)) => (REPLIED, bytes),
-                        Err(NoReply::Skipped) => (SKIPPED, &[][..]),
-                        Ok(Err(_)) | Err(NoReply::Unavailable) => (UNAVAILABLE, &[][..]),
-                    };
+                let (kind, bytes) = match &call.reply {
+                    Ok(reply) => match encode_reply(&mut buffer, reply, is_checked) {
+                        Ok(bytes) => (REPLIED, bytes),
+                        Err(_) => (UNAVAILABLE, &[][..]),
+                    },
+                    Err(NoReply::Skipped) => (SKIPPED, &[][..]),
+                    Err(NoReply::Unavailable) => (UNAVAILABLE, &[][..]),
+                };
                 into.extend(call.number.to_le_bytes());
                 into.extend(call.sequence.to_le_bytes());
                 into.extend(kind.to_le_bytes());
@@ -379,10 +382,13 @@ impl<R> Clients<R> {
                 let number = fields.u64()?;
                 let sequence = fields.i64()?;
                 let kind = fields.u32()?;
-                let reply = fields.bytes()?;
-                let bytes = size_of::<Stored<R>>() + reply.len();
+                let encoded = fields.bytes()?;
+                let bytes = size_of::<Stored<R>>() + encoded.len();
                 let reply = match kind {
-                    REPLIED => catch(|| decode_reply(reply).ok()).ok().flatten().ok_or(NoReply::Unavailable),
+                    REPLIED => match catch(|| decode_reply(encoded).ok()) {
+                        Ok(Some(reply)) => Ok(reply),
+                        Ok(None) | Err(_) => Err(NoReply::Unavailable),
+                    },
                     SKIPPED => Err(NoReply::Skipped),
                     _ => Err(NoReply::Unavailable),
                 };

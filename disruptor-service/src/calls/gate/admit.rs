@@ -82,6 +82,19 @@ impl<R> Inner<R> {
         let published = log.try_publish_in_place(previous, calls, &mut self.last);
         self.note_room(published)
     }
+
+    /// Makes `mailbox` the client's only connection, and returns the receipt of the log's last entry.
+    fn replace_connection(&mut self, client: u128, mailbox: &Arc<Mailbox<R>>) -> Result<Receipt, CallError> {
+        if !self.accepts_calls {
+            return Err(CallError::Closed);
+        }
+        let last = self.log.as_mut().ok_or(CallError::Closed)?.last_receipt();
+        let receipt = self.note_room(last)?;
+        if let Some(earlier) = self.connections.insert(client, Arc::clone(mailbox)) {
+            earlier.close();
+        }
+        Ok(receipt)
+    }
 }
 
 impl<R> Gate<R> {
@@ -219,15 +232,7 @@ impl<R> Gate<R> {
             inner.check(1, Some(arrived), self.processed())?;
             inner.publish_sessions(&[entry])?
         } else {
-            if !inner.accepts_calls {
-                return Err(CallError::Closed);
-            }
-            let last = inner.log.as_mut().ok_or(CallError::Closed)?.last_receipt();
-            let receipt = inner.note_room(last)?;
-            if let Some(earlier) = inner.connections.insert(request.client, Arc::clone(mailbox)) {
-                earlier.close();
-            }
-            receipt
+            inner.replace_connection(request.client, mailbox)?
         };
         inner.callers.connects.push(Waiting {
             end: receipt.sequence() + 1,

@@ -91,7 +91,8 @@ impl<R> Gate<R> {
 
     /// Writes either messages from another service, or other entries of channels. Unlike clients' calls, they
     /// are accepted while a channel is full, because services that send to each other could otherwise
-    /// deadlock.
+    /// deadlock. All entries wait while the channels are held. Messages are calls, so they also need a gate
+    /// that accepts calls, and wait for the scheduled calls that were due when they `arrived`.
     pub(crate) fn append_for_channel(
         &self,
         entries: &[Entry<'_>],

@@ -69,30 +69,40 @@ impl<'a> Scanner<'a> {
         if depth > MAX_DEPTH {
             None
         } else if self.take(b'[') {
-            let mut hash = XxHash64::oneshot(TOKEN_SEED, b"[");
-            self.list(b']', |scanner| {
-                hash = add(hash, scanner.value(depth + 1)?);
-                Some(())
-            })?;
-            Some(hash)
+            self.array(depth)
         } else if self.take(b'{') {
-            let first = self.members.len();
-            self.list(b'}', |scanner| {
-                let key = scanner.key()?;
-                if !scanner.take(b':') {
-                    return None;
-                }
-                let value = scanner.value(depth + 1)?;
-                scanner.members.push([key, value]);
-                Some(())
-            })?;
-            // Sort the members, so that their order doesn't matter. The sort is stable, because the order of
-            // two equal keys does matter: the last one wins.
-            self.members[first..].sort_by_key(|[key, _]| *key);
-            Some(self.members.drain(first..).flatten().fold(XxHash64::oneshot(TOKEN_SEED, b"{"), add))
+            self.object(depth)
         } else {
             Some(XxHash64::oneshot(TOKEN_SEED, self.token()?))
         }
+    }
+
+    /// Consumes an array after its opening bracket, and returns its hash.
+    fn array(&mut self, depth: usize) -> Option<u64> {
+        let mut hash = XxHash64::oneshot(TOKEN_SEED, b"[");
+        self.list(b']', |scanner| {
+            hash = add(hash, scanner.value(depth + 1)?);
+            Some(())
+        })?;
+        Some(hash)
+    }
+
+    /// Consumes an object after its opening brace, and returns its hash.
+    fn object(&mut self, depth: usize) -> Option<u64> {
+        let first_member = self.members.len();
+        self.list(b'}', |scanner| {
+            let key = scanner.key()?;
+            if !scanner.take(b':') {
+                return None;
+            }
+            let value = scanner.value(depth + 1)?;
+            scanner.members.push([key, value]);
+            Some(())
+        })?;
+        // Sort the members, so that their order doesn't matter. The sort is stable, because the order of two
+        // equal keys does matter: the last one wins.
+        self.members[first_member..].sort_by_key(|[key, _]| *key);
+        Some(self.members.drain(first_member..).flatten().fold(XxHash64::oneshot(TOKEN_SEED, b"{"), add))
     }
 
     /// Consumes items that are separated by commas, and then the closing bracket.

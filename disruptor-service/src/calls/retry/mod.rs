@@ -72,20 +72,28 @@ impl Claim {
     /// Reads the first call's entry, and fails unless it matches. It waits for the entry's commit.
     fn verify(&self, log: &Stream, timeout: Duration) -> Result<(), CallError> {
         let sequence = self.sequence;
-        match log.consumer(Start::At(sequence)).next_within(timeout) {
-            // After a disk failure or a failover, the sequence may belong to another call.
-            Ok(Some(entry)) if entry.sequence != sequence || entry.id() != Some(&self.id) => {
-                Err(CallError::interrupted("the log has lost the first call with this id"))
+        let mut consumer = log.consumer(Start::At(sequence));
+        let entry = match consumer.next_within(timeout) {
+            Ok(Some(entry)) => entry,
+            Ok(None) => return Err(CallError::Timeout),
+            Err(ConsumeError::Gone { .. }) => return Err(CallError::removed_input(sequence)),
+            Err(error) => {
+                return Err(CallError::interrupted(format_args!("the first call can't be read: {error}")));
             }
-            Ok(Some(entry)) if self.has_other_caller(entry.key()) => Err(CallError::IdReused { sequence }),
-            Ok(Some(entry)) if self.matches(entry.payload(), entry.version()) => Ok(()),
-            Ok(Some(_)) => Err(match &self.input {
-                Ok(_) => CallError::IdReused { sequence },
-                Err(reason) => CallError::Invalid { reason: reason.clone() },
-            }),
-            Ok(None) => Err(CallError::Timeout),
-            Err(ConsumeError::Gone { .. }) => Err(CallError::removed_input(sequence)),
-            Err(error) => Err(CallError::interrupted(format_args!("the first call can't be read: {error}"))),
+        };
+        // After a disk failure or a failover, the sequence may belong to another call.
+        if entry.sequence != sequence || entry.id() != Some(&self.id) {
+            return Err(CallError::interrupted("the log has lost the first call with this id"));
+        }
+        if self.has_other_caller(entry.key()) {
+            return Err(CallError::IdReused { sequence });
+        }
+        if self.matches(entry.payload(), entry.version()) {
+            return Ok(());
+        }
+        match &self.input {
+            Ok(_) => Err(CallError::IdReused { sequence }),
+            Err(reason) => Err(CallError::Invalid { reason: reason.clone() }),
         }
     }
 }

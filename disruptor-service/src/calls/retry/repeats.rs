@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use disruptor_engine::{ConsumeError, Start, Stream};
+use disruptor_engine::{ConsumeError, Consumer, Start, Stream};
 use disruptor_journal::Sequence;
 
 use super::body::Body;
@@ -117,25 +117,47 @@ fn compare<D: Declaration>(log: &Stream, repeats: &[Repeat]) -> Result<Vec<Misma
             consumer = log.consumer(Start::At(sequence));
             must_seek = false;
         }
-        let error = loop {
-            match consumer.next_within(Duration::ZERO) {
-                Ok(Some(entry)) if entry.sequence < sequence => {}
-                Ok(Some(entry)) if entry.sequence == sequence => {
-                    let is_same = input.matches::<D>(entry.payload());
-                    break if is_same { None } else { Some(CallError::IdReused { sequence }) };
-                }
-                Err(ConsumeError::Gone { first, .. }) if first > sequence => {
-                    must_seek = true;
-                    break Some(CallError::removed_input(sequence));
-                }
-                Ok(_) | Err(_) => return Err(CallError::Recovering),
+        match compare_with_entry::<D>(&mut consumer, sequence, input)? {
+            Logged::Same => {}
+            Logged::Different => {
+                mismatches.push(Mismatch { number, error: CallError::IdReused { sequence } });
             }
-        };
-        if let Some(error) = error {
-            mismatches.push(Mismatch { number, error });
+            Logged::Removed => {
+                must_seek = true;
+                mismatches.push(Mismatch { number, error: CallError::removed_input(sequence) });
+            }
         }
     }
     Ok(mismatches)
+}
+
+/// What the log has for a repeated input.
+enum Logged {
+    Same,
+    Different,
+    Removed,
+}
+
+/// Reads on to the entry with this sequence, and compares it with the input.
+fn compare_with_entry<D: Declaration>(
+    consumer: &mut Consumer,
+    sequence: Sequence,
+    input: &RepeatedInput,
+) -> Result<Logged, CallError> {
+    loop {
+        match consumer.next_within(Duration::ZERO) {
+            Ok(Some(entry)) if entry.sequence < sequence => {}
+            Ok(Some(entry)) if entry.sequence == sequence => {
+                return Ok(if input.matches::<D>(entry.payload()) {
+                    Logged::Same
+                } else {
+                    Logged::Different
+                });
+            }
+            Err(ConsumeError::Gone { first, .. }) if first > sequence => return Ok(Logged::Removed),
+            Ok(_) | Err(_) => return Err(CallError::Recovering),
+        }
+    }
 }
 
 #[cfg(test)]
