@@ -41,7 +41,8 @@ impl Services {
     }
 
     /// Adds the pipelines of all services to a configuration's pipelines. Each log comes before its outputs,
-    /// because the log determines the first sequence of new outputs.
+    /// because the log determines the first sequence of new outputs. In a cluster, a log's consistency
+    /// defaults to `quorum`.
     pub(crate) fn add_pipelines(
         &self,
         pipelines: &mut Vec<Definition>,
@@ -50,12 +51,7 @@ impl Services {
         let mut owned = Vec::new();
         for host in self.all() {
             for name in [host.name.clone(), outputs_name(&host.name)] {
-                // If there are several definitions, prefer a definition with settings over one that has only a
-                // name.
-                let bare = Definition::new(&name);
-                let configured = pipelines.iter().find(|it| it.name == name && **it != bare).cloned();
-                pipelines.retain(|it| it.name != name);
-                let mut definition = self.adopt(configured.unwrap_or(bare), None)?;
+                let mut definition = self.adopt(take_definition(pipelines, &name), None)?;
                 if is_cluster && is_log(&definition) {
                     definition.consistency.get_or_insert(Consistency::Quorum);
                     if definition.is_replicated() {
@@ -105,20 +101,36 @@ impl Services {
         if !definition.inputs.is_empty() {
             problems.push(protection(name, service).at("/inputs"));
         }
-        if name != service {
-            return problems;
-        }
-        if definition.flow.is_some() || !definition.stages.is_empty() {
-            let text = format!("`{name}` is the log of a service, whose program declares its stages");
-            let place = if definition.flow.is_some() { "/flow" } else { "/stages" };
-            let help =
-                format!("add these stages to `{}`, which receives the output events", outputs_name(name));
-            problems.push(Problem::new(text).at(place).help(help));
-        }
-        if definition.consistency == Some(Consistency::Async) {
-            let text = "with `async`, a failover could lose calls that the service has already answered";
-            problems.push(Problem::new(text).at("/consistency").help("use `quorum` for a service"));
+        let is_its_log = name == service;
+        if is_its_log {
+            problems.extend(log_problems(definition));
         }
         problems
     }
+}
+
+/// Finds the parts of a definition that a service's log can't have.
+fn log_problems(definition: &Definition) -> Vec<Problem> {
+    let name = &definition.name;
+    let mut problems = Vec::new();
+    if definition.flow.is_some() || !definition.stages.is_empty() {
+        let text = format!("`{name}` is the log of a service, whose program declares its stages");
+        let place = if definition.flow.is_some() { "/flow" } else { "/stages" };
+        let help = format!("add these stages to `{}`, which receives the output events", outputs_name(name));
+        problems.push(Problem::new(text).at(place).help(help));
+    }
+    if definition.consistency == Some(Consistency::Async) {
+        let text = "with `async`, a failover could lose calls that the service has already answered";
+        problems.push(Problem::new(text).at("/consistency").help("use `quorum` for a service"));
+    }
+    problems
+}
+
+/// Removes all definitions with this name, and returns the first that has settings. If there is none, this
+/// returns a definition that has only the name.
+fn take_definition(pipelines: &mut Vec<Definition>, name: &str) -> Definition {
+    let bare = Definition::new(name);
+    let configured = pipelines.iter().find(|it| it.name == name && **it != bare).cloned();
+    pipelines.retain(|it| it.name != name);
+    configured.unwrap_or(bare)
 }

@@ -13,19 +13,22 @@ impl ServiceHost {
         if self.replica.is_overruled() {
             return Readiness::Ready;
         }
-        let failure = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
-        match self.backend.phase() {
-            (_, Some(FailureKind::Diverged)) if !self.backend.may_lead() => Readiness::Barred(failure()),
-            // A leader whose effect has failed keeps the leadership. The effect would fail on the next leader
-            // too, so the leadership would move endlessly.
-            (_, Some(FailureKind::Effect)) if leads => Readiness::Ready,
-            (_, Some(_)) => Readiness::NotReady(failure()),
-            // Recovering disqualifies only a standby. Every new leader is briefly recovering while it applies
-            // the last entries of the log.
-            (Phase::Detached | Phase::Recovering, _) if !leads => {
-                Readiness::NotReady("its replica of the service is still recovering".to_owned())
-            }
-            _ => self.replica.outputs_problem().map_or(Readiness::Ready, Readiness::NotReady),
+        let (phase, failure) = self.backend.phase();
+        if let Some(kind) = failure {
+            let reason = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
+            return match kind {
+                FailureKind::Diverged if !self.backend.may_lead() => Readiness::Barred(reason()),
+                // A leader whose effect has failed keeps the leadership. The effect would fail on the next
+                // leader too, so the leadership would move endlessly.
+                FailureKind::Effect if leads => Readiness::Ready,
+                _ => Readiness::NotReady(reason()),
+            };
         }
+        // Recovering disqualifies only a standby. Every new leader is briefly recovering while it applies the
+        // last entries of the log.
+        if !leads && matches!(phase, Phase::Detached | Phase::Recovering) {
+            return Readiness::NotReady("its replica of the service is still recovering".to_owned());
+        }
+        self.replica.outputs_problem().map_or(Readiness::Ready, Readiness::NotReady)
     }
 }

@@ -76,16 +76,18 @@ impl ServiceHost {
     /// Returns each declared stage with its direct upstream stages. Every stage comes after its upstream
     /// stages.
     fn ordered_stages(&self) -> Vec<(&'static str, Vec<String>)> {
-        let rows = self.backend.topology().stages;
-        let mut order = Vec::<usize>::new();
-        let can_follow = |order: &[usize], index: usize| {
-            !order.contains(&index) && rows[index].after.iter().all(|up| order.contains(up))
+        let stages = self.backend.topology().stages;
+        let mut placed = Vec::<usize>::new();
+        let can_be_next = |placed: &[usize], index: usize| {
+            !placed.contains(&index) && stages[index].after.iter().all(|upstream| placed.contains(upstream))
         };
-        while let Some(next) = (0..rows.len()).find(|index| can_follow(&order, *index)) {
-            order.push(next);
+        let mut ordered = Vec::new();
+        while let Some(next) = (0..stages.len()).find(|index| can_be_next(&placed, *index)) {
+            placed.push(next);
+            let after = stages[next].after.iter().map(|upstream| stages[*upstream].name.to_owned());
+            ordered.push((stages[next].name, after.collect::<Vec<_>>()));
         }
-        let after = |index: usize| rows[index].after.iter().map(|up| rows[*up].name.to_owned()).collect();
-        order.into_iter().map(|index| (rows[index].name, after(index))).collect()
+        ordered
     }
 
     /// Returns the status of the declared stages.
@@ -97,7 +99,8 @@ impl ServiceHost {
         let infos = self.backend.stages();
         let ring = self.backend.monitor().map(|monitor| monitor.snapshot().stages).unwrap_or_default();
         let is_effect = |name: &str| infos.iter().any(|it| it.name == name && it.kind == StageKind::Effect);
-        let slowest = ring.iter().filter(|it| !is_effect(&it.stage)).map(|it| it.cursor).min().unwrap_or(0);
+        let slowest_cursor =
+            ring.iter().filter(|it| !is_effect(&it.stage)).map(|it| it.cursor).min().unwrap_or(0);
         let committed = status.committed.unsigned_abs();
         let mut stages = Vec::<StageStatus>::new();
         let log_stages = self.log_stages.status(log);
@@ -110,10 +113,11 @@ impl ServiceHost {
                 }
                 continue;
             };
-            let own = ring.iter().find(|it| it.stage == name);
-            let position = status.processed + own.map_or(0, |it| it.cursor - slowest);
-            let position = position.max(0).unsigned_abs().min(committed);
-            let upstream = stages.iter().filter(|it| after.contains(&it.name)).map(|it| it.position).min();
+            let in_ring = ring.iter().find(|it| it.stage == name);
+            let slots_ahead = in_ring.map_or(0, |it| it.cursor - slowest_cursor);
+            let position = (status.processed + slots_ahead).max(0).unsigned_abs().min(committed);
+            let upstream = stages.iter().filter(|it| after.contains(&it.name));
+            let upstream_position = upstream.map(|it| it.position).min().unwrap_or(committed);
             let failure = status.failure.as_ref().filter(|it| it.stage.as_deref() == Some(name));
             let handler = status.handlers.iter().find(|it| it.stage == name);
             stages.push(build!(StageStatus {
@@ -122,9 +126,9 @@ impl ServiceHost {
                 position,
                 lag: committed - position,
                 // Entries that aren't committed count for `replicate` alone.
-                waiting: upstream.unwrap_or(committed).min(committed).saturating_sub(position),
+                waiting: upstream_position.min(committed).saturating_sub(position),
                 handled: handled(position),
-                failed: own.map_or(0, |it| it.counters.skipped),
+                failed: in_ring.map_or(0, |it| it.counters.skipped),
                 handler_time: handler.map(|it| it.time.as_secs_f64()),
                 last_error: failure.map(|failure| failure.reason.clone()),
                 after,
@@ -271,23 +275,25 @@ fn describe_warning(Warning { stage, reason, count, .. }: &Warning) -> ServiceWa
 
 /// Returns why a service with this status answers no requests, or `None` if the status shows no such reason.
 fn outage(status: &ServiceStatus) -> Option<String> {
-    match (&status.failure, status.recovery) {
-        (Some(failure), _) => Some(failure.reason.clone()),
-        _ if !status.missing_stages.is_empty() => Some(format!(
-            "the service is waiting for the processes that run `{}`",
-            status.missing_stages.join("`, `")
-        )),
-        (_, Some(recovery)) => {
-            let percent = (recovery.progress * 100.0).floor();
-            Some(format!("the service is recovering, and has completed {percent} % of its replay"))
-        }
-        _ if status.phase == ServicePhase::Detached => Some(format!(
+    if let Some(failure) = &status.failure {
+        return Some(failure.reason.clone());
+    }
+    if !status.missing_stages.is_empty() {
+        let stages = status.missing_stages.join("`, `");
+        return Some(format!("the service is waiting for the processes that run `{stages}`"));
+    }
+    if let Some(recovery) = &status.recovery {
+        let percent = (recovery.progress * 100.0).floor();
+        return Some(format!("the service is recovering, and has completed {percent} % of its replay"));
+    }
+    if status.phase == ServicePhase::Detached {
+        return Some(format!(
             "the service isn't running, because its log or its outputs are still being fetched, or `{}` \
              isn't open",
             status.outputs
-        )),
-        _ => None,
+        ));
     }
+    None
 }
 
 fn kind(stage: &StageInfo) -> &'static str {

@@ -206,28 +206,18 @@ impl ClusterSettings {
         if !url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
             add("url", format!("`{}` isn't a URL such as http://10.0.0.1:8080", url.escape_debug()));
         }
-        let mut settings = self.clone();
-        if let Some(peers) = &options.peers {
-            // All servers can share a file, and get their names from `--node`.
-            settings.node = settings.node.or_else(|| peers.keys().next().cloned());
-            // A start would use the server's address in `peers`. This check looks up no host names, so it
-            // uses a placeholder.
-            settings.advertise = settings.advertise.or(Some(([127, 0, 0, 1], 7946).into()));
-            if let Some(expected) = options.bootstrap_expect.filter(|it| !(1..=peers.len()).contains(it)) {
-                let named = peers.len();
-                let text =
-                    format!("`bootstrap_expect` is {expected}; choose 1 to {named}, the number of `peers`");
-                add("bootstrap_expect", text);
-            }
+        if let Some(peers) = &options.peers
+            && let Some(expected) = options.bootstrap_expect
+            && !(1..=peers.len()).contains(&expected)
+        {
+            let named = peers.len();
+            let text =
+                format!("`bootstrap_expect` is {expected}; choose 1 to {named}, the number of `peers`");
+            add("bootstrap_expect", text);
         }
-        let checked = match &options.peers {
-            // The check of gossip reports an invalid secret.
-            Some(peers) => {
-                settings.for_raft(options, peers, &url, Path::new("")).map_or(Ok(()), |it| it.check())
-            }
-            None => settings.for_nats(&url).check(),
-        };
-        if let Err(error @ disruptor_cluster::Error::Setting { setting, .. }) = &checked {
+        let settings = self.with_placeholders(options);
+        let replication = settings.check_replication(options, &url);
+        if let Err(error @ disruptor_cluster::Error::Setting { setting, .. }) = &replication {
             add(if *setting == "cluster" { "name" } else { setting }, error.to_string());
             return problems;
         }
@@ -237,6 +227,28 @@ impl ClusterSettings {
             add(key, error.to_string());
         }
         problems
+    }
+
+    /// Returns a copy to check, with placeholders for what a server with `peers` learns only when it starts.
+    fn with_placeholders(&self, options: &ClusterOptions) -> Self {
+        let mut settings = self.clone();
+        if let Some(peers) = &options.peers {
+            // All servers can share a file, and get their names from `--node`.
+            settings.node = settings.node.or_else(|| peers.keys().next().cloned());
+            // A start would use the server's address in `peers`, but a check looks up no host names.
+            settings.advertise = settings.advertise.or(Some(([127, 0, 0, 1], 7946).into()));
+        }
+        settings
+    }
+
+    /// Checks the settings for Raft if there are `peers`, and otherwise those for NATS.
+    fn check_replication(&self, options: &ClusterOptions, url: &str) -> Result<(), disruptor_cluster::Error> {
+        let Some(peers) = &options.peers else { return self.for_nats(url).check() };
+        match self.for_raft(options, peers, url, Path::new("")) {
+            Ok(raft) => raft.check(),
+            // The check of gossip reports an invalid secret.
+            Err(_) => Ok(()),
+        }
     }
 
     /// Returns the settings as JSON without secrets.

@@ -40,10 +40,10 @@ struct Target {
     /// The target's sequence of the first event since the stage's position was stored.
     first_unstored: Option<Sequence>,
     /// The target's sequence of the last delivered event.
-    last: Sequence,
+    last_in_target: Sequence,
     /// The source sequences of the last pending event and of the last delivered event.
-    newest: Option<Sequence>,
-    delivered: Option<Sequence>,
+    last_waiting_in_source: Option<Sequence>,
+    last_delivered_in_source: Option<Sequence>,
 }
 
 impl Deliveries {
@@ -83,14 +83,14 @@ impl Deliveries {
         }
         let target = self.targets.get_mut(target).expect("it was just added");
         target.waiting.push(delivery);
-        target.newest = Some(event.sequence);
+        target.last_waiting_in_source = Some(event.sequence);
     }
 
     /// Whether this event was already delivered to the target. The target's own deduplication isn't enough: a
     /// batch is retried for as long as any other target fails, and this target may forget the ids in the
     /// meantime.
     pub(super) fn has_delivered(&self, target: &str, sequence: Sequence) -> bool {
-        self.targets.get(target).is_some_and(|target| target.delivered >= Some(sequence))
+        self.targets.get(target).is_some_and(|target| target.last_delivered_in_source >= Some(sequence))
     }
 
     /// Returns the id that an event gets.
@@ -148,7 +148,7 @@ impl Deliveries {
     pub(super) fn must_store(&self) -> bool {
         let may_forget_ids = |target: &Target| {
             let Some(first) = target.first_unstored else { return false };
-            !self.has_stored || target.last - first > MAX_UNSTORED_EVENTS
+            !self.has_stored || target.last_in_target - first > MAX_UNSTORED_EVENTS
         };
         self.targets.values().any(may_forget_ids)
     }
@@ -187,8 +187,8 @@ impl Target {
             Ok(last) => {
                 let first = last + 1 - self.waiting.len() as Sequence;
                 self.first_unstored.get_or_insert(first);
-                self.last = last;
-                self.delivered = self.newest;
+                self.last_in_target = last;
+                self.last_delivered_in_source = self.last_waiting_in_source;
                 self.ahead.extend(self.waiting.drain(..).map(|delivery| delivery.id));
                 Ok(())
             }

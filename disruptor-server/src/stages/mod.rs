@@ -243,18 +243,25 @@ pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::
         }
         for (relative, _) in kind.secrets().iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
             let secret_pointer = format!("{stage_pointer}{relative}");
-            // To rotate a webhook's secret, an editor moves the `***` from `secret` to `previous_secret`. If
-            // the original has no `previous_secret`, that `***` stands for its `secret`.
-            let rotated =
-                || old.pointer(&format!("{}/secret", secret_pointer.strip_suffix("/previous_secret")?));
             if let Some(masked) = new.pointer_mut(&secret_pointer)
-                && let Some(stored) = old.pointer(&secret_pointer).or_else(rotated)
+                && let Some(stored) = find_secret(&old, &secret_pointer)
             {
                 masked.clone_from(stored);
             }
         }
     }
     serde_json::from_value(new)
+}
+
+/// Returns the secret in an original definition that a `***` at this pointer stands for.
+fn find_secret<'a>(original: &'a serde_json::Value, secret_pointer: &str) -> Option<&'a serde_json::Value> {
+    if let Some(secret) = original.pointer(secret_pointer) {
+        return Some(secret);
+    }
+    // To rotate a webhook's secret, an editor moves the `***` from `secret` to `previous_secret`. If the
+    // original has no `previous_secret`, that `***` stands for its `secret`.
+    let stage_pointer = secret_pointer.strip_suffix("/previous_secret")?;
+    original.pointer(&format!("{stage_pointer}/secret"))
 }
 
 /// Returns the JSON pointer to an entry of a map.

@@ -141,14 +141,14 @@ fn check<'a>(
 ) -> Result<(), Problem> {
     for (target, pointer) in targets(definition) {
         let Some(path) = find_path(&target, &definition.name, &targets_of) else { continue };
-        let mut path: Vec<_> =
+        let mut cycle: Vec<_> =
             [&definition.name].into_iter().chain(&path).map(|name| format!("`{name}`")).collect();
-        if hides_names && path.len() > 3 {
-            // Show only the names that the definition itself has: `own -> target -> … -> own`.
-            path.drain(3..path.len() - 1);
-            path[2] = "…".to_owned();
+        // The definition itself has only the first two names and the last: `own -> target -> … -> own`.
+        let other_pipelines = 2..cycle.len() - 1;
+        if hides_names && !other_pipelines.is_empty() {
+            cycle.splice(other_pipelines, ["…".to_owned()]);
         }
-        let text = format!("the pipelines would form a cycle: {}", path.join(" -> "));
+        let text = format!("the pipelines would form a cycle: {}", cycle.join(" -> "));
         let help = "change or remove one of these routes, so that no event can return to a pipeline that it \
                     has left";
         return Err(Problem::new(text).at(pointer).help(help));

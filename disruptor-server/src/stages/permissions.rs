@@ -103,12 +103,14 @@ pub(crate) fn is_below_any<'a>(
     directories: &[PathBuf],
 ) -> bool {
     let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
-    let existing = ancestors.find_map(|part| part.canonicalize().ok());
+    let real_ancestor = ancestors.find_map(|part| part.canonicalize().ok());
     let is_below = |allowed: &PathBuf| {
-        let real = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
+        let real_allowed = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
+        let Some(real_ancestor) = &real_ancestor else { return false };
+        let is_ancestor_inside = real_ancestor.starts_with(&real_allowed);
         // If the allowed directory doesn't exist yet, the existing ancestor lies above it.
-        let stays_inside = existing.as_ref().is_some_and(|it| it.starts_with(&real) || real.starts_with(it));
-        path.starts_with(allowed) && stays_inside
+        let is_ancestor_above = real_allowed.starts_with(real_ancestor);
+        path.starts_with(allowed) && (is_ancestor_inside || is_ancestor_above)
     };
     is_plain && directories.iter().any(is_below)
 }

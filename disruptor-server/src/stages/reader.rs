@@ -205,7 +205,8 @@ impl Reader {
                     let path = PathBuf::from(self.view.name(stage));
                     return Err(Error::Io { action: "apply the stage", path, error }.into());
                 }
-                Some(passage) => passage == Passage::Passed,
+                Some(Passage::Stopped(_) | Passage::Failed(..)) => false,
+                Some(Passage::Passed) => true,
             };
             self.is_undecided = false;
             if is_passed {

@@ -53,10 +53,10 @@ impl<'a> Kind<'a> for &'a RouteStage {
 
     fn build(&self, context: &Context<'_>) -> Recipe {
         let view = |text: &Option<String>, is_map| {
-            let compiled = PureStage::compile(context.name, text.as_ref()?, is_map);
-            Some(View::new(vec![compiled.expect("the filter was checked")]))
+            let Some(text) = text else { return View::default() };
+            View::new(vec![PureStage::compile(context.name, text, is_map).expect("the filter was checked")])
         };
-        let views = [view(&self.when, AS_FILTER), view(&self.by, AS_MAP)].map(Option::unwrap_or_default);
+        let views = [view(&self.when, AS_FILTER), view(&self.by, AS_MAP)];
         let router = Router { views, cases: self.cases.clone(), otherwise: self.to.clone() };
         let neighbours = Arc::clone(&context.environment.neighbours);
         let source = context.source();
@@ -103,24 +103,30 @@ fn passes(key: &str, view: &mut View, event: &Event<'_>) -> Result<bool, Unroute
 }
 
 impl Router {
-    /// Returns the pipeline for an event: the case that `by` selects, or else the default.
+    /// Returns the pipeline for an event that passes `when`: the case that `by` selects, or else the default.
     fn choose(&mut self, event: &Event<'_>) -> Result<&str, Unrouted> {
         let [when, by] = &mut self.views;
         if !passes("when", when, event)? {
             return Err(Unrouted::Unmatched);
         }
-        let mut found = None;
         if !by.is_empty() && passes("by", by, event)? {
-            let value = by.see(*event);
-            // A string is looked up without its quotes.
-            found = match serde_json::from_slice::<String>(value.payload()) {
-                Ok(text) => self.cases.get(&text),
-                Err(_) => str::from_utf8(value.payload()).ok().and_then(|text| self.cases.get(text)),
-            };
+            let case = find_case(&self.cases, by.see(*event).payload());
             by.free_large_result();
+            if let Some(target) = case {
+                return Ok(target);
+            }
         }
-        found.or(self.otherwise.as_ref()).map(String::as_str).ok_or(Unrouted::Unmatched)
+        self.otherwise.as_deref().ok_or(Unrouted::Unmatched)
     }
+}
+
+/// Returns the pipeline for the JSON value that `by` has computed. A string is looked up without its quotes.
+fn find_case<'a>(cases: &'a BTreeMap<String, String>, value: &[u8]) -> Option<&'a str> {
+    let target = match serde_json::from_slice::<String>(value) {
+        Ok(text) => cases.get(&text),
+        Err(_) => cases.get(str::from_utf8(value).ok()?),
+    };
+    target.map(String::as_str)
 }
 
 struct Route {

@@ -31,6 +31,19 @@ enum Host {
     Network(IpNet),
 }
 
+impl Host {
+    /// Parses a host name, which may begin with `*.`.
+    fn read_name(text: &str) -> Option<Self> {
+        let name = text.to_ascii_lowercase();
+        let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+        let is_valid = |domain: &str| !domain.is_empty() && domain.bytes().all(is_name_byte);
+        if let Some(domain) = name.strip_prefix("*.") {
+            return is_valid(domain).then(|| Self::Below(format!(".{domain}")));
+        }
+        is_valid(&name).then_some(Self::Name(name))
+    }
+}
+
 impl Target {
     /// Parses an entry of `allow.targets`: a network, an address or a name, which may begin with `*.`. A
     /// scheme implies its port, unless the entry has a port or is a network.
@@ -47,25 +60,18 @@ impl Target {
             let network = IpNet::new(address.parse().ok()?, bits.parse().ok()?).ok()?;
             return Some(Self { host: Host::Network(network), port: None });
         }
-        let whole = |address: IpAddr| Host::Network(address.into());
+        let single_address = |address: IpAddr| Host::Network(address.into());
         if let Ok(address) = rest.parse::<IpAddr>() {
-            return Some(Self { host: whole(address), port: scheme_port });
+            return Some(Self { host: single_address(address), port: scheme_port });
         }
         if let Ok(address) = rest.parse::<SocketAddr>() {
-            return Some(Self { host: whole(address.ip()), port: Some(address.port()) });
+            return Some(Self { host: single_address(address.ip()), port: Some(address.port()) });
         }
         let (name, port) = match rest.split_once(':') {
             Some((name, port)) => (name, Some(port.parse().ok()?)),
             None => (rest, scheme_port),
         };
-        let name = name.to_ascii_lowercase();
-        let plain = name.strip_prefix("*.").unwrap_or(&name);
-        let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-        if plain.is_empty() || !plain.bytes().all(is_name) {
-            return None;
-        }
-        let host = if plain == name { Host::Name(name) } else { Host::Below(format!(".{plain}")) };
-        Some(Self { host, port })
+        Some(Self { host: Host::read_name(name)?, port })
     }
 
     fn allows_port(&self, port: u16) -> bool {

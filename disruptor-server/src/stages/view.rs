@@ -78,6 +78,30 @@ pub(crate) enum Passage {
     Interrupted,
 }
 
+impl Passage {
+    /// Returns what an error of the stage with this index means for the event.
+    fn of_error(index: usize, error: &disruptor_filter::Error) -> Self {
+        match error.kind() {
+            ErrorKind::Stopped => Self::Interrupted,
+            ErrorKind::NeedsMemory => {
+                let help = "the most that this server allows a filter; raise `server.memory`";
+                Self::TooLarge(index, format!("{error}, {help}"))
+            }
+            _ => Self::Failed(index, error.to_string()),
+        }
+    }
+}
+
+/// Sets its flag when it is dropped, to stop an evaluation on another thread.
+struct StopOnDrop(Arc<AtomicBool>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        // Relaxed: the flag guards no other data.
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
 /// Filters and maps in their order.
 #[derive(Debug)]
 pub(crate) struct View {
@@ -184,18 +208,25 @@ impl View {
                     return None;
                 }
             }
-            self.allowance.granted_bytes = grant.max(UNRESERVED_BYTES);
-            let passage = self.apply(event);
-            if passage != Passage::Passed {
-                self.free_large_result();
-            }
-            self.memory.resize(0);
+            let passage = self.apply_with_grant(event, grant);
             let may_fit_larger_grant = matches!(passage, Passage::TooLarge(..)) && grant < self.max_grant();
             if !may_fit_larger_grant {
                 return Some(passage);
             }
             grant = self.allowance.granted_bytes * GRANT_FACTOR;
         }
+    }
+
+    /// Runs an event through all stages once with a grant of this many bytes, and then gives the reserved
+    /// memory back.
+    fn apply_with_grant(&mut self, event: &Event<'_>, grant: usize) -> Passage {
+        self.allowance.granted_bytes = grant.max(UNRESERVED_BYTES);
+        let passage = self.apply(event);
+        if passage != Passage::Passed {
+            self.free_large_result();
+        }
+        self.memory.resize(0);
+        passage
     }
 
     /// Returns the most memory that a filter may get for the current event. That is the filter's own limit,
@@ -227,14 +258,6 @@ impl View {
     /// Runs the consumer's current event through all stages without blocking the task's thread for long.
     /// Dropping the future stops the evaluation. Returns `None` if the event can't be read.
     pub(crate) async fn pass_async(mut self, mut consumer: Consumer) -> Option<(Self, Passage)> {
-        struct StopOnDrop(Arc<AtomicBool>);
-        impl Drop for StopOnDrop {
-            fn drop(&mut self) {
-                // Relaxed: the flag guards no other data.
-                self.0.store(true, Ordering::Relaxed);
-            }
-        }
-
         // First try the filters on this thread, and abort at the first stop check. Most filters finish before
         // that check; slower ones are rerun on a blocking thread below.
         self.stop_when(Arc::new(|| true));
@@ -279,16 +302,7 @@ impl View {
                 }
                 Ok(true) => {}
                 Ok(false) => return Passage::Stopped(index),
-                Err(error) => {
-                    return match error.kind() {
-                        ErrorKind::Stopped => Passage::Interrupted,
-                        ErrorKind::NeedsMemory => {
-                            let help = "the most that this server allows a filter; raise `server.memory`";
-                            Passage::TooLarge(index, format!("{error}, {help}"))
-                        }
-                        _ => Passage::Failed(index, error.to_string()),
-                    };
-                }
+                Err(error) => return Passage::of_error(index, &error),
             }
         }
         Passage::Passed

@@ -102,64 +102,74 @@ impl CrashGuard {
         place: Place,
         stopper: &Stopper,
     ) -> Result<Option<Marker<'a>>, Failure> {
-        let suspect = self.suspect.get();
-        // If the last crash happened outside an event, such as while saving a snapshot, apply the verdict
-        // when the stage starts.
-        let crashed_in_activity = suspect.is_some_and(|sequence| sequence < 0);
-        let is_due = crashed_in_activity && place.sequence == Activity::Start as Sequence;
-        if is_due || suspect == Some(place.sequence) {
-            let record = lock(&open.state).pending(self.id).cloned();
-            if let Some(record) = &record
-                && let Some(refusal) = self.refusal(open, record)
-            {
+        if let Some(record) = self.due_record(open, place) {
+            if let Some(refusal) = self.refusal(open, &record) {
                 return Err(refusal);
             }
-            if record.is_some_and(|record| record.place == place) {
+            if record.place == place {
                 self.suspect.set(None);
                 let is_suspect = true;
                 return Ok(Some(open.mark(place, is_suspect, stopper)));
             }
         }
         let count = self.marked_events.get();
+        self.marked_events.set(count.saturating_add(1));
         let is_in_backlog = place.sequence < self.backlog_end;
         let is_marked = match open.crashes {
             0 => false,
             1 => is_in_backlog && count < MAX_MARKED_EVENTS,
             _ => is_in_backlog || count < MIN_MARKED_EVENTS,
         };
-        self.marked_events.set(count.saturating_add(1));
         let is_suspect = false;
         if is_marked { Ok(Some(open.mark(place, is_suspect, stopper))) } else { Ok(None) }
+    }
+
+    /// Returns the record of the stage's last crash, if its verdict applies at `place`. It applies where the
+    /// crash happened. If that was outside an event, such as while saving a snapshot, it also applies when
+    /// the stage starts.
+    fn due_record(&self, open: &Open, place: Place) -> Option<Record> {
+        let crashed_at = self.suspect.get()?;
+        let starts_after_crash_in_activity = crashed_at < 0 && place.sequence == Activity::Start as Sequence;
+        if place.sequence == crashed_at || starts_after_crash_in_activity {
+            lock(&open.state).pending(self.id).cloned()
+        } else {
+            None
+        }
     }
 
     /// Returns why the stage must not retry the event or activity at which it last crashed, or `None` if it
     /// may retry.
     fn refusal(&self, open: &Open, record: &Record) -> Option<Failure> {
         let Record { place, signals, kills, stage_signals, .. } = *record;
-        let task = match place.sequence {
-            at if at == Activity::Start as Sequence => "starting".to_owned(),
-            at if at == Activity::Load as Sequence => "loading its snapshot".to_owned(),
-            at if at == Activity::Save as Sequence => "saving a snapshot".to_owned(),
-            at if at == Activity::Finish as Sequence => "completing a batch".to_owned(),
-            at => format!("handling event {at}"),
-        };
+        let task = describe_task(place.sequence);
         let killed = format!(
             "the server's process was killed {kills} times while the stage was {task}, possibly because it \
              ran out of memory"
         );
         let remedy = format!("fix the cause, and then run `disruptor pipeline start {}`", self.pipeline);
-        Some(match record.verdict {
-            Verdict::Cleared | Verdict::Suspect => return None,
-            Verdict::Paused if open.opened.elapsed() >= PAUSE => return None,
-            Verdict::Paused => Failure::Halt(format!("{killed}; the stage will try once more")),
-            Verdict::Halted if signals == 0 => Failure::Halt(format!("{killed}; {remedy}")),
-            Verdict::Halted => Failure::Halt(format!(
+        match record.verdict {
+            Verdict::Cleared | Verdict::Suspect => None,
+            Verdict::Paused if open.opened.elapsed() >= PAUSE => None,
+            Verdict::Paused => Some(Failure::Halt(format!("{killed}; the stage will try once more"))),
+            Verdict::Halted if signals == 0 => Some(Failure::Halt(format!("{killed}; {remedy}"))),
+            Verdict::Halted => Some(Failure::Halt(format!(
                 "the stage has crashed the server's process {stage_signals} times, the last time while \
                  {task}; {remedy}"
-            )),
-            Verdict::DeadLetter => Failure::Event(format!(
+            ))),
+            Verdict::DeadLetter => Some(Failure::Event(format!(
                 "the stage crashed the server's process {signals} times while handling this event"
-            )),
-        })
+            ))),
+        }
+    }
+}
+
+/// Says what a stage does at a place with this sequence, which is an event or an activity.
+fn describe_task(sequence: Sequence) -> String {
+    match sequence {
+        at if at == Activity::Start as Sequence => "starting".to_owned(),
+        at if at == Activity::Load as Sequence => "loading its snapshot".to_owned(),
+        at if at == Activity::Save as Sequence => "saving a snapshot".to_owned(),
+        at if at == Activity::Finish as Sequence => "completing a batch".to_owned(),
+        event => format!("handling event {event}"),
     }
 }

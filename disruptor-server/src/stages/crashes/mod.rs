@@ -95,7 +95,7 @@ impl Crashes {
         signals::install();
         let has_suspects = records.iter().any(|it| matches!(it.verdict, Verdict::Suspect | Verdict::Paused));
         // Suspects that haven't been retried count as one crash, so that the stages keep writing markers.
-        let crashes = crashes.max(u64::from(has_suspects));
+        let crashes = if has_suspects { crashes.max(1) } else { crashes };
         let open = Arc::new(Open::new(directory, log, crashes, records));
         *lock(&self.0) = Some(Arc::clone(&open));
         CrashWatch(Some(open))

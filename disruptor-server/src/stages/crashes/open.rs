@@ -100,13 +100,15 @@ impl Open {
     /// cleared their markers, so that another crash can have only one cause. Each wait has a time limit.
     pub(super) fn mark(&self, place: Place, is_suspect: bool, stopper: &Stopper) -> Marker<'_> {
         let is_recent = |began: Instant| began.elapsed() < ISOLATION_TIMEOUT;
-        let mut state = self.wait(stopper, |state| state.turn.is_some_and(|turn| is_recent(turn.began)));
+        let is_turn_taken = |state: &State| state.turn.is_some_and(|turn| is_recent(turn.began));
+        let mut state = self.wait(stopper, is_turn_taken);
         if is_suspect {
-            let began = Instant::now();
+            let claimed_at = Instant::now();
             // Claim the turn now. Postdate its start, so that the turn can't expire during the wait below.
-            state.turn = Some(Turn { suspect: place.id, began: began + ISOLATION_TIMEOUT });
+            state.turn = Some(Turn { suspect: place.id, began: claimed_at + ISOLATION_TIMEOUT });
             drop(state);
-            state = self.wait(stopper, |state| state.slots.contains(&true) && is_recent(began));
+            let has_markers = |state: &State| state.slots.contains(&true);
+            state = self.wait(stopper, |state| has_markers(state) && is_recent(claimed_at));
             state.turn = Some(Turn { suspect: place.id, began: Instant::now() });
         }
         Marker { open: self, place, slot: self.set_marker(&mut state, place), is_suspect }

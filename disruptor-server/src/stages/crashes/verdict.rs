@@ -72,22 +72,13 @@ pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
     });
 }
 
-/// Adds a crash to the records of the stages that were running.
+/// Adds a crash to the records of the stages that were running, and gives each a new verdict. A fatal signal
+/// counts only against the stage that raised it, and a kill counts against all of them.
 pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
     // Each stage is judged once. For the stage that raised the signal, the signal replaces its marker.
     let others = crash.marked.iter().filter(|place| crash.fatal.is_none_or(|fatal| fatal.id != place.id));
     for &place in others.chain(&crash.fatal) {
-        let index = records.iter().position(|it| it.place.id == place.id);
-        let known = index.map(|index| records.swap_remove(index));
-        let mut record =
-            Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
-        if let Some(known) = known {
-            record.stage_signals = known.stage_signals;
-            if known.place == place && known.verdict != Verdict::Cleared {
-                record.signals = known.signals;
-                record.kills = known.kills;
-            }
-        }
+        let mut record = carry_over(records, place, now);
         if crash.fatal == Some(place) {
             record.signals += 1;
             record.stage_signals += 1;
@@ -97,6 +88,18 @@ pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
         record.verdict = decide(&record, crash);
         records.push(record);
     }
+}
+
+/// Removes the stage's earlier record, and returns one for a crash at `place` that has the counts so far. The
+/// counts of a place carry over only if the stage has crashed there last, and hasn't got past it since.
+fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
+    let fresh =
+        Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
+    let Some(index) = records.iter().position(|it| it.place.id == place.id) else { return fresh };
+    let earlier = records.swap_remove(index);
+    let is_repeat = earlier.place == place && earlier.verdict != Verdict::Cleared;
+    let (signals, kills) = if is_repeat { (earlier.signals, earlier.kills) } else { (0, 0) };
+    Record { signals, kills, stage_signals: earlier.stage_signals, ..fresh }
 }
 
 /// Returns the verdict on a record whose counts already include this crash. An event that has caused enough

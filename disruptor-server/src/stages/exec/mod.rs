@@ -115,6 +115,28 @@ impl Exec {
         program.ask(&self.lines, self.events.len(), self.stage.timeout.0)
     }
 
+    /// Records the events that the program has refused. Returns the data to publish for each event, which is
+    /// `None` if the response is a refusal, empty or `null`.
+    fn record_answers(&mut self, answers: Vec<Vec<u8>>) -> Vec<Option<Replacement>> {
+        let mut published = Vec::new();
+        let lines = self.lines[..].split(|byte| *byte == b'\n');
+        for ((sequence, answer), line) in self.events.iter().zip(answers).zip(lines) {
+            let answer = answer.trim_ascii();
+            // If the program echoes the event, as `tee` does, treat the response as data even if it has a key
+            // such as `error`.
+            let may_be_data = self.stage.to.is_some() || answer == line.trim_ascii();
+            if let Some(refusal) = refusal(answer, may_be_data) {
+                self.refused.push((*sequence, refusal));
+                published.push(None);
+            } else if answer.is_empty() || answer == b"null" {
+                published.push(None);
+            } else {
+                published.push(Some(Replacement { data: answer.to_vec(), is_json: is_value(answer) }));
+            }
+        }
+        published
+    }
+
     /// Stops the program, because any further output would be mistaken for responses to the next events.
     /// Returns the failure, which counts as an attempt only if the events may be the cause.
     fn end_program(&mut self, trouble: Trouble) -> Failure {
@@ -153,12 +175,16 @@ fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
     let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(answer).ok()?;
     let reason = |key: &str| {
         let value = fields.get(key)?.get();
-        let is_unset = ["null", "false", "0", "\"\""].contains(&value);
-        match serde_json::from_str::<String>(value) {
-            Ok(text) if fields.len() == 1 => Some(text),
-            _ if may_be_data || is_unset => None,
-            text => Some(text.unwrap_or_else(|_| format!("the program answered `{key}`: {value}"))),
+        let text = serde_json::from_str::<String>(value).ok();
+        let is_sole_string = fields.len() == 1 && text.is_some();
+        if is_sole_string {
+            return text;
         }
+        let is_unset = ["null", "false", "0", "\"\""].contains(&value);
+        if may_be_data || is_unset {
+            return None;
+        }
+        Some(text.unwrap_or_else(|| format!("the program answered `{key}`: {value}")))
     };
     reason("error").map(Outcome::Dead).or_else(|| reason("reject").map(Outcome::Rejected))
 }
@@ -203,24 +229,7 @@ impl Handler for Exec {
         self.deliveries.find_targets()?;
         let answers = self.ask().map_err(|trouble| self.end_program(trouble))?;
         self.was_terminated = false;
-        let mut published = Vec::new();
-        let lines = self.lines[..].split(|byte| *byte == b'\n');
-        for ((sequence, answer), line) in self.events.iter().zip(answers).zip(lines) {
-            let answer = answer.trim_ascii();
-            // If the program echoes the event, as `tee` does, treat the response as data even if it has a key
-            // such as `error`.
-            let may_be_data = self.stage.to.is_some() || answer == line.trim_ascii();
-            let refusal = refusal(answer, may_be_data);
-            let is_published = refusal.is_none() && !answer.is_empty() && answer != b"null";
-            if is_published {
-                published.push(Some(Replacement { data: answer.to_vec(), is_json: is_value(answer) }));
-            } else {
-                published.push(None);
-            }
-            if let Some(refusal) = refusal {
-                self.refused.push((*sequence, refusal));
-            }
-        }
+        let published = self.record_answers(answers);
         if let Some(to) = &self.stage.to {
             self.deliveries.replace(to, published);
             self.deliveries.send()?;

@@ -39,6 +39,10 @@ const SUSPICION_TIME: Duration = Duration::from_secs(1);
 /// How long to search for a [`Reader`] after the first responses, if the program was slow to start.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// How many times a wait for a known `Reader` yields before it sleeps. The wait usually lasts only
+/// microseconds.
+const YIELDING_ROUNDS: u32 = 100;
+
 /// The environment variables that programs inherit. Other variables could contain the server's secrets.
 const VARIABLES: [&str; 8] = ["HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER"];
 
@@ -210,22 +214,22 @@ impl Program {
             if self.read()? != Arrival::Nothing || is_idle {
                 break;
             }
-            if self.reader.is_some() && round < 100 {
-                // Yield instead of sleeping at first, because the wait usually lasts only microseconds.
+            if self.reader.is_some() && round < YIELDING_ROUNDS {
                 thread::yield_now();
                 continue;
             }
-            let pipe = self.input.as_ref().and_then(|input| fstat(input).ok());
-            if let Some(found) = pipe.and_then(|pipe| Reader::find(self.child.id(), pipe.st_ino)) {
-                self.reader = Some(found);
+            if let Some(blocked_thread) = self.find_reader() {
+                self.reader = Some(blocked_thread);
                 if self.unread() == 0 {
-                    return self.read().map(drop);
+                    self.read()?;
+                    break;
                 }
             }
             // No pipe signals that the program has blocked, so look again after a growing delay.
-            let next_look = Instant::now() + Duration::from_millis(u64::from(round % 100).clamp(1, 20));
+            let delay = Duration::from_millis(u64::from(round % YIELDING_ROUNDS).clamp(1, 20));
             let has_input = false;
-            if !self.wait(has_input, deadline.min(next_look))? && Instant::now() >= deadline {
+            let has_waited = self.wait(has_input, deadline.min(Instant::now() + delay))?;
+            if !has_waited && Instant::now() >= deadline {
                 self.reader = None;
                 break;
             }
@@ -233,8 +237,14 @@ impl Program {
         Ok(())
     }
 
-    /// Writes lines to the program, and returns one response per line. `timeout` applies to each response
-    /// separately.
+    /// Searches for a thread that is blocked on the program's input right now.
+    fn find_reader(&self) -> Option<Reader> {
+        let pipe = fstat(self.input.as_ref()?).ok()?;
+        Reader::find(self.child.id(), pipe.st_ino)
+    }
+
+    /// Writes `count` lines to the program, and returns one response per line. `timeout` applies to each
+    /// response separately. Fails if it notices a stray line before, among or after the responses.
     pub(super) fn ask(
         &mut self,
         lines: &[u8],
@@ -248,11 +258,8 @@ impl Program {
         let may_be_behind = self.reader.is_none() && self.written_bytes > 0;
         self.earlier_bytes = self.written_bytes;
         let Exchange { sent_bytes, answered_lines, answered_bytes } = self.exchange(lines, count, timeout)?;
-        // The input counts as read once the program has started on the last line. A streaming JSON parser may
-        // respond without reading the final newline.
-        let last_line_start = memchr::memrchr(b'\n', &lines[..lines.len() - 1]).map_or(0, |end| end + 1);
-        let last_line_bytes = lines.len() - last_line_start;
-        let has_read_all = sent_bytes == lines.len() && self.unread() < last_line_bytes as u64;
+        let has_sent_all = sent_bytes == lines.len();
+        let has_read_all = has_sent_all && self.has_begun_last_line(lines);
         let mut answers: Vec<_> = self.answers.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
         let after_last_newline = answers.pop().unwrap_or_default();
         if answered_lines > count || !after_last_newline.is_empty() {
@@ -264,8 +271,8 @@ impl Program {
         }
         let has_written_more = self.answers.len() > answered_bytes;
         // If every line has a response before the program has read all lines, one response is a stray line.
-        let has_unread_lines = || sent_bytes < lines.len() || !has_read_all && self.unread() > 0;
-        if has_written_more || has_unread_lines() {
+        let is_still_unread = || !has_read_all && self.unread() > 0;
+        if has_written_more || !has_sent_all || is_still_unread() {
             return Err(self.surplus(may_be_behind));
         }
         self.answers.clear();
@@ -273,7 +280,16 @@ impl Program {
         Ok(answers)
     }
 
-    /// Writes and reads in turns, until at least `count` lines have arrived.
+    /// Whether the program has started to read the last of `lines`, which have all been written. The input
+    /// then counts as read, because a streaming JSON parser may respond without reading the final newline.
+    fn has_begun_last_line(&self, lines: &[u8]) -> bool {
+        let last_line_start = memchr::memrchr(b'\n', &lines[..lines.len() - 1]).map_or(0, |end| end + 1);
+        let last_line_bytes = lines.len() - last_line_start;
+        self.unread() < last_line_bytes as u64
+    }
+
+    /// Writes and reads in turns, until at least `count` lines have arrived. Each new line restarts the
+    /// `timeout`.
     fn exchange(&mut self, lines: &[u8], count: usize, timeout: Duration) -> Result<Exchange, Trouble> {
         let mut sent_bytes = 0;
         let mut answered_lines = 0;
@@ -281,15 +297,16 @@ impl Program {
         let mut deadline = Instant::now() + timeout;
         while answered_lines < count {
             sent_bytes += self.write(&lines[sent_bytes..])?;
+            let has_input = sent_bytes < lines.len();
             let arrival = self.read()?;
-            let new = memchr::memchr_iter(b'\n', &self.answers[answered_bytes..]).count();
+            let new_lines = memchr::memchr_iter(b'\n', &self.answers[answered_bytes..]).count();
             answered_bytes = self.answers.len();
-            if new > 0 {
-                answered_lines += new;
+            if new_lines > 0 {
+                answered_lines += new_lines;
                 deadline = Instant::now() + timeout;
             } else if arrival == Arrival::End {
                 return Err(self.ended());
-            } else if arrival == Arrival::Nothing && !self.wait(sent_bytes < lines.len(), deadline)? {
+            } else if arrival == Arrival::Nothing && !self.wait(has_input, deadline)? {
                 return Err(self.timed_out(timeout));
             }
             if self.answers.len() > MAX_ANSWER_BYTES {
@@ -389,8 +406,8 @@ impl Program {
             Err(error) => return Err(self.failed(&error.to_string())),
         }
         let has_closed = |pipe: &PollFd<'_>| pipe.revents().contains(PollFlags::HUP);
-        let has_closed_only_stderr = has_closed(&pipes[1]) && !has_closed(&pipes[0]);
-        if has_closed_only_stderr {
+        let (stdout, stderr) = (&pipes[0], &pipes[1]);
+        if has_closed(stderr) && !has_closed(stdout) {
             // Polling a closed pipe would return immediately, but the program may still respond, so sleep
             // instead.
             thread::sleep(Duration::from_millis(1));

@@ -21,20 +21,23 @@ impl Reader {
     /// after it are searched too. `pipe` is the inode of the pipe.
     pub(super) fn find(process: u32, pipe: u64) -> Option<Self> {
         let pipe = format!("pipe:[{pipe}]");
-        let find_in = |process: u32| {
-            let directory = Path::new("/proc").join(process.to_string());
-            if fs::read_link(directory.join("fd/0")).ok()? != Path::new(&pipe) {
-                return None;
-            }
-            let threads = fs::read_dir(directory.join("task")).ok()?.flatten();
-            let calls = threads.filter_map(|thread| File::open(thread.path().join("syscall")).ok());
-            calls.map(Self).find(Self::is_reading)
-        };
-        find_in(process).or_else(|| {
-            let entries = fs::read_dir("/proc").ok()?.flatten();
-            let all = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-            all.filter(|other| *other > process).find_map(find_in)
-        })
+        if let Some(reader) = Self::find_in(process, &pipe) {
+            return Some(reader);
+        }
+        let entries = fs::read_dir("/proc").ok()?.flatten();
+        let processes = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+        processes.filter(|other| *other > process).find_map(|later| Self::find_in(later, &pipe))
+    }
+
+    /// Searches the threads of one process, if its standard input is the pipe with this name.
+    fn find_in(process: u32, pipe: &str) -> Option<Self> {
+        let directory = Path::new("/proc").join(process.to_string());
+        if fs::read_link(directory.join("fd/0")).ok()? != Path::new(pipe) {
+            return None;
+        }
+        let threads = fs::read_dir(directory.join("task")).ok()?.flatten();
+        let calls = threads.filter_map(|thread| File::open(thread.path().join("syscall")).ok());
+        calls.map(Self).find(Self::is_reading)
     }
 
     /// Whether the thread is blocked in a read of its standard input right now.

@@ -118,25 +118,11 @@ impl Ledger {
     /// or `None` if retention has removed the event's sequence.
     pub(super) fn open(
         location: Location,
-        mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
+        is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
     ) -> io::Result<Self> {
         let mut ledger = Self { location, entries: Vec::new() };
         ledger.create_directory()?;
-        let Candidates { entries, is_listed } = ledger.candidates()?;
-        // Keep only the entries whose first event is in this stream. That excludes files from an earlier
-        // pipeline of the same name, and files whose events were lost in a failover. If retention has removed
-        // an entry's event, keep the entry if it comes from the ledger, lies in the stage's own directory, or
-        // precedes an entry that was kept.
-        for entry in entries.into_iter().rev() {
-            let has_newer = !ledger.entries.is_empty();
-            let is_likely = has_newer || is_listed || ledger.location.is_private;
-            // An intact ledger lists the files of one history, so a newer file vouches for the older ones.
-            let needs_no_check = is_listed && has_newer;
-            if needs_no_check || is_in_stream(&entry.first)?.unwrap_or(is_likely) {
-                ledger.entries.push(entry);
-            }
-        }
-        ledger.entries.reverse();
+        ledger.entries = ledger.own_entries(is_in_stream)?;
         ledger.forget_missing()?;
         ledger.save()?;
         // The witness shows that a missing ledger was lost, rather than never written. Only a ledger in the
@@ -151,23 +137,48 @@ impl Ledger {
         &self.location.directory
     }
 
+    /// Returns the candidates whose first event is in this stream, oldest first. That excludes files from an
+    /// earlier pipeline of the same name, and files whose events were lost in a failover.
+    fn own_entries(
+        &self,
+        mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
+    ) -> io::Result<Vec<Entry>> {
+        let Candidates { entries, is_listed } = self.candidates()?;
+        let mut own = Vec::new();
+        for entry in entries.into_iter().rev() {
+            let has_newer = !own.is_empty();
+            // An intact ledger lists the files of one history, so a newer file vouches for the older ones.
+            if is_listed && has_newer {
+                own.push(entry);
+                continue;
+            }
+            // If retention has removed the event, only the circumstances can show whose file it is.
+            let is_likely_own = has_newer || is_listed || self.location.is_private;
+            if is_in_stream(&entry.first)?.unwrap_or(is_likely_own) {
+                own.push(entry);
+            }
+        }
+        own.reverse();
+        Ok(own)
+    }
+
     /// Returns the entries of the ledger. If the ledger is damaged or missing, this searches the directory.
     fn candidates(&self) -> io::Result<Candidates> {
-        let found = match fs::read(&self.location.ledger) {
-            Ok(text) => {
-                let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-                let intact: Vec<_> = lines.clone().filter_map(Entry::decode).collect();
-                if intact.len() == lines.count() {
-                    return Ok(Candidates { entries: intact, is_listed: true });
-                }
-                // A crash, too, can leave the last line incomplete.
-                self.rebuild(intact)?
-            }
-            Err(_) if files::check_not_lost(&self.location.ledger).is_err() => self.rebuild(Vec::new())?,
-            Err(error) if error.kind() == ErrorKind::NotFound => self.unlisted()?,
+        let from_search = |entries| Candidates { entries, is_listed: false };
+        let was_lost = || files::check_not_lost(&self.location.ledger).is_err();
+        let text = match fs::read(&self.location.ledger) {
+            Ok(text) => text,
+            Err(_) if was_lost() => return self.rebuild(Vec::new()).map(from_search),
+            Err(error) if error.kind() == ErrorKind::NotFound => return self.unlisted().map(from_search),
             Err(error) => return Err(error),
         };
-        Ok(Candidates { entries: found, is_listed: false })
+        let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+        let intact: Vec<_> = lines.clone().filter_map(Entry::decode).collect();
+        if intact.len() < lines.count() {
+            // A line is damaged, or a crash has left the last line incomplete.
+            return self.rebuild(intact).map(from_search);
+        }
+        Ok(Candidates { entries: intact, is_listed: true })
     }
 
     /// Returns the files that an earlier release, which kept no ledger, may have written for this stage. In a
@@ -246,7 +257,8 @@ impl Ledger {
         files::create_directories(self.directory())
     }
 
-    /// Creates the file that will begin with this event. It never replaces a file with data.
+    /// Creates the file that will begin with this event, and adds it to the ledger. It never replaces a file
+    /// with data.
     pub(super) fn create(&mut self, first: Stamp) -> io::Result<(File, PathBuf)> {
         self.create_directory()?;
         // The lock makes stages that share the directory choose their file names one at a time. Some network
@@ -258,13 +270,14 @@ impl Ledger {
             None => self.free_suffix()?,
         };
         let mut entry = Entry { first, suffix };
-        match fs::symlink_metadata(self.path(&entry)) {
-            // An earlier attempt has created the file, but has written nothing.
-            Ok(found) if found.len() == 0 && self.entries.contains(&entry) => {
-                fs::remove_file(self.path(&entry))?
+        if let Ok(existing) = fs::symlink_metadata(self.path(&entry)) {
+            // An earlier attempt may have created the file, but have written nothing.
+            let is_own_and_empty = existing.len() == 0 && self.entries.contains(&entry);
+            if is_own_and_empty {
+                fs::remove_file(self.path(&entry))?;
+            } else {
+                entry.suffix = self.free_suffix()?;
             }
-            Ok(_) => entry.suffix = self.free_suffix()?,
-            Err(_) => {}
         }
         let path = self.path(&entry);
         self.add(entry)?;
@@ -291,7 +304,7 @@ impl Ledger {
 
     /// Makes `entry` the newest entry, and stores the ledger durably.
     fn add(&mut self, entry: Entry) -> io::Result<()> {
-        let listed = self.entries.len();
+        let count_before = self.entries.len();
         let line = entry.encode()?;
         self.entries.retain(|known| *known != entry);
         self.entries.push(entry);
@@ -300,7 +313,8 @@ impl Ledger {
         if self.entries.len().is_power_of_two() {
             self.forget_missing()?;
         }
-        let has_only_grown = self.entries.len() == listed + 1;
+        // If an entry was dropped or moved, or the ledger can't be opened, appending the line isn't enough.
+        let has_only_grown = self.entries.len() == count_before + 1;
         match File::options().append(true).open(&self.location.ledger) {
             Ok(mut file) if has_only_grown => file.write_all(&line).and_then(|()| file.sync_data()),
             _ => self.save(),

@@ -142,7 +142,8 @@ impl Current {
         evict(&file);
         let End { length, last } = find_end(&file)?;
         // Cut off an incomplete line, unless the line before it shows that another program has written here.
-        if last.is_some() || length == 0 {
+        let ends_with_foreign_line = length > 0 && last.is_none();
+        if !ends_with_foreign_line {
             file.set_len(length)?;
         }
         file.sync_data()?;
@@ -210,6 +211,7 @@ impl Files {
             // The files end here, so later events can't be in them, and need no search.
             self.written = self.written.min(sequence);
         } else if sequence < self.written {
+            // Later events may be in the files too, and their search continues from here.
             self.search = Some(search);
         }
         Ok(has_line)

@@ -39,7 +39,7 @@ impl Search {
     /// `line`.
     pub(super) fn has(&mut self, sequence: Sequence, line: &[u8]) -> io::Result<bool> {
         self.position = sequence;
-        while self.found < Some(sequence) {
+        while self.found.is_none_or(|found| found < sequence) {
             let Some(reader) = &mut self.reader else {
                 let Some(path) = self.files.next() else { break };
                 self.reader = open_plain(&path)?.map(BufReader::new);
@@ -47,7 +47,8 @@ impl Search {
             };
             self.line.clear();
             reader.read_until(b'\n', &mut self.line)?;
-            if !self.line.ends_with(b"\n") {
+            let is_end_of_file = !self.line.ends_with(b"\n");
+            if is_end_of_file {
                 self.reader = None;
             } else {
                 self.found = Stamp::of_line(&self.line).map(|stamp| stamp.sequence);

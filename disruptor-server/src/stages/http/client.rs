@@ -90,28 +90,32 @@ impl Client {
         *request.headers_mut() = headers;
         let sent = self.agent.run(request);
         let mut state = lock(&self.state);
-        let State { verifies, is_connecting } = *state;
+        let State { verifies: is_verified, is_connecting: failed_to_connect } = *state;
         state.is_connecting = false;
         match sent {
             Ok(response) => {
                 state.verifies = false;
-                Ok(response.map(|body| {
-                    let mut bytes = Vec::new();
-                    // If the body is truncated, the only consequence is that the connection can't be reused.
-                    let mut body = body.into_reader().take(MAX_BODY_BYTES);
-                    let kept = body.by_ref().take(MAX_KEPT_BYTES).read_to_end(&mut bytes);
-                    let _ = kept.and_then(|_| io::copy(&mut body, &mut io::sink()));
-                    bytes
-                }))
+                Ok(response.map(read_beginning))
             }
-            Err(ureq::Error::Timeout(_)) if !is_connecting => Err(Error::Timeout),
-            Err(ureq::Error::Io(error)) if !is_connecting && is_disconnect(&error) => {
+            Err(ureq::Error::Timeout(_)) if !failed_to_connect => Err(Error::Timeout),
+            Err(ureq::Error::Io(error)) if !failed_to_connect && is_disconnect(&error) => {
                 state.verifies = true;
-                Err(Error::Broken { reason: error.to_string(), is_verified: verifies })
+                Err(Error::Broken { reason: error.to_string(), is_verified })
             }
             Err(error) => Err(Error::Unreachable(error.to_string())),
         }
     }
+}
+
+/// Returns the beginning of a response's body, and discards the rest. If the body is truncated, the only
+/// consequence is that the connection can't be reused.
+fn read_beginning(body: ureq::Body) -> Vec<u8> {
+    let mut beginning = Vec::new();
+    let mut reader = body.into_reader().take(MAX_BODY_BYTES);
+    if reader.by_ref().take(MAX_KEPT_BYTES).read_to_end(&mut beginning).is_ok() {
+        let _ = io::copy(&mut reader, &mut io::sink());
+    }
+    beginning
 }
 
 fn is_disconnect(error: &io::Error) -> bool {

@@ -85,18 +85,22 @@ impl Concurrent {
         }
         // Reading ahead must leave memory for this stage's threads, and for other stages.
         let account = &self.link.account;
-        self.bytes < MAX_WINDOW_BYTES.min(account.share(Use::Stages) / 4)
-            && !account.is_contended(Use::Stages)
-            && self.memory.try_resize(wanted)
+        let is_window_full = self.bytes >= MAX_WINDOW_BYTES.min(account.share(Use::Stages) / 4);
+        if is_window_full || account.is_contended(Use::Stages) {
+            return false;
+        }
+        self.memory.try_resize(wanted)
     }
 
-    /// Records the results that arrive within `timeout`.
+    /// Adds a report for each result that arrives within `timeout`, and forgets the events that have
+    /// finished.
     fn collect(&mut self, timeout: Duration, reports: &mut Vec<Report>) {
         let results = self.pool.results(timeout);
         let now = Instant::now();
         for (sequence, result) in results {
             let report = self.schedule.record(sequence, result, now);
-            if !matches!(report, Report::Failed(_)) {
+            let will_be_retried = matches!(report, Report::Failed(_));
+            if !will_be_retried {
                 let Unfinished { request, bytes } =
                     self.requests.remove(&sequence).expect("it was in flight");
                 self.bytes -= bytes;
@@ -110,7 +114,8 @@ impl Concurrent {
         }
     }
 
-    /// Starts the requests that are due, for events before `end`.
+    /// Starts the requests that are due, for events before `end`. If one can't start, for lack of the lease
+    /// or of a thread, this stops there and sets `is_held_up`.
     fn dispatch(&mut self, end: Sequence) {
         self.is_held_up = false;
         self.schedule.dispatch(Instant::now(), |sequence| {
@@ -124,9 +129,8 @@ impl Concurrent {
                 return false;
             }
             let is_started = self.pool.start(&self.requests[&sequence].request).unwrap_or_else(|error| {
-                self.link
-                    .progress
-                    .set_error(system::explain(&format_args!("cannot start a thread: {error}")));
+                let reason = system::explain(&format_args!("cannot start a thread: {error}"));
+                self.link.progress.set_error(reason);
                 false
             });
             self.is_held_up = !is_started;

@@ -100,20 +100,17 @@ impl Endpoint {
         if is_resent {
             sent = self.post(client, headers, body);
         }
-        Err(match sent {
+        let counts_twice = is_resent && matches!(sent, Err(Error::Broken { .. }));
+        let failure = match sent {
             Ok(response) if response.status().is_success() => return Ok(()),
-            Ok(response) => refusal(&response, &self.secrets).into(),
-            Err(Error::Unreachable(reason)) => {
-                Failure::Wait(format!("cannot reach the target: {reason}")).into()
-            }
-            Err(Error::Timeout) => {
-                Failure::Attempt("the target didn't respond within `timeout`".to_owned()).into()
-            }
+            Ok(response) => refusal(&response, &self.secrets),
+            Err(Error::Unreachable(reason)) => Failure::Wait(format!("cannot reach the target: {reason}")),
+            Err(Error::Timeout) => Failure::Attempt("the target didn't respond within `timeout`".to_owned()),
             Err(Error::Broken { reason, .. }) => {
-                let reason = format!("the target closed the connection without a response: {reason}");
-                Unsent { failure: Failure::Attempt(reason), counts_twice: is_resent }
+                Failure::Attempt(format!("the target closed the connection without a response: {reason}"))
             }
-        })
+        };
+        Err(Unsent { failure, counts_twice })
     }
 }
 
@@ -148,6 +145,7 @@ fn refusal(response: &Response<Vec<u8>>, secrets: &[String]) -> Failure {
         429 | 503 => Failure::Wait(reason),
         // These statuses concern timing, credentials or the URL, so the same request can succeed later.
         401 | 403 | 404 | 408 | 425 => Failure::Attempt(reason),
+        // Any other client error is the event's fault, unless the target asks for a retry.
         400..500 if delay.is_none() => Failure::Event(reason),
         _ => Failure::Attempt(reason),
     };

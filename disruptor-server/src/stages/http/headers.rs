@@ -52,13 +52,7 @@ pub(super) struct EventHeaders(Vec<(HeaderName, HeaderValue)>);
 impl EventHeaders {
     /// Returns the headers of a request whose body is this event's data.
     pub(super) fn new(source: &str, event: &Event<'_>) -> Self {
-        let media = match content_type(event).and_then(|media| media.parse().ok()) {
-            Some(declared) => Some(declared),
-            None if event.is_json() => Some(HeaderValue::from_static(content::JSON)),
-            // The target would take any `Content-Type` for an attribute of the CloudEvent.
-            None if has_attributes(event) => None,
-            None => Some(HeaderValue::from_static("application/octet-stream")),
-        };
+        let media = media_type(event);
         let mut headers = Self::common(Events::only(event.sequence), identity(source, event), media);
         let own =
             [("disruptor-key", event.key()), ("disruptor-kind", event.kind()), ("disruptor-id", event.id())];
@@ -68,7 +62,14 @@ impl EventHeaders {
             event.attributes().filter(|(name, _)| *name != Attributes::CONTENT_TYPE).collect();
         // The required attributes come first, so that they are the last to be omitted.
         attributes.sort_by_key(|(name, _)| !REQUIRED_ATTRIBUTES.contains(name));
-        let texts = attributes.into_iter().map(|(name, text)| (format!("ce-{name}"), text)).chain(own);
+        let attributes = attributes.into_iter().map(|(name, text)| (format!("ce-{name}"), text));
+        headers.add_texts(attributes.chain(own));
+        headers
+    }
+
+    /// Adds a percent-encoded header for each name and text, within `MAX_TEXT_BYTES`. Those that don't fit or
+    /// aren't valid are listed in the header `OMITTED` instead.
+    fn add_texts<'a>(&mut self, texts: impl Iterator<Item = (String, &'a str)>) {
         let mut room = MAX_TEXT_BYTES;
         let mut omitted = Vec::new();
         for (name, text) in texts {
@@ -76,7 +77,7 @@ impl EventHeaders {
             match (room.checked_sub(name.len() + value.len()), name.parse(), value.parse()) {
                 (Some(left), Ok(name), Ok(value)) => {
                     room = left;
-                    headers.0.push((name, value));
+                    self.0.push((name, value));
                 }
                 _ => omitted.push(name),
             }
@@ -84,9 +85,8 @@ impl EventHeaders {
         if !omitted.is_empty()
             && let Ok(names) = omitted.join(", ").parse()
         {
-            headers.0.push((OMITTED, names));
+            self.0.push((OMITTED, names));
         }
-        headers
     }
 
     /// Returns the headers that every request has: its sequences, and an id that is the same for each retry.
@@ -110,6 +110,17 @@ impl EventHeaders {
     /// Returns an estimate of the memory that the headers use.
     pub(super) fn bytes(&self) -> usize {
         self.iter().map(|(name, value)| 128 + name.as_str().len() + value.len()).sum()
+    }
+}
+
+/// Returns the `Content-Type` for an event's data, or `None` if the request must have none.
+fn media_type(event: &Event<'_>) -> Option<HeaderValue> {
+    match content_type(event).and_then(|media| media.parse().ok()) {
+        Some(declared) => Some(declared),
+        None if event.is_json() => Some(HeaderValue::from_static(content::JSON)),
+        // The target would take any `Content-Type` for an attribute of the CloudEvent.
+        None if has_attributes(event) => None,
+        None => Some(HeaderValue::from_static("application/octet-stream")),
     }
 }
 

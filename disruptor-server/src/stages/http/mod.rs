@@ -74,6 +74,7 @@ impl<'a> Kind<'a> for &'a HttpStage {
         let serial = Recipe::new(move || Ok(Serial::new(Arc::clone(&shared), batch)));
         let mut recipe = Recipe { attempts: self.attempts, longest_pause: self.longest_pause.0, ..serial };
         if concurrency > 1 {
+            // The concurrent handler replaces the serial one. It retries by itself, with the recipe's policy.
             let retry = recipe.retry();
             let backoff = recipe.backoff();
             let lease = Lease::new(&context.environment.neighbours, context.definition);
@@ -105,13 +106,12 @@ impl<'a> Kind<'a> for &'a HttpStage {
 fn check_headers(stage: &HttpStage, check: &mut Check<'_>) {
     for (name, value) in &stage.headers {
         let is_among = |names: &[&str]| names.iter().any(|reserved| name.eq_ignore_ascii_case(reserved));
-        let is_reserved =
-            is_among(&TRANSPORT_HEADERS) || stage.secret.is_some() && is_among(&signature::HEADERS);
+        let is_set_by_signer = stage.secret.is_some() && is_among(&signature::HEADERS);
         let pointer = pointer("headers", name);
         if name.parse::<HeaderName>().is_err() || HeaderValue::from_str(value.reveal()).is_err() {
             let help = "use a name without spaces or colons, and a value without line breaks";
             check.error(&pointer, format!("`{name}` or its value isn't valid in a header"), help);
-        } else if is_reserved {
+        } else if is_among(&TRANSPORT_HEADERS) || is_set_by_signer {
             check.error(&pointer, format!("the server itself sets the header `{name}`"), "remove it");
         }
     }

@@ -70,21 +70,34 @@ impl Pool {
     /// Starts a request. Returns false if the memory budget has no room for another thread.
     pub(super) fn start(&self, request: &Arc<Request>) -> io::Result<bool> {
         let state = &mut *lock(&self.0.state);
-        if state.busy == state.threads {
-            let must_not_grow = state.threads > 0 && state.is_contended();
-            // The first thread needs no reservation, so this size covers the new thread too.
-            if must_not_grow || !state.memory.try_resize(state.threads * THREAD_BYTES) {
-                return Ok(false);
-            }
-            let shared = Arc::clone(&self.0);
-            let spawned = thread::Builder::new().name("webhook".to_owned()).spawn(move || shared.work());
-            // After a failure, this gives the reserved memory back.
-            state.set_threads(state.threads + usize::from(spawned.is_ok()));
-            spawned?;
+        let needs_thread = state.busy == state.threads;
+        if needs_thread && !self.add_thread(state)? {
+            return Ok(false);
         }
         state.busy += 1;
         state.requests.push_back(Arc::clone(request));
         self.0.has_request.notify_one();
+        Ok(true)
+    }
+
+    /// Starts another thread. Returns false if other stages are waiting for memory, or if the budget has no
+    /// room. Neither prevents the first thread.
+    fn add_thread(&self, state: &mut State) -> io::Result<bool> {
+        if state.threads > 0 && state.is_contended() {
+            return Ok(false);
+        }
+        // The first thread needs no reservation, so this size covers the new thread too.
+        if !state.memory.try_resize(state.threads * THREAD_BYTES) {
+            return Ok(false);
+        }
+        let shared = Arc::clone(&self.0);
+        let spawned = thread::Builder::new().name("webhook".to_owned()).spawn(move || shared.work());
+        if let Err(error) = spawned {
+            // This gives the reserved memory back.
+            state.set_threads(state.threads);
+            return Err(error);
+        }
+        state.set_threads(state.threads + 1);
         Ok(true)
     }
 
@@ -120,6 +133,12 @@ impl State {
         self.memory.account().is_contended(Use::Stages)
     }
 
+    /// Whether an idle thread must end now: the pool is dropped, or other stages need the thread's memory.
+    fn must_shrink(&self) -> bool {
+        let is_dropped = self.stopper.is_none();
+        is_dropped || (self.threads > 1 && self.is_contended())
+    }
+
     fn set_threads(&mut self, threads: usize) {
         self.threads = threads;
         self.memory.resize(threads.saturating_sub(1) * THREAD_BYTES);
@@ -150,11 +169,7 @@ impl Shared {
     /// Waits for a request. Returns `None` if the thread must end: it has been idle for too long, the pool is
     /// dropped, or other stages need its memory. The thread then no longer counts as part of the pool.
     fn next_request(&self) -> Option<Arc<Request>> {
-        let keeps_waiting = |state: &mut State| {
-            state.requests.is_empty()
-                && state.stopper.is_some()
-                && (state.threads == 1 || !state.is_contended())
-        };
+        let keeps_waiting = |state: &mut State| state.requests.is_empty() && !state.must_shrink();
         let waited = self.has_request.wait_timeout_while(lock(&self.state), IDLE_TIMEOUT, keeps_waiting);
         let state = &mut *waited.unwrap_or_else(PoisonError::into_inner).0;
         let request = state.requests.pop_front();

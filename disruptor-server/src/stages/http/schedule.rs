@@ -11,7 +11,7 @@ use disruptor_engine::Sequence;
 use disruptor_engine::supervise::{Backoff, Retry};
 
 use super::endpoint::Unsent;
-use crate::stages::handler::Report;
+use crate::stages::handler::{Failure, Report};
 
 /// No new event is sent while this many events have failed and aren't finished. A target that fails every
 /// request therefore can't turn a whole backlog into dead letters within minutes.
@@ -100,12 +100,14 @@ impl Schedule {
             let new = self.next_new();
             // A retry goes first, except while the stage probes whether the target is back. A new event is
             // the better probe, because a failed event may fail for its own reasons.
-            let retry = if self.is_probing && new.is_some() { None } else { retry };
-            let Some(sequence) = retry.or(new) else { return };
+            let probes_with_new = self.is_probing && new.is_some();
+            let is_retry = retry.is_some() && !probes_with_new;
+            let next = if is_retry { retry } else { new };
+            let Some(sequence) = next else { return };
             if !start(sequence) {
                 return;
             }
-            if retry.is_some() {
+            if is_retry {
                 self.retries.pop_first();
             } else {
                 self.ready.pop_first();
@@ -137,18 +139,7 @@ impl Schedule {
         if failure.blames_event() {
             self.is_probing = false;
         } else {
-            // Pause the stage when an event fails for the first time, or when a probe fails while several
-            // events are failing. If only the same event fails again, or other events have succeeded since,
-            // other keys may still work.
-            let is_first_failure = !self.failing.contains_key(&sequence);
-            let is_outage = is_first_failure || self.is_probing && self.failing.len() > 1;
-            if is_outage && self.paused_until.is_none() {
-                self.paused_until = Some(now + self.backoff.next_delay());
-                self.is_probing = true;
-            }
-            if !failure.min_delay().is_zero() {
-                self.paused_until = self.paused_until.max(Some(now + failure.min_delay()));
-            }
+            self.pause_if_needed(sequence, &failure, now);
         }
         let retry = self.failing.entry(sequence).or_insert_with(|| self.policy.clone());
         let mut gives_up = retry.gives_up(&failure, sequence);
@@ -162,6 +153,23 @@ impl Schedule {
         }
         self.retries.insert((now + retry.delay(&failure), sequence));
         Report::Failed(failure.reason().to_owned())
+    }
+
+    /// Pauses the whole stage if a failure that isn't the event's fault suggests an outage, or if the target
+    /// has asked for a delay. The stage probes after an outage.
+    fn pause_if_needed(&mut self, sequence: Sequence, failure: &Failure, now: Instant) {
+        // It is no outage if only the same event fails again, or if other events have succeeded since,
+        // because other keys may still work.
+        let is_first_failure = !self.failing.contains_key(&sequence);
+        let is_failed_probe_among_several = self.is_probing && self.failing.len() > 1;
+        let is_outage = is_first_failure || is_failed_probe_among_several;
+        if is_outage && self.paused_until.is_none() {
+            self.paused_until = Some(now + self.backoff.next_delay());
+            self.is_probing = true;
+        }
+        if !failure.min_delay().is_zero() {
+            self.paused_until = self.paused_until.max(Some(now + failure.min_delay()));
+        }
     }
 
     /// Forgets an event that was delivered or has become a dead letter, and makes the next event of the same
@@ -181,7 +189,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::stages::handler::Failure;
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -89,31 +89,19 @@ impl Client {
         login: &Login<'_>,
         timeout: Duration,
     ) -> io::Result<Self> {
-        let mut connected = Err(ErrorKind::AddrNotAvailable.into());
-        for address in addresses {
-            connected = TcpStream::connect_timeout(address, timeout);
-            if connected.is_ok() {
-                break;
-            }
-        }
-        let socket = connected?;
-        socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(timeout))?;
-        socket.set_write_timeout(Some(timeout))?;
-        // A temporary `BufReader` can't swallow any bytes here, because the server sends nothing after `INFO`
-        // until the client has written.
-        let line = read_line(&mut BufReader::new(&socket))?;
-        let info = line.strip_prefix("INFO").and_then(|info| serde_json::from_str::<Info>(info).ok());
-        let info = info.ok_or_else(|| io::Error::other("it doesn't speak the NATS protocol"))?;
+        let socket = open_socket(addresses, timeout)?;
+        let info = read_info(&socket)?;
         if !info.headers {
             return Err(io::Error::other("it doesn't support headers; use nats-server 2.2 or later"));
         }
-        let stream: Box<dyn Duplex> = if info.tls_required || needs_tls && info.tls_available {
+        let offers_tls = info.tls_required || info.tls_available;
+        if needs_tls && !offers_tls {
+            return Err(io::Error::other("it doesn't offer TLS; turn that on, or write `nats://`"));
+        }
+        let stream: Box<dyn Duplex> = if needs_tls || info.tls_required {
             let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
             let connection = ClientConnection::new(Arc::new(tls()), name).map_err(io::Error::other)?;
             Box::new(StreamOwned::new(connection, socket))
-        } else if needs_tls {
-            return Err(io::Error::other("it doesn't offer TLS; turn that on, or write `nats://`"));
         } else {
             Box::new(socket)
         };
@@ -200,6 +188,31 @@ impl Client {
         }
         Err(ErrorKind::TimedOut.into())
     }
+}
+
+/// Connects to the first address that accepts. If none does, this returns the last error.
+fn open_socket(addresses: &[SocketAddr], timeout: Duration) -> io::Result<TcpStream> {
+    let mut connected = Err(ErrorKind::AddrNotAvailable.into());
+    for address in addresses {
+        connected = TcpStream::connect_timeout(address, timeout);
+        if connected.is_ok() {
+            break;
+        }
+    }
+    let socket = connected?;
+    socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(timeout))?;
+    socket.set_write_timeout(Some(timeout))?;
+    Ok(socket)
+}
+
+/// Reads the `INFO` with which a server greets a new connection.
+fn read_info(socket: &TcpStream) -> io::Result<Info> {
+    // A temporary `BufReader` can't swallow any bytes here, because the server sends nothing after `INFO`
+    // until the client has written.
+    let line = read_line(&mut BufReader::new(socket))?;
+    let info = line.strip_prefix("INFO").and_then(|json| serde_json::from_str::<Info>(json).ok());
+    info.ok_or_else(|| io::Error::other("it doesn't speak the NATS protocol"))
 }
 
 fn read_line(reader: &mut impl BufRead) -> io::Result<String> {

@@ -226,27 +226,34 @@ impl Nats {
                 format!("the message has {size} bytes, and the NATS server's `max_payload` is {most}");
             return Err(Failure::Event(reason));
         }
+        if self.stage.jetstream {
+            return self.publish_to_jetstream(client);
+        }
+        let no_reply = "";
+        for message in &self.messages {
+            client.publish(&self.stage.subject, no_reply, &message.headers, &message.data);
+        }
+        client.confirm().map_err(|error| self.failed("publish to", &error))
+    }
+
+    /// Publishes the batch, and waits for JetStream's acks. After a failure, this remembers the messages that
+    /// were stored, so that the retry leaves them out.
+    fn publish_to_jetstream(&mut self, client: &mut Client) -> Result<(), Failure> {
         // Each attempt uses new reply numbers, so that a late ack can't confirm the wrong message.
         let numbers = self.requests..self.requests + self.messages.len() as u64;
         self.requests = numbers.end;
         for (number, message) in numbers.clone().zip(&self.messages) {
-            let reply = if self.stage.jetstream { format!("{}{number}", self.inbox) } else { String::new() };
+            let reply = format!("{}{number}", self.inbox);
             client.publish(&self.stage.subject, &reply, &message.headers, &message.data);
         }
-        if self.stage.jetstream {
-            let mut waiting: BTreeMap<_, _> =
-                numbers.zip(self.messages.iter().map(|it| it.sequence)).collect();
-            let result = self.await_acks(client, &mut waiting);
-            if result.is_err() {
-                // Remember the messages that were stored, so that the retry leaves them out.
-                let missing: BTreeSet<_> = waiting.into_values().collect();
-                self.stored
-                    .extend(self.messages.iter().map(|it| it.sequence).filter(|it| !missing.contains(it)));
-            }
-            result
-        } else {
-            client.confirm().map_err(|error| self.failed("publish to", &error))
+        let sequences = self.messages.iter().map(|message| message.sequence);
+        let mut waiting: BTreeMap<_, _> = numbers.zip(sequences.clone()).collect();
+        let result = self.await_acks(client, &mut waiting);
+        if result.is_err() {
+            let unconfirmed: BTreeSet<_> = waiting.into_values().collect();
+            self.stored.extend(sequences.filter(|sequence| !unconfirmed.contains(sequence)));
         }
+        result
     }
 
     /// Sends the queued messages, and waits for JetStream's reply to each. `waiting` maps reply numbers to
@@ -255,12 +262,14 @@ impl Nats {
     fn await_acks(&self, client: &mut Client, waiting: &mut BTreeMap<u64, Sequence>) -> Result<(), Failure> {
         let failed = |error| self.failed("publish to JetStream on", &error);
         client.send().map_err(failed)?;
-        let mut result = Ok(());
-        let mut refused = 0;
-        while waiting.len() > refused {
+        let mut first_refusal: Option<Failure> = None;
+        let mut refused_count = 0;
+        while waiting.len() > refused_count {
             let Some(reply) = client.receive().map_err(failed)? else { continue };
-            let number = reply.subject.strip_prefix(&self.inbox).and_then(|number| number.parse().ok());
-            let Some(number) = number.filter(|number| waiting.contains_key(number)) else { continue };
+            let Some(number) = self.reply_number(&reply.subject) else { continue };
+            if !waiting.contains_key(&number) {
+                continue;
+            }
             if reply.has_no_responders {
                 return Err(Failure::Wait(format!(
                     "no JetStream stream listens on the subject `{}`: create one, or leave `jetstream` out",
@@ -269,17 +278,20 @@ impl Nats {
             }
             match serde_json::from_slice(&reply.payload) {
                 Ok(Ack::Refused { error }) => {
-                    if result.is_ok() {
-                        result = Err(error.to_failure());
-                    }
-                    refused += 1;
+                    first_refusal.get_or_insert_with(|| error.to_failure());
+                    refused_count += 1;
                 }
                 Ok(Ack::Stored { .. }) => _ = waiting.remove(&number),
                 // Ignore a reply that isn't from JetStream. It comes from another subscriber to the subject.
                 Err(_) => {}
             }
         }
-        result
+        first_refusal.map_or(Ok(()), Err)
+    }
+
+    /// Returns the number in one of this stage's reply subjects, or `None` for any other subject.
+    fn reply_number(&self, subject: &str) -> Option<u64> {
+        subject.strip_prefix(&self.inbox)?.parse().ok()
     }
 }
 
