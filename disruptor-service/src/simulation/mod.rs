@@ -273,7 +273,14 @@ impl<D: Declaration> Simulation<D> {
             last = Some((seed, case));
         }
         // Only the last case gets the slow checks. Other faults are found before, and are faster to shrink.
-        let Some((seed, Case(mut steps))) = last else { return Ok(report) };
+        if let Some((seed, case)) = last {
+            report.processes = self.run_with_slow_checks(seed, case)?.processes;
+        }
+        Ok(report)
+    }
+
+    /// Runs a case again with the slow checks at its end. Does nothing if none of them is enabled.
+    fn run_with_slow_checks(&self, seed: u64, Case(mut steps): Case) -> Result<Report, Counterexample> {
         if self.checks_clock {
             steps.extend([Step::Clock, Step::Pause]);
         }
@@ -281,11 +288,10 @@ impl<D: Declaration> Simulation<D> {
             steps.push(Step::Process);
         }
         let case = Case(steps);
-        let mut again = Report::default();
+        let mut report = Report::default();
         if case.pauses() {
-            self.run_and_shrink(seed, &case, &mut again)?;
+            self.run_and_shrink(seed, &case, &mut report)?;
         }
-        report.processes = again.processes;
         Ok(report)
     }
 

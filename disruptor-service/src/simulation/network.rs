@@ -135,10 +135,10 @@ impl<'a> Network<'a> {
         case: &Case,
         report: &mut Report,
     ) -> Result<(), Counterexample> {
-        let mut steps = 0;
+        let mut begun_steps = 0;
         let result = Self::new(members, settled).and_then(|mut network| {
             for step in &case.0 {
-                steps += 1;
+                begun_steps += 1;
                 network.step(step, report)?;
                 network.check_if_settled()?;
             }
@@ -148,38 +148,41 @@ impl<'a> Network<'a> {
             fault,
             description,
             seed: None,
-            case: Case(case.0[..steps].to_vec()),
+            case: Case(case.0[..begun_steps].to_vec()),
         })
     }
 
     fn new(members: &[&'a dyn Member], settled: &'a [Settled]) -> Result<Self, Found> {
         let names: Vec<_> = members.iter().map(|member| member.name()).collect();
-        let mut channels = Vec::<Channel>::new();
         // The messages of a service that is simulated alone just wait.
-        let senders = if members.len() > 1 { members } else { &[] };
-        for (sender, member) in senders.iter().enumerate() {
-            let name = member.name();
+        let channels = if members.len() > 1 { Self::channels_between(members, &names)? } else { Vec::new() };
+        let services = Services(members.iter().map(|member| member.start()).collect::<Result<_, _>>()?);
+        Ok(Self { names, services, settled, channels, sent: Vec::new(), current: 0 })
+    }
+
+    /// Creates a channel from each service to each of its targets. Fails if two services have the same name,
+    /// or if a target can't be resolved.
+    fn channels_between(members: &[&'a dyn Member], names: &[&'a str]) -> Result<Vec<Channel>, Found> {
+        let mut channels = Vec::<Channel>::new();
+        for (sender, member) in members.iter().enumerate() {
+            let name = names[sender];
             if names[..sender].contains(&name) {
-                return Err(Found(
-                    Fault::Failure,
-                    format!("Two services are `{name}`: call `named` on one."),
-                ));
+                let text = format!("Two services are `{name}`: call `named` on one.");
+                return Err(Found(Fault::Failure, text));
             }
             for target in member.targets() {
-                let receiver =
-                    resolve(name, target, &names, |index| members[index].input()).map_err(|reason| {
-                        Found(Fault::Failure, format!("The service {reason}, or call `named`."))
-                    })?;
+                let resolved = resolve(name, target, names, |index| members[index].input());
+                let receiver = resolved.map_err(|reason| {
+                    Found(Fault::Failure, format!("The service {reason}, or call `named`."))
+                })?;
                 let caller = Caller::service(name);
                 let target = target.name();
-                let answer = Position::default();
                 if !channels.iter().any(|known| known.sender == sender && known.target == target) {
-                    channels.push(Channel { sender, receiver, caller, target, answer });
+                    channels.push(Channel { sender, receiver, caller, target, answer: Position::default() });
                 }
             }
         }
-        let services = Services(members.iter().map(|member| member.start()).collect::<Result<_, _>>()?);
-        Ok(Self { names, services, settled, channels, sent: Vec::new(), current: 0 })
+        Ok(channels)
     }
 
     fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {

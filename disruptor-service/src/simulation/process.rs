@@ -63,15 +63,15 @@ impl SecondProcess {
     ) -> Option<Self> {
         let number = BEGUN.replace(BEGUN.get() + 1);
         let runs = runs.unwrap_or_else(|| number < MAX_SIMULATIONS && test_name().is_some());
-        match env::var(VARIABLE) {
-            Ok(wanted) if wanted == number.to_string() => {
-                let exit_code = if repeat(checks).is_some() { 0 } else { 1 };
-                std::process::exit(exit_code)
-            }
-            _ if !runs => None,
-            Ok(_) => Some(Self::Done),
-            Err(_) => Some(Self::Of(number)),
+        let repeated_simulation = env::var(VARIABLE).ok();
+        if repeated_simulation == Some(number.to_string()) {
+            let exit_code = if repeat(checks).is_some() { 0 } else { 1 };
+            std::process::exit(exit_code);
         }
+        if !runs {
+            return None;
+        }
+        Some(if repeated_simulation.is_some() { Self::Done } else { Self::Of(number) })
     }
 
     /// Lets a second process recover from a snapshot in the middle of the log, and fails if its results
@@ -83,12 +83,13 @@ impl SecondProcess {
         replica.follow(&disk.log, middle as Sequence)?;
         let snapshot = replica.machine.snapshot()?.encode();
         let printed = Self::run(number, &encode(disk, &snapshot));
-        let printed = printed.map(|text| text.split(PREFIX).skip(1).map(first_line).collect::<Vec<_>>());
-        let Some([_started, lines @ ..]) = printed.as_deref().ok() else {
-            let cause =
-                printed.err().map_or("it ended before the simulation".to_owned(), |it| it.to_string());
-            drop(writeln!(io::stderr(), "warning: the simulation's second process checked nothing: {cause}"));
-            return Ok(false);
+        let lines = match result_lines(printed) {
+            Ok(lines) => lines,
+            Err(cause) => {
+                let warning = "warning: the simulation's second process checked nothing";
+                drop(writeln!(io::stderr(), "{warning}: {cause}"));
+                return Ok(false);
+            }
         };
         for (index, logged) in disk.log[middle..].iter().enumerate() {
             let own = logged.results.show();
@@ -123,6 +124,15 @@ impl SecondProcess {
         });
         Ok(String::from_utf8_lossy(&output?.stdout).into_owned())
     }
+}
+
+/// Picks the lines of results out of what the second process has printed, or says why it hasn't reached the
+/// simulation.
+fn result_lines(printed: io::Result<String>) -> Result<Vec<String>, String> {
+    let printed = printed.map_err(|error| error.to_string())?;
+    let mut lines = printed.split(PREFIX).skip(1).map(first_line);
+    let _started = lines.next().ok_or("it ended before the simulation")?;
+    Ok(lines.collect())
 }
 
 fn first_line(text: &str) -> String {
@@ -178,28 +188,33 @@ fn decode(bytes: &[u8]) -> Option<(Disk, &[u8])> {
         let causation = str::from_utf8(fields.bytes()?).ok()?;
         let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
         let payload = fields.bytes()?;
-        let written = match (kind, Position::from_causation(causation)) {
-            (_, Some(end)) => Written::Call(Origin::Message(end), caller, payload.to_vec()),
-            ("", None) => {
-                Written::Call(Origin::decode(causation).unwrap_or(Origin::Client), caller, payload.to_vec())
-            }
-            _ => match Entry::decode_internal(kind, payload, None)? {
-                Entry::Version(version) => Written::Other(Entry::Version(version)),
-                Entry::Tick => Written::Other(Entry::Tick),
-                Entry::Session(entry, _) => Written::Session(entry, caller),
-                Entry::Received(pairs) => Written::Received(pairs.to_vec()),
-                Entry::Snapshot => Written::Other(Entry::Snapshot),
-                Entry::Channel(ChannelEntry::Delivered { target, count, .. }) => {
-                    Written::Delivered(target.to_owned(), count)
-                }
-                // These have no results, so another entry without results can stand in for them.
-                Entry::Hashes(_) | Entry::SnapshotHash(_) | Entry::Channel(ChannelEntry::Resume { .. }) => {
-                    Written::Other(Entry::Snapshot)
-                }
-                Entry::Call { .. } => unreachable!("a call isn't an internal entry"),
-            },
+        let written = if let Some(end) = Position::from_causation(causation) {
+            Written::Call(Origin::Message(end), caller, payload.to_vec())
+        } else if kind.is_empty() {
+            Written::Call(Origin::decode(causation).unwrap_or(Origin::Client), caller, payload.to_vec())
+        } else {
+            to_written(Entry::decode_internal(kind, payload, None)?, caller)
         };
         disk.log.push(Logged { time, written, results: Results::default() });
     }
     Some((disk, snapshot))
+}
+
+/// Copies an entry that isn't a call into the form that the simulated log keeps.
+fn to_written(entry: Entry<'_>, caller: Option<Caller>) -> Written {
+    match entry {
+        Entry::Version(version) => Written::Other(Entry::Version(version)),
+        Entry::Tick => Written::Other(Entry::Tick),
+        Entry::Session(entry, _) => Written::Session(entry, caller),
+        Entry::Received(pairs) => Written::Received(pairs.to_vec()),
+        Entry::Snapshot => Written::Other(Entry::Snapshot),
+        Entry::Channel(ChannelEntry::Delivered { target, count, .. }) => {
+            Written::Delivered(target.to_owned(), count)
+        }
+        // These have no results, so another entry without results can stand in for them.
+        Entry::Hashes(_) | Entry::SnapshotHash(_) | Entry::Channel(ChannelEntry::Resume { .. }) => {
+            Written::Other(Entry::Snapshot)
+        }
+        Entry::Call { .. } => unreachable!("a call isn't an internal entry"),
+    }
 }

@@ -24,24 +24,38 @@ pub(super) fn shrink(run: &Run<'_>, mut found: Counterexample) -> Counterexample
     let mut length = found.case.steps().div_ceil(2);
     let mut cost = 0;
     while length > 0 {
-        let before = found.case.steps();
-        // If the case ends with a slow check, never remove that step, because the fault depends on it.
-        let mut end = before.saturating_sub(usize::from(found.case.pauses()));
-        while end > 0 && cost < MAX_RUNS {
-            let start = end.saturating_sub(length);
-            let shorter = Case([&found.case.0[..start], &found.case.0[end..]].concat());
-            let runs = if shorter.pauses() { 1 } else { RUNS };
-            cost += if shorter.pauses() { RUNS_PER_PAUSE } else { RUNS };
-            let mut faults = (0..runs).filter_map(|_| run(&shorter, &mut Report::default()).err());
-            if let Some(smaller) = faults.find(|smaller| smaller.fault == found.fault) {
-                found = smaller;
-            }
-            end = start.min(found.case.steps());
-        }
+        let steps_before = found.case.steps();
+        found = remove_ranges(run, found, length, &mut cost);
         // Single steps are tried again for as long as that shortens the case.
-        if length > 1 || found.case.steps() == before {
+        let tries_again = length == 1 && found.case.steps() < steps_before;
+        if !tries_again {
             length /= 2;
         }
+    }
+    found
+}
+
+/// Tries to remove each range of `length` steps, from the last to the first. Adds its runs to `cost`, and
+/// stops once that reaches `MAX_RUNS`.
+fn remove_ranges(
+    run: &Run<'_>,
+    mut found: Counterexample,
+    length: usize,
+    cost: &mut usize,
+) -> Counterexample {
+    // If the case ends with a slow check, never remove that step, because the fault depends on it.
+    let mut end = found.case.steps().saturating_sub(usize::from(found.case.pauses()));
+    while end > 0 && *cost < MAX_RUNS {
+        let start = end.saturating_sub(length);
+        let shorter = Case([&found.case.0[..start], &found.case.0[end..]].concat());
+        let (runs, counted_runs) = if shorter.pauses() { (1, RUNS_PER_PAUSE) } else { (RUNS, RUNS) };
+        *cost += counted_runs;
+        let mut faults = (0..runs).filter_map(|_| run(&shorter, &mut Report::default()).err());
+        if let Some(smaller) = faults.find(|smaller| smaller.fault == found.fault) {
+            found = smaller;
+        }
+        // A counterexample ends at its fault, which may now come before `start`.
+        end = start.min(found.case.steps());
     }
     found
 }

@@ -235,13 +235,13 @@ impl<'a, D: Declaration> World<'a, D> {
             _ => return Ok(Origin::Client),
         };
         self.close_sessions(report)?;
-        if let Some(id) = self.clients.connect(client, &caller, self.leader.machine.sessions(), self.clock)? {
+        let new_id = self.clients.connect(client, &caller, self.leader.machine.sessions(), self.clock)?;
+        if let Some(id) = new_id {
+            // The client has no session to resume, so it can connect only once the log has opened one.
             report.sessions += 1;
             self.fire_due_calls(report)?;
-            self.append(
-                Written::Session(SessionEntry::Open { client: id }, Some(caller.clone())),
-                self.clock,
-            )?;
+            let open = Written::Session(SessionEntry::Open { client: id }, Some(caller.clone()));
+            self.append(open, self.clock)?;
             self.clients.connect(client, &caller, self.leader.machine.sessions(), self.clock)?;
         }
         Ok(self.clients.origin(client))
@@ -284,7 +284,8 @@ impl<'a, D: Declaration> World<'a, D> {
     }
 
     /// Logs the follow-up calls of the leader's effects, in several rounds, because each may cause further
-    /// ones. Leaves out the duplicates from an effect that has run again after a crash or a failover.
+    /// ones. Leaves out the duplicates from an effect that has run again after a crash or a failover, and
+    /// the calls beyond `MAX_FOLLOW_UPS`.
     fn log_follow_ups(&mut self, report: &mut Report) -> Result<(), Found> {
         let max_end = self.end() + MAX_FOLLOW_UPS;
         for _ in 0..MAX_OWN_CALL_ROUNDS {
@@ -292,7 +293,8 @@ impl<'a, D: Declaration> World<'a, D> {
                 let Origin::Effect(effect, cause) = origin else {
                     unreachable!("an effect has made the call")
                 };
-                if self.followed_up.get(&effect).is_none_or(|last| cause > *last) && self.end() < max_end {
+                let is_duplicate = self.followed_up.get(&effect).is_some_and(|last| cause <= *last);
+                if !is_duplicate && self.end() < max_end {
                     self.followed_up.insert(effect, cause);
                     report.own_calls += 1;
                     self.append(Written::Call(origin, None, input), self.clock)?;

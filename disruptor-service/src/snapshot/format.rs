@@ -54,6 +54,26 @@ pub(crate) struct Sample {
     pub(crate) workers: Vec<(String, u32)>,
 }
 
+impl Sample {
+    fn encode(&self, into: &mut Vec<u8>) {
+        put_bytes(into, &self.input);
+        into.extend((self.workers.len() as u64).to_le_bytes());
+        for (stage, worker) in &self.workers {
+            put_bytes(into, stage.as_bytes());
+            into.extend(worker.to_le_bytes());
+        }
+    }
+
+    fn decode(fields: &mut Fields<'_>) -> Option<Self> {
+        let input = fields.bytes()?.to_vec();
+        let mut workers = Vec::new();
+        for _ in 0..fields.u64()? {
+            workers.push((decode_text(fields)?, fields.u32()?));
+        }
+        Some(Self { input, workers })
+    }
+}
+
 /// Orders snapshots from old to new. A rebuild or a reshard can write a second one at the same sequence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Age {
@@ -120,20 +140,17 @@ impl Snapshot {
         let Some(manifest) = &self.manifest else { return bytes };
         put_bytes(&mut bytes, &manifest.encode());
         bytes.extend((self.samples.len() as u64).to_le_bytes());
-        for Sample { input, workers } in &self.samples {
-            put_bytes(&mut bytes, input);
-            bytes.extend((workers.len() as u64).to_le_bytes());
-            for (stage, worker) in workers {
-                put_bytes(&mut bytes, stage.as_bytes());
-                bytes.extend(worker.to_le_bytes());
-            }
+        for sample in &self.samples {
+            sample.encode(&mut bytes);
         }
         // The remaining parts are optional. Each is written if it, or any later part, has content.
-        let has_callers = self.continued != Identity::default() || !self.sessions.is_empty() || has_channels;
-        if !self.clients.is_empty() || has_callers {
+        let writes_sessions =
+            self.continued != Identity::default() || !self.sessions.is_empty() || has_channels;
+        let writes_clients = !self.clients.is_empty() || writes_sessions;
+        if writes_clients {
             put_bytes(&mut bytes, &self.clients);
         }
-        if has_callers {
+        if writes_sessions {
             put_bytes(&mut bytes, self.continued.caller.as_ref().map_or("", Caller::as_str).as_bytes());
             bytes.extend(self.continued.session.map_or(NO_SESSION, u64::from).to_le_bytes());
             put_bytes(&mut bytes, &self.sessions);
@@ -161,53 +178,54 @@ impl Snapshot {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let Head { cursor, produced, rest: mut fields } = Self::head(bytes)?;
-        let text = |fields: &mut Fields<'_>| Some(str::from_utf8(fields.bytes()?).ok()?.to_owned());
-        let mut read = || {
-            let replies = Replies::decode(&mut fields)?;
-            let mut states = Vec::new();
-            for _ in 0..fields.u64()? {
-                states.push(Saved { stage: text(&mut fields)?, bytes: fields.bytes()?.to_vec() });
-            }
-            let mut snapshot = Self {
-                cursor,
-                produced,
-                replies,
-                states,
-                manifest: None,
-                samples: Vec::new(),
-                clients: Vec::new(),
-                continued: Identity::default(),
-                sessions: Vec::new(),
-                channels: SavedChannels::default(),
-            };
-            // The remaining parts are optional, so the bytes may end here, and at each later check.
-            if fields.0.is_empty() {
-                return Some(snapshot);
-            }
-            snapshot.manifest = Some(Manifest::decode(fields.bytes()?).ok()?);
-            for _ in 0..fields.u64()? {
-                let input = fields.bytes()?.to_vec();
-                let workers = (0..fields.u64()?).map(|_| Some((text(&mut fields)?, fields.u32()?)));
-                snapshot.samples.push(Sample { input, workers: workers.collect::<Option<_>>()? });
-            }
-            if !fields.0.is_empty() {
-                snapshot.clients = fields.bytes()?.to_vec();
-            }
-            if !fields.0.is_empty() {
-                snapshot.continued.caller = Caller::parse(&text(&mut fields)?);
-                snapshot.continued.session = match fields.u64()? {
-                    NO_SESSION => None,
-                    id => Some(id.into()),
-                };
-                snapshot.sessions = fields.bytes()?.to_vec();
-            }
-            if !fields.0.is_empty() {
-                snapshot.channels = SavedChannels::decode(&mut fields)?;
-            }
-            Some(snapshot)
+        Self::decode_rest(Self::head(bytes)?).ok_or_else(unknown_format)
+    }
+
+    fn decode_rest(Head { cursor, produced, rest: mut fields }: Head<'_>) -> Option<Self> {
+        let replies = Replies::decode(&mut fields)?;
+        let mut states = Vec::new();
+        for _ in 0..fields.u64()? {
+            states.push(Saved { stage: decode_text(&mut fields)?, bytes: fields.bytes()?.to_vec() });
+        }
+        let mut snapshot = Self {
+            cursor,
+            produced,
+            replies,
+            states,
+            manifest: None,
+            samples: Vec::new(),
+            clients: Vec::new(),
+            continued: Identity::default(),
+            sessions: Vec::new(),
+            channels: SavedChannels::default(),
         };
-        read().ok_or_else(unknown_format)
+        snapshot.decode_optional_parts(fields)?;
+        Some(snapshot)
+    }
+
+    /// Fills in the parts that follow the states. The bytes may end before each of them.
+    fn decode_optional_parts(&mut self, mut fields: Fields<'_>) -> Option<()> {
+        if !fields.0.is_empty() {
+            self.manifest = Some(Manifest::decode(fields.bytes()?).ok()?);
+            for _ in 0..fields.u64()? {
+                self.samples.push(Sample::decode(&mut fields)?);
+            }
+        }
+        if !fields.0.is_empty() {
+            self.clients = fields.bytes()?.to_vec();
+        }
+        if !fields.0.is_empty() {
+            self.continued.caller = Caller::parse(&decode_text(&mut fields)?);
+            self.continued.session = match fields.u64()? {
+                NO_SESSION => None,
+                id => Some(id.into()),
+            };
+            self.sessions = fields.bytes()?.to_vec();
+        }
+        if !fields.0.is_empty() {
+            self.channels = SavedChannels::decode(&mut fields)?;
+        }
+        Some(())
     }
 
     pub(crate) fn sessions(&self) -> Result<Sessions, Failure> {
@@ -218,6 +236,10 @@ impl Snapshot {
     pub(crate) fn hash(&self) -> u64 {
         self.states.iter().fold(0, |hash, saved| hashes::add(hash, &saved.bytes))
     }
+}
+
+fn decode_text(fields: &mut Fields<'_>) -> Option<String> {
+    Some(str::from_utf8(fields.bytes()?).ok()?.to_owned())
 }
 
 /// The file's checksum was correct, so a snapshot that can't be decoded has an unknown format rather than

@@ -28,10 +28,12 @@ pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
         return Ok(0);
     }
     // Start at the older snapshot, unless that is from before the states were moved to other workers.
-    let oldest = candidates(log)?
-        .into_iter()
-        .reduce(|newer, older| if older.age.next < moved_at { newer } else { older });
-    Ok(oldest.map_or(0, |candidate| candidate.produced.count as Sequence))
+    let produced = match candidates(log)?.as_slice() {
+        [_, older] if older.age.next >= moved_at => older.produced,
+        [newest, ..] => newest.produced,
+        [] => Produced::NONE,
+    };
+    Ok(produced.count as Sequence)
 }
 
 /// Like [`first_output`], for a new replica that only needs the outputs from the sequence `needed` on. The
@@ -112,15 +114,7 @@ impl Store {
     /// Replaces the older of the two snapshots. Retention may then remove the log entries before the snapshot
     /// that was kept.
     pub(crate) fn save(&mut self, next: Sequence, bytes: &[u8]) -> Result<(), Failure> {
-        let previous = match self.newest {
-            Some(newest) => Some(newest),
-            // Ignore snapshots in an unknown format. The service can only be running with such a snapshot if
-            // the operator has set `ignore_snapshots`, so it may be overwritten.
-            None => {
-                let candidates = candidates(&self.log).unwrap_or_default();
-                candidates.first().map(|newest| Stored { note: newest.note, next: newest.age.next })
-            }
-        };
+        let previous = self.newest.or_else(|| self.read_newest());
         let note = previous.map_or(0, |previous| 1 - previous.note);
         self.log.save_note(NOTES[note], bytes).map_err(Failure::storage)?;
         self.newest = Some(Stored { note, next });
@@ -136,5 +130,13 @@ impl Store {
             self.hold.store().map_err(Failure::storage)?;
         }
         Ok(())
+    }
+
+    /// Finds the newest usable snapshot in the notes. Returns `None` if there is none, if the notes can't be
+    /// read, or if one has an unknown format. The service can only be running with such a format if the
+    /// operator has set `ignore_snapshots`, so that snapshot may be overwritten.
+    fn read_newest(&self) -> Option<Stored> {
+        let candidates = candidates(&self.log).ok()?;
+        candidates.first().map(|newest| Stored { note: newest.note, next: newest.age.next })
     }
 }

@@ -79,20 +79,23 @@ pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<
         return Ok(());
     }
     let mut loaded = initial.clone();
-    let again = load_state(&mut loaded, saved).and_then(|()| save_unchecked(&loaded));
-    let again = again.map_err(|reason| format!("can't load the state that it has saved: {reason}"))?;
+    let saved_again = load_state(&mut loaded, saved)
+        .and_then(|()| save_unchecked(&loaded))
+        .map_err(|reason| format!("can't load the state that it has saved: {reason}"))?;
     // Only the counts of the bytes are compared, because a loaded `HashMap` has another order.
-    let counts = |bytes: &[u8]| {
-        let mut counts = [0_usize; 256];
-        for byte in bytes {
-            counts[usize::from(*byte)] += 1;
-        }
-        counts
-    };
-    if again != saved && counts(&again) != counts(saved) {
+    if saved_again != saved && byte_counts(&saved_again) != byte_counts(saved) {
         return Err("saves another state after it has loaded its own; make `load` restore all that `save` \
                     writes"
             .to_owned());
     }
     Ok(())
+}
+
+/// Returns how often each value of a byte occurs.
+fn byte_counts(bytes: &[u8]) -> [usize; 256] {
+    let mut counts = [0_usize; 256];
+    for byte in bytes {
+        counts[usize::from(*byte)] += 1;
+    }
+    counts
 }

@@ -6,6 +6,7 @@
 //! and only then may the private messages follow. So whoever has a reply finds its outputs, and a query sees
 //! its call.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -156,6 +157,12 @@ impl<D: Declaration> Collector<D> {
         }
         self.callers.fail_lost();
         self.first_wanted = self.callers.next();
+        self.fill_inboxes();
+    }
+
+    /// Replaces the collected outputs in each inbox with its worker's new ones, and updates `next_output`.
+    #[inline]
+    fn fill_inboxes(&mut self) {
         self.next_output = Sequence::MAX;
         for (Inbox { bytes, offset }, port) in self.inboxes.iter_mut().zip(&self.ports.workers) {
             bytes.drain(..std::mem::take(offset));
@@ -187,12 +194,18 @@ impl<D: Declaration> Collector<D> {
         if let Some(reply) = reply
             && header.sequence >= self.first_wanted
         {
-            match self.answered.last_mut() {
-                Some(last) if last.end == header.sequence => last.end += 1,
-                _ => self.answered.push(header.sequence..header.sequence + 1),
-            }
-            self.answers.push(reply.clone());
+            self.store_for_caller(header.sequence, reply);
         }
+    }
+
+    /// Keeps a reply until `answer` passes it on. Consecutive calls share one range of `answered`.
+    #[inline(always)]
+    fn store_for_caller(&mut self, sequence: Sequence, reply: &D::Reply) {
+        match self.answered.last_mut() {
+            Some(last) if last.end == sequence => last.end += 1,
+            _ => self.answered.push(sequence..sequence + 1),
+        }
+        self.answers.push(reply.clone());
     }
 
     /// Stores the reply to a call that came over a connection, so that the client can get it after it
@@ -318,16 +331,21 @@ impl<D: Declaration> Collector<D> {
         let verified =
             self.hashes.verify(sequence, Record { bytes: &record.bytes, scheduled: record.scheduled });
         // These entries have now been checked against the leader's hashes. Those hashes are authoritative, so
-        // ignore any mismatch with this replica's own stored outputs.
+        // a mismatch with this replica's own stored outputs counts only if a skipped call may have caused it.
         let mismatches = self.setup.writer.forget_mismatches_before(self.hashes.first());
-        let Setup { first, skipped, accepted_below, .. } = &self.setup;
-        if sequence >= *accepted_below {
+        if sequence >= self.setup.accepted_below {
             verified?;
         }
-        // The exception is a mismatch at or after a skipped call. An earlier run of this replica may have
-        // handled that call and stored its outputs, and then heard of the skip before any hash could stop it.
-        if let Some(skip) = skipped.iter().find(|skip| *skip >= first.max(accepted_below))
-            && let Some(mismatch) = mismatches.range(skip..).next()
+        self.check_skipped_calls(&mismatches)
+    }
+
+    /// Fails if one of these mismatches is at or after a skipped call. An earlier run of this replica may
+    /// have handled that call and stored its outputs, and then heard of the skip before any hash could stop
+    /// it. Skips from before this run's first entry, or before an accepted divergence, don't count.
+    fn check_skipped_calls(&self, mismatches: &BTreeSet<Sequence>) -> Result<(), Failure> {
+        let from = self.setup.first.max(self.setup.accepted_below);
+        if let Some(first_skip) = self.setup.skipped.iter().copied().find(|skip| *skip >= from)
+            && let Some(mismatch) = mismatches.range(first_skip..).next()
         {
             let reason =
                 "this replica has stored outputs that result from a call that the leader has skipped";
@@ -405,6 +423,8 @@ impl<D: Declaration> Collector<D> {
         ports.work.set(self.work);
         ports.outputs.set(self.setup.writer.produced.count as i64);
         ports.version.set(version.into());
+        // The gate shows only the progress of the run that answers calls. A side run keeps its progress in
+        // `side_run`, and then wakes the gate's waiters, as `set_processed` would.
         if !self.is_aside {
             self.setup.gate.set_processed(next);
         }
@@ -450,11 +470,11 @@ impl<D: Declaration> Collector<D> {
         let is_wanted = self.ports.wants_hashes.get();
         // A record needs two bytes per entry. Fill only half of the maximum entry size, to leave room for the
         // envelope.
-        let entries = (self.setup.max_entry_bytes / 4).clamp(1, MAX_RECORD_ENTRIES);
-        let min_entries = if is_wanted { 1 } else { entries };
+        let max_entries = (self.setup.max_entry_bytes / 4).clamp(1, MAX_RECORD_ENTRIES);
+        let min_entries = if is_wanted { 1 } else { max_entries };
         while self.hashes.unrecorded() >= min_entries {
-            let is_written =
-                self.hashes.record(entries, |it| gate.append(Entry::Hashes(it), SystemTime::now()).is_ok());
+            let append = |record: Record<'_>| gate.append(Entry::Hashes(record), SystemTime::now()).is_ok();
+            let is_written = self.hashes.record(max_entries, append);
             if !is_written {
                 return;
             }
@@ -467,17 +487,20 @@ impl<D: Declaration> Collector<D> {
 
 /// Returns the answer to a retry of the call with this sequence: its stored reply, or why there is none.
 fn stored_reply<D: Declaration>(setup: &Setup<D::Reply>, sequence: Sequence) -> Outcome<D::Reply> {
-    let reason = match setup.replies.get(sequence).map(|bytes| catch(|| D::decode_reply(&bytes))) {
-        Some(Ok(Ok(reply))) => return Ok(Answer::new(sequence, reply)),
-        Some(Ok(Err(error))) => format!("this build can't decode it: {error}"),
-        Some(Err(panic)) => format!("its decoder {panic}"),
-        None if setup.skipped.contains(&sequence) => return Err(CallError::Skipped { sequence }),
-        None => {
-            "it couldn't be stored, as the service's warnings say, or the call is older than the `id_window`"
-                .to_owned()
+    let unavailable = |reason: String| CallError::ReplyUnavailable { sequence, reason };
+    let Some(bytes) = setup.replies.get(sequence) else {
+        if setup.skipped.contains(&sequence) {
+            return Err(CallError::Skipped { sequence });
         }
+        let reason =
+            "it couldn't be stored, as the service's warnings say, or the call is older than the `id_window`";
+        return Err(unavailable(reason.to_owned()));
     };
-    Err(CallError::ReplyUnavailable { sequence, reason })
+    match catch(|| D::decode_reply(&bytes)) {
+        Ok(Ok(reply)) => Ok(Answer::new(sequence, reply)),
+        Ok(Err(error)) => Err(unavailable(format!("this build can't decode it: {error}"))),
+        Err(panic) => Err(unavailable(format!("its decoder {panic}"))),
+    }
 }
 
 impl<D: Declaration> Drop for Collector<D> {

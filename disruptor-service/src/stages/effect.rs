@@ -109,29 +109,37 @@ impl<D: Declaration> Effect<D> {
             return self.advance(header.sequence + 1, writes);
         }
         self.is_in_batch = self.works_in_batches && !header.ends_batch();
+        self.run_handler(header, call)?;
+        if !self.follow_up.inputs.is_empty() {
+            self.send_follow_ups(header.sequence);
+        }
+        self.advance(header.sequence + 1, header.ends_batch())
+    }
+
+    /// Runs the handler for a call, with this thread marked as `ACTING`, and records its failure, if any.
+    #[inline(always)]
+    fn run_handler<R: Returns>(
+        &mut self,
+        header: &Header,
+        call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
+    ) -> HandlerResult {
         let service = Arc::as_ptr(&self.ports.signals).addr();
         let outer = ACTING.replace(Acting { service, released: self.released });
         let call = || self.stopwatch.time(header, || call(&mut self.follow_up)).into_result();
         let outcome = self.guard.run(header.sequence, FailureKind::Effect, call);
         ACTING.set(outer);
         match (outcome, self.follow_up.error.take()) {
-            (Ok(Ok(())), None) => {}
+            (Ok(Ok(())), None) => Ok(()),
             // The handler has returned an error, so the stage's `on_error` policy decides what happens.
             (Ok(Err(error)), _) => {
                 self.is_in_batch = self.works_in_batches;
                 self.follow_up.inputs.clear();
                 *lock(&self.ports.effects[self.port].error) = Some(self.failure(header, &error));
-                return Err(error);
+                Err(error)
             }
             // A panic, or a follow-up call that can't be stored, stops the service under any policy.
-            (Err(reason), _) | (_, Some(reason)) => {
-                return Err(stop(&self.ports, self.failure(header, &reason)));
-            }
+            (Err(reason), _) | (_, Some(reason)) => Err(stop(&self.ports, self.failure(header, &reason))),
         }
-        if !self.follow_up.inputs.is_empty() {
-            self.send_follow_ups(header.sequence);
-        }
-        self.advance(header.sequence + 1, header.ends_batch())
     }
 
     /// Moves the handler's follow-up calls to the port's outbox, from which the supervisor writes them to the
@@ -152,17 +160,21 @@ impl<D: Declaration> Effect<D> {
         let port = &self.ports.effects[self.port];
         loop {
             self.leads = self.ports.signals.leads.get();
-            if !self.leads && port.position.is_none() && !self.ports.is_stage_process() {
+            if self.leads {
+                self.next = self.next.max(port.next());
+                return Ok(());
+            }
+            if port.position.is_none() && !self.ports.is_stage_process() {
                 // A replay or a simulated standby has no leader to wait for.
                 self.next = sequence + 1;
             }
             // The leader's build lacks this effect, so skip the call. A newly added effect starts running
             // only once a replica that has the effect becomes the leader.
-            if !self.leads && port.is_unknown_to_leader.get() {
+            if port.is_unknown_to_leader.get() {
                 port.advance(sequence + 1);
             }
             self.next = self.next.max(port.next());
-            if self.leads || sequence < self.next {
+            if sequence < self.next {
                 return Ok(());
             }
             if self.ports.is_stopping.get() {

@@ -164,19 +164,22 @@ impl<D: Declaration> Machine<D> {
         basis: Basis,
         left_out: Vec<usize>,
     ) -> Result<Self, Failure> {
-        let effects = EffectPort::unstored::<D>();
-        let (sender, parts) = channel();
         let sessions = snapshot.as_ref().map(Snapshot::sessions).transpose()?.unwrap_or_default();
         let channels = snapshot.as_mut().map(|it| std::mem::take(&mut it.channels)).unwrap_or_default();
         let cursor = snapshot.as_ref().map_or(Cursor::START, |it| it.cursor);
         let (continued, states) = snapshot.map(|it| (it.continued, it.states)).unwrap_or_default();
+
+        let effects = EffectPort::unstored::<D>();
+        let (sender, parts) = channel();
         let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::default(), sender));
         ports.channels.restore(channels, D::TARGETS);
+
         let skipped = basis.decisions.skipped_inputs();
         let manifest = basis.manifest.clone();
         let mut sequencer = Sequencer::new(cursor, continued, config.version, skipped, &ports);
         sequencer.has_later_input = manifest.schemas.has_later_input(&config.contract);
         sequencer.strict_from = manifest.strict_from;
+
         let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
         wiring.elsewhere = left_out;
         let inline = recipe.inline(&mut wiring)?;
@@ -348,14 +351,13 @@ impl<D: Declaration> Machine<D> {
 
     /// Saves the states. The snapshot has neither stored replies nor a count of outputs.
     pub(crate) fn snapshot(&mut self) -> Result<Snapshot, Failure> {
-        let states = self.freeze()?.into_iter().map(|FrozenState { worker, frozen, .. }| {
-            let stage = self.manifest.stage(D::STAGES[self.ports.workers[worker].stage].name).id.clone();
-            Ok(Saved {
-                stage,
-                bytes: frozen().map_err(|reason| Failure::new(FailureKind::Snapshot, reason))?,
-            })
-        });
-        let states = states.collect::<Result<_, Failure>>()?;
+        let mut states = Vec::new();
+        for FrozenState { worker, frozen, .. } in self.freeze()? {
+            let name = D::STAGES[self.ports.workers[worker].stage].name;
+            let stage = self.manifest.stage(name).id.clone();
+            let bytes = frozen().map_err(|reason| Failure::new(FailureKind::Snapshot, reason))?;
+            states.push(Saved { stage, bytes });
+        }
         let snapshot =
             Snapshot::new(self.sequencer.cursor, Produced::NONE, Replies::default(), states, &self.manifest);
         Ok(Snapshot {

@@ -25,33 +25,28 @@ impl Places {
         Self { stages, is_shareable }
     }
 
-    /// Returns the stages that this process doesn't run. Stages that share a thread stay together.
+    /// Returns the stages that this process doesn't run. Stages that share a thread stay together. Fails if
+    /// the configuration selects a stage that doesn't exist, or that can't run here.
     pub(crate) fn elsewhere(&self, stages: &[StageInfo], config: &Config) -> Result<Vec<usize>, String> {
         let only = config.only_stages.as_ref();
         let is_selected =
             |stage: usize| only.is_none_or(|only| only.iter().any(|name| name == stages[stage].name));
+        let may_run_here = |stage: usize| self.stages[stage].has_handler && is_selected(stage);
         // Finds a stage on the same thread that this process doesn't run, which may be the stage itself.
         let obstacle = |stage: usize| {
-            let mut thread = (0..stages.len())
-                .filter(move |other| self.stages[*other].thread == self.stages[stage].thread);
-            thread.find(|other| !self.stages[*other].has_handler || !is_selected(*other))
+            let thread = self.stages[stage].thread;
+            (0..stages.len()).find(|other| self.stages[*other].thread == thread && !may_run_here(*other))
         };
         for name in only.into_iter().flatten() {
             let Some(stage) = stages.iter().position(|stage| stage.name == name) else {
                 let known: Vec<_> = stages.iter().map(|stage| stage.name).collect();
                 return Err(format!("there is no stage `{name}`: the stages are `{}`", known.join("`, `")));
             };
-            match obstacle(stage).map(|other| stages[other].name) {
-                Some(other) if other == name => {
-                    return Err(format!("`stages` selects `{name}`, which is `Elsewhere`"));
-                }
-                Some(other) => {
-                    return Err(format!(
-                        "`{name}` shares a thread with `{other}`: run both in the same process"
-                    ));
-                }
-                None => {}
+            let Some(other) = obstacle(stage).map(|other| stages[other].name) else { continue };
+            if other == name {
+                return Err(format!("`stages` selects `{name}`, which is `Elsewhere`"));
             }
+            return Err(format!("`{name}` shares a thread with `{other}`: run both in the same process"));
         }
         Ok((0..stages.len()).filter(|stage| obstacle(*stage).is_some()).collect())
     }

@@ -67,8 +67,8 @@ impl<S: State> Stateful<S> {
     ) -> HandlerResult {
         let mut state = self.state.take().unwrap_or_else(|| self.unpark());
         self.context.header = *header;
-        let is_due = header.time >= self.context.timers.first().first();
-        if (is_due && header.has(Header::ENTRY)) || header.has(Header::SCHEDULED) {
+        let reaches_timer = header.time >= self.context.timers.first().first() && header.has(Header::ENTRY);
+        if reaches_timer || header.has(Header::SCHEDULED) {
             self.fire_timers(&mut state)?;
         }
         if header.is_call() && header.sequence >= self.first {
@@ -161,30 +161,42 @@ impl<S: State> Stateful<S> {
     /// before that entry is handled.
     #[inline(never)]
     fn fire_timers(&mut self, state: &mut S) -> HandlerResult {
-        let arrived = self.arrive();
-        let Header { sequence, time, .. } = self.context.header;
+        let arrived_due = self.arrive();
+        let entry_time = self.context.header.time;
         // The leader may log later entries before it knows of a scheduled call. Until that call arrives, this
         // worker's time stays just below the call's due time, so the worker still sees the call before any
         // later time or timer.
-        let horizon = |context: &Context| time.min(context.timers.first().call - 1);
-        let seen = horizon(&self.context).max(self.context.timers.clock).max(arrived.unwrap_or(0));
-        self.context.header.time = seen;
-        self.context.timers.clock = seen;
-        while let Some(Timer { due, id }) =
-            self.context.timers.pop(arrived.unwrap_or_else(|| horizon(&self.context)))
-        {
-            let kind = FailureKind::Timer(id);
-            let depth = self.context.depths.remove(&id).unwrap_or(0);
-            self.context.firing = Some(Firing { id, due, depth });
-            if !self.skips.contains(&(sequence, kind)) {
-                let fired = self.guard.run(sequence, kind, || state.on_timer(id, &mut self.context));
-                fired.map_err(|reason| stop(&self.ports, self.failure(kind, reason)))?;
-            }
-            self.pass_on_changes(kind)?;
+        let horizon = |context: &Context| entry_time.min(context.timers.first().call - 1);
+        let mut worker_time = horizon(&self.context).max(self.context.timers.clock);
+        if let Some(due) = arrived_due {
+            worker_time = worker_time.max(due);
+        }
+        self.context.header.time = worker_time;
+        self.context.timers.clock = worker_time;
+
+        // If the entry is this worker's scheduled call, only the timers up to its due time fire before it.
+        // Otherwise the horizon is computed for each timer, because `on_timer` may schedule or cancel calls.
+        let fires_until = |context: &Context| arrived_due.unwrap_or_else(|| horizon(context));
+        while let Some(timer) = self.context.timers.pop(fires_until(&self.context)) {
+            self.fire(state, timer)?;
         }
         self.context.firing = None;
         self.context.depths.clear();
         self.pass_on_changes(FailureKind::Input)
+    }
+
+    /// Calls `on_timer` for a plain timer, unless that is skipped, and passes on the changes.
+    #[inline]
+    fn fire(&mut self, state: &mut S, Timer { due, id }: Timer) -> HandlerResult {
+        let sequence = self.context.header.sequence;
+        let kind = FailureKind::Timer(id);
+        let depth = self.context.depths.remove(&id).unwrap_or(0);
+        self.context.firing = Some(Firing { id, due, depth });
+        if !self.skips.contains(&(sequence, kind)) {
+            let fired = self.guard.run(sequence, kind, || state.on_timer(id, &mut self.context));
+            fired.map_err(|reason| stop(&self.ports, self.failure(kind, reason)))?;
+        }
+        self.pass_on_changes(kind)
     }
 
     /// Passes the new outputs to the collector, and the first due times to the supervisor. If the handler
@@ -274,17 +286,8 @@ impl<S: State> Stateful<S> {
     /// calls, a snapshot, or a call from before the stage's first sequence.
     #[inline(never)]
     fn handle_other(&mut self, state: &mut S) -> HandlerResult {
-        let Header { sequence, flags, .. } = self.context.header;
-        if flags & Header::SESSION_EVENT != 0 && sequence >= self.first && !self.session_handlers.is_empty() {
-            let handle = || {
-                let event = self.context.identity(|identity| identity.event).expect("the entry has an event");
-                for SessionHandler(handler) in &self.session_handlers {
-                    (handler.0)(state, event, &mut self.context);
-                }
-            };
-            let handled = self.guard.run(sequence, FailureKind::Input, handle);
-            handled.map_err(|reason| stop(&self.ports, self.failure(FailureKind::Input, reason)))?;
-            self.pass_on_changes(FailureKind::Input)?;
+        if self.context.header.has(Header::SESSION_EVENT) {
+            self.handle_session_event(state)?;
         }
         let header = &self.context.header;
         let port = &self.ports.workers[self.port];
@@ -295,16 +298,36 @@ impl<S: State> Stateful<S> {
             self.offer_calls(header.timer);
         }
         if header.has(Header::SNAPSHOT) {
-            let started = Instant::now();
-            let is_replayed = self.ports.is_snapshot_replayed.get();
-            let frozen = if is_replayed { self.check_for_replay() } else { self.freeze(state) };
-            self.ports.contribute(Part::State(FrozenState {
-                worker: self.port,
-                frozen,
-                pause: started.elapsed(),
-            }));
+            self.contribute_to_snapshot(state);
         }
         Ok(())
+    }
+
+    /// Tells the stage's session handlers that the current entry opens or closes a session, unless the entry
+    /// is from before the stage's first sequence.
+    fn handle_session_event(&mut self, state: &mut S) -> HandlerResult {
+        let sequence = self.context.header.sequence;
+        if sequence < self.first || self.session_handlers.is_empty() {
+            return Ok(());
+        }
+        let handle = || {
+            let event = self.context.identity(|identity| identity.event).expect("the entry has an event");
+            for SessionHandler(handler) in &self.session_handlers {
+                (handler.0)(state, event, &mut self.context);
+            }
+        };
+        let handled = self.guard.run(sequence, FailureKind::Input, handle);
+        handled.map_err(|reason| stop(&self.ports, self.failure(FailureKind::Input, reason)))?;
+        self.pass_on_changes(FailureKind::Input)
+    }
+
+    /// Sends the snapshots' thread this worker's part, and how long the worker has paused for it.
+    fn contribute_to_snapshot(&self, state: &mut S) {
+        let started = Instant::now();
+        let is_replayed = self.ports.is_snapshot_replayed.get();
+        let frozen = if is_replayed { self.check_for_replay() } else { self.freeze(state) };
+        let pause = started.elapsed();
+        self.ports.contribute(Part::State(FrozenState { worker: self.port, frozen, pause }));
     }
 
     /// Returns what this worker contributes to a snapshot instead of its state, if a replay computes the
@@ -335,7 +358,7 @@ impl<S: State> Stateful<S> {
                 state.clone()
             }
         };
-        let state = self.guard.save(copy);
+        let copied = self.guard.save(copy);
         let guard = self.guard.clone();
         let initial = Arc::clone(&self.initial);
         let pristine = self.pristine;
@@ -344,7 +367,7 @@ impl<S: State> Stateful<S> {
             if !has_started {
                 return Ok(Vec::new());
             }
-            let saved = state.and_then(|state| guard.save(|| save_state(&state)).flatten());
+            let saved = copied.and_then(|copy| guard.save(|| save_state(&copy)).flatten());
             let saved = saved.map_err(|reason| format!("stage `{name}` can't save its state: {reason}"))?;
             let checked = guard.save(|| check_state(&saved, &*lock(&initial), pristine)).flatten();
             checked.map_err(|reason| format!("stage `{name}` {reason}"))?;

@@ -96,8 +96,10 @@ struct Placed {
 fn assign_threads(placement: &Placement, layout: Layout, unpinned: usize, name: &str) -> Placed {
     let machine_cores = thread::available_parallelism().map_or(1, usize::from);
     let fused = if placement.has_cores_for(unpinned, machine_cores) { &[] } else { layout.fusable };
-    let others = placement.cores.get(1..).unwrap_or_default();
-    let cores = match others.get(..unpinned - fused.len()) {
+    let other_threads = unpinned - fused.len();
+    let other_cores = placement.cores.get(1..).unwrap_or_default();
+    // The other threads get cores only if there is one for each, and the declaration doesn't set `cores`.
+    let cores = match other_cores.get(..other_threads) {
         Some(cores) if !layout.has_cores => cores.to_vec(),
         _ => Vec::new(),
     };
@@ -105,6 +107,13 @@ fn assign_threads(placement: &Placement, layout: Layout, unpinned: usize, name: 
     if words.is_empty() {
         return Placed { host: None, host_sender: None, cores };
     }
+    let (host, sender) = feeder_host(name, placement.cores.first().copied(), words);
+    Placed { host: Some(host), host_sender: Some(sender), cores }
+}
+
+/// Describes the feeder's thread, which runs the stages with these progress words. The thread waits until the
+/// returned sender gives it its work.
+fn feeder_host(name: &str, core: Option<usize>, words: Vec<usize>) -> (Host, Sender<HostWork>) {
     let (sender, receiver) = channel::<HostWork>();
     let work = Box::new(move |guests: &mut Guests<'_>| {
         // If the run fails to start, no work arrives.
@@ -112,6 +121,5 @@ fn assign_threads(placement: &Placement, layout: Layout, unpinned: usize, name: 
             work(guests);
         }
     });
-    let host = Host { name: format!("{name}/feeder"), core: placement.cores.first().copied(), words, work };
-    Placed { host: Some(host), host_sender: Some(sender), cores }
+    (Host { name: format!("{name}/feeder"), core, words, work }, sender)
 }

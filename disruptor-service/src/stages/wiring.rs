@@ -19,6 +19,7 @@ use crate::base::sync::lock;
 use crate::config::{Config, Reshard};
 use crate::handler::context::{Context, InputEncoder};
 use crate::handler::follow_up::FollowUp;
+use crate::handler::isolation::Guard;
 use crate::handler::state::State;
 use crate::handler::stopwatch::Stopwatch;
 use crate::ring::placement::Placement;
@@ -113,22 +114,14 @@ impl<D: Declaration> Wiring<D> {
         let name = D::STAGES[stage].name;
         let workers = D::STAGES[stage].workers;
         let recorded = self.basis.manifest.stage(name).clone();
-        let first = self.basis.first;
+        let first_of_run = self.basis.first;
         let unloadable = |reason| {
             let reason = format!("the snapshot can't be loaded: {reason}");
-            Failure::new(FailureKind::Snapshot, reason).at(first).in_stage(name)
+            Failure::new(FailureKind::Snapshot, reason).at(first_of_run).in_stage(name)
         };
         let guard = self.ports.signals.guard(name);
-        let saved = guard.save(|| save_unchecked(&state)).flatten().ok();
-        // Only a run with a collector writes snapshots, so only its workers need to look for shared data.
-        let is_watched =
-            self.collector.is_some() && saved.as_ref().is_some_and(|it| it.len() <= MAX_WATCHED_BYTES);
-        // If the initial state's fingerprint changes later, its clones share data, and a replay would change
-        // the live state. Without a fingerprint that can't be checked, so snapshots must clone.
-        let pristine = saved.map(|saved| fingerprint(&saved));
-        if pristine.is_none() {
-            lock(&self.ports.clone_cost).forbid_replays();
-        }
+        let (pristine, is_watched) = self.inspect_initial_state(&guard, &state);
+        // The first worker converts the saved states for all workers of its stage.
         if worker == 0 && self.basis.resharded.iter().any(|resharded| resharded == name) {
             self.reshard(name, &recorded.id, &state).map_err(unloadable)?;
         }
@@ -163,8 +156,22 @@ impl<D: Declaration> Wiring<D> {
             stateful.restore(&std::mem::take(&mut saved.bytes)).map_err(unloadable)?;
         }
         check_scheduled_calls::<D>(&stateful.context.timers).map_err(unloadable)?;
-        stateful.park(first - 1);
+        stateful.park(first_of_run - 1);
         Ok(stateful)
+    }
+
+    /// Returns the fingerprint of an initial state, and whether its worker watches that state for changes.
+    /// Forbids snapshots by replay if the state can't be saved.
+    fn inspect_initial_state<S: State>(&self, guard: &Guard, state: &S) -> (Option<u64>, bool) {
+        // If the initial state's fingerprint changes later, its clones share data, and a replay would change
+        // the live state. Without a fingerprint that can't be checked, so snapshots must clone.
+        let Ok(saved) = guard.save(|| save_unchecked(state)).flatten() else {
+            lock(&self.ports.clone_cost).forbid_replays();
+            return (None, false);
+        };
+        // Only a run with a collector writes snapshots, so only its workers need to look for shared data.
+        let is_watched = self.collector.is_some() && saved.len() <= MAX_WATCHED_BYTES;
+        (Some(fingerprint(&saved)), is_watched)
     }
 
     /// Replaces a stage's saved states with those of its new workers.

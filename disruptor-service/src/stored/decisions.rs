@@ -64,21 +64,15 @@ impl Decisions {
     /// is a divergence, or has no sequence, the hashes that were logged before `end`, the end of the log, are
     /// no longer compared. Otherwise the input, timer or effect that has failed is skipped.
     pub(crate) fn allow(&mut self, failure: &Failure, manifest: Option<&Manifest>, end: Sequence) {
-        let Failure { kind, sequence, reason, .. } = failure.clone();
-        let stages = || manifest.into_iter().flat_map(|manifest| &manifest.stages);
-        // A skip names its stage by the id, which a rename doesn't change.
-        let id_of = |name: &String| match stages().find(|stage| stage.name == *name) {
-            Some(stage) => stage.id.clone(),
-            None => name.clone(),
-        };
-        match sequence {
-            Some(sequence) if kind != FailureKind::Diverged => {
-                self.skips.push(Skip { sequence, kind, stage: failure.stage.as_ref().map(id_of), reason })
-            }
-            _ => {
-                self.accepted_below = end;
-                self.unifies_outputs = true;
-            }
+        if let Some(sequence) = failure.sequence
+            && failure.kind != FailureKind::Diverged
+        {
+            // A skip names its stage by the id, which a rename doesn't change.
+            let stage = failure.stage.as_deref().map(|name| stage_id(manifest, name));
+            self.skips.push(Skip { sequence, kind: failure.kind, stage, reason: failure.reason.clone() });
+        } else {
+            self.accepted_below = end;
+            self.unifies_outputs = true;
         }
     }
 
@@ -93,4 +87,10 @@ impl Decisions {
         let own = self.skips.iter().filter(|skip| skip.stage.as_deref() == Some(stage));
         own.map(|skip| (skip.sequence, skip.kind)).collect()
     }
+}
+
+/// Returns the id of the stage with this name, or the name itself if no manifest lists the stage.
+fn stage_id(manifest: Option<&Manifest>, name: &str) -> String {
+    let listed = manifest.and_then(|manifest| manifest.stages.iter().find(|stage| stage.name == name));
+    listed.map_or_else(|| name.to_owned(), |stage| stage.id.clone())
 }

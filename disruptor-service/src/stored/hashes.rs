@@ -111,14 +111,14 @@ impl Hashes {
     pub(crate) fn record(&mut self, entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
         let from = self.recorded.max(self.first);
         let values = self.values.range((from - self.first) as usize..).take(entries).copied();
-        let count = values.len();
+        let to = from + values.len() as Sequence;
         let mut record = from.to_le_bytes().to_vec();
         record.extend(combine(values.clone()).to_le_bytes());
         record.extend(values.flat_map(|value| (value as u16).to_le_bytes()));
-        let scheduled = Some(self.schedule_hash(from..from + count as Sequence));
+        let scheduled = Some(self.schedule_hash(from..to));
         let is_written = write(Record { bytes: &record, scheduled });
         if is_written {
-            self.recorded = from + count as Sequence;
+            self.recorded = to;
         }
         is_written
     }
@@ -126,39 +126,44 @@ impl Hashes {
     /// Compares the leader's `record`, which is in the log at `sequence`, with this replica's hashes, and
     /// fails if they differ. Either way, it forgets the hashes of the entries that the record covers.
     pub(crate) fn verify(&mut self, sequence: Sequence, record: Record<'_>) -> Result<(), Failure> {
-        let mut fields = Fields(record.bytes);
-        let Some(from) = fields.i64() else { return Ok(()) };
-        let Some(combined) = fields.u64() else { return Ok(()) };
-        let (expected, _) = fields.0.as_chunks::<2>();
-        let to = from.saturating_add(expected.len() as Sequence);
+        let Some(leader) = LeaderHashes::decode(record) else { return Ok(()) };
+        let compared = self.compare(sequence, &leader);
+        self.forget_before(leader.to.min(self.end()));
+        compared
+    }
+
+    /// Fails if this replica's hashes differ from the leader's, which are in the log at `logged_at`.
+    fn compare(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
+        let LeaderHashes { from, to, combined, low_bits, scheduled } = *leader;
+        let own = |sequence: Sequence| self.values[(sequence - self.first) as usize];
         // Compare only the entries for which this replica has hashes. If it started from a snapshot, it has
         // none for the entries before the snapshot.
         let start = from.max(self.first);
         let end = to.min(self.end());
-        let own = |sequence: Sequence| self.values[(sequence - self.first) as usize];
-        let differs = |at: &Sequence| (own(*at) as u16).to_le_bytes() != expected[(at - from) as usize];
-        let is_whole = start == from && end == to;
-        let has_other_schedule = is_whole
-            && from >= self.compares_schedule_from
-            && record.scheduled.is_some_and(|hash| hash != self.schedule_hash(from..to));
-        let failure = match (start..end).find(differs) {
-            Some(sequence) => Some(diverged(sequence, "the reply or the outputs differ")),
-            None if is_whole && combine((start..end).map(own)) != combined => {
-                Some(diverged(from, &format!("a reply or an output before sequence {to} differs")))
+        for sequence in start..end {
+            if (own(sequence) as u16).to_le_bytes() != low_bits[(sequence - from) as usize] {
+                return Err(diverged(sequence, "the reply or the outputs differ"));
             }
-            None if has_other_schedule => {
-                let reason = format!(
-                    "from sequence {from} to {}, this build schedules or cancels other calls than the leader did, or \
-                     for other times, which would change the time of later calls; let such a change depend on \
-                     `context.version()`",
-                    to - 1
-                );
-                Some(Failure::new(FailureKind::Diverged, reason).at(sequence))
-            }
-            None => None,
-        };
-        self.forget_before(end);
-        failure.map_or(Ok(()), Err)
+        }
+        // The other two hashes cover the whole record, so they need all of its entries.
+        if start != from || end != to {
+            return Ok(());
+        }
+        if combine((from..to).map(own)) != combined {
+            return Err(diverged(from, &format!("a reply or an output before sequence {to} differs")));
+        }
+        if from >= self.compares_schedule_from
+            && scheduled.is_some_and(|hash| hash != self.schedule_hash(from..to))
+        {
+            let reason = format!(
+                "from sequence {from} to {}, this build schedules or cancels other calls than the leader \
+                 did, or for other times, which would change the time of later calls; let such a change \
+                 depend on `context.version()`",
+                to - 1
+            );
+            return Err(Failure::new(FailureKind::Diverged, reason).at(logged_at));
+        }
+        Ok(())
     }
 
     fn forget_before(&mut self, end: Sequence) {
@@ -167,6 +172,27 @@ impl Hashes {
         self.first += covered;
         let old_changes = self.schedule.partition_point(|(sequence, _)| *sequence < self.first);
         self.schedule.drain(..old_changes);
+    }
+}
+
+/// A decoded record, which covers the entries `from..to`.
+struct LeaderHashes<'a> {
+    from: Sequence,
+    to: Sequence,
+    combined: u64,
+    /// The low 16 bits of each entry's hash.
+    low_bits: &'a [[u8; 2]],
+    scheduled: Option<u32>,
+}
+
+impl<'a> LeaderHashes<'a> {
+    fn decode(record: Record<'a>) -> Option<Self> {
+        let mut fields = Fields(record.bytes);
+        let from = fields.i64()?;
+        let combined = fields.u64()?;
+        let (low_bits, _) = fields.0.as_chunks::<2>();
+        let to = from.saturating_add(low_bits.len() as Sequence);
+        Some(Self { from, to, combined, low_bits, scheduled: record.scheduled })
     }
 }
 

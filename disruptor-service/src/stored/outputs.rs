@@ -147,14 +147,7 @@ impl Written {
         let mut step = 16;
         while end > first {
             let start = first.max(end - step);
-            let mut events = stream.consumer(Start::At(start));
-            let mut last = None;
-            while let Some(event) = events.try_next().map_err(unavailable)?
-                && event.sequence < end
-            {
-                last = parse_causation(&event).or(last);
-            }
-            if let Some(last) = last {
+            if let Some(last) = last_output_in(stream, start..end)? {
                 return Ok(Self::UpTo(last));
             }
             end = start;
@@ -170,6 +163,18 @@ impl Written {
             Self::Count(count) => produced.count <= count,
         }
     }
+}
+
+/// Returns the cause of the last output among the stream's events with these sequences.
+fn last_output_in(stream: &Stream, sequences: Range<Sequence>) -> Result<Option<Cause>, Failure> {
+    let mut events = stream.consumer(Start::At(sequences.start));
+    let mut last = None;
+    while let Some(event) = events.try_next().map_err(unavailable)?
+        && event.sequence < sequences.end
+    {
+        last = parse_causation(&event).or(last);
+    }
+    Ok(last)
 }
 
 /// Returns the cause of an output, or `None` for any other event.
@@ -220,7 +225,7 @@ pub(crate) struct OutputWriter {
     /// weren't logged, so only these outputs can reveal a divergence in those entries.
     tail: Tail,
     /// True once the replay has reached the first output of `tail`.
-    compares: bool,
+    has_reached_tail: bool,
     /// The entries whose outputs differ from the stored outputs.
     mismatches: BTreeSet<Sequence>,
     pub(crate) produced: Produced,
@@ -246,7 +251,7 @@ impl OutputWriter {
             publisher,
             written,
             tail,
-            compares: false,
+            has_reached_tail: false,
             mismatches: BTreeSet::new(),
             produced,
             receipt: None,
@@ -256,30 +261,42 @@ impl OutputWriter {
         }
     }
 
-    /// Counts an output, and stages it unless the stream already has it. `time` is the time of the output's
-    /// entry, so that the output is the same on every replica.
+    /// Counts an output, and stages it. If the stream already has it, the two are compared instead. `time` is
+    /// the time of the output's entry, so that the output is the same on every replica.
     #[inline]
     pub(crate) fn add(&mut self, output: Output<'_>, key: Option<&str>, time: u64) {
         let Produced { count, last } = self.produced;
         let index = if last.sequence == output.sequence { last.index + 1 } else { 0 };
         self.produced = Produced { count: count + 1, last: Cause { sequence: output.sequence, index } };
         if self.written.includes(self.produced) {
-            return self.compare(output.payload);
+            self.compare(output.payload);
+        } else {
+            self.stage(output.payload, key, time);
         }
+    }
+
+    /// Keeps the output that was just counted for the next `flush`.
+    #[inline]
+    fn stage(&mut self, payload: &[u8], key: Option<&str>, time: u64) {
+        let Cause { sequence, index } = self.produced.last;
         let texts = &mut self.texts;
-        let mut digits = itoa::Buffer::new();
         let key = key.map(|key| {
+            let key_start = texts.len();
             texts.push_str(key);
-            texts.len() - key.len()..texts.len()
+            key_start..texts.len()
         });
-        let start = texts.len();
+
+        let causation_start = texts.len();
+        let mut digits = itoa::Buffer::new();
         texts.push_str(CAUSATION_PREFIX);
-        texts.push_str(digits.format(output.sequence));
+        texts.push_str(digits.format(sequence));
         texts.push('/');
         texts.push_str(digits.format(index));
-        let payload = self.payloads.len()..self.payloads.len() + output.payload.len();
-        self.payloads.extend_from_slice(output.payload);
-        self.staged.push(Staged { time, key, causation: start..texts.len(), payload });
+        let causation = causation_start..texts.len();
+
+        let payload_start = self.payloads.len();
+        self.payloads.extend_from_slice(payload);
+        self.staged.push(Staged { time, key, causation, payload: payload_start..self.payloads.len() });
     }
 
     /// Compares the output that was just counted with the stored output that has the same cause. If that one
@@ -288,12 +305,17 @@ impl OutputWriter {
     fn compare(&mut self, payload: &[u8]) {
         let cause = self.produced.last;
         self.note_missing_before(cause);
-        let is_stored = self.tail.front().is_some_and(|stored| stored.cause == cause);
-        // `tail` has only the newest stored outputs. So an output that isn't in `tail` is a mismatch only
-        // once the replay has found one that is.
-        self.compares |= is_stored;
-        let stored = if is_stored { self.tail.pop_front() } else { None };
-        if self.compares && stored.is_none_or(|stored| stored.payload_hash != hashes::add(0, payload)) {
+        if let Some(stored) = self.tail.front()
+            && stored.cause == cause
+        {
+            self.has_reached_tail = true;
+            if stored.payload_hash != hashes::add(0, payload) {
+                self.mismatches.insert(cause.sequence);
+            }
+            self.tail.pop_front();
+        } else if self.has_reached_tail {
+            // `tail` has only the newest stored outputs. So an output that isn't in `tail` is a mismatch only
+            // once the replay has found one that is.
             self.mismatches.insert(cause.sequence);
         }
     }
@@ -327,7 +349,7 @@ impl OutputWriter {
         self.written = Written::UpTo(Cause { sequence: Sequence::MAX, index: u32::MAX });
         self.tail.clear();
         self.mismatches.clear();
-        self.compares = false;
+        self.has_reached_tail = false;
     }
 
     /// Publishes the staged outputs. Returns true if there were any.

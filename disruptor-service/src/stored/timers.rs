@@ -219,12 +219,13 @@ impl Timers {
 
     pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
         let mut timers = Self::default();
-        let count = fields.u64()?;
-        for _ in 0..count & !HAS_CALLS {
+        let count_and_flag = fields.u64()?;
+        let plain_count = count_and_flag & !HAS_CALLS;
+        for _ in 0..plain_count {
             let Timer { due, id } = Timer::decode(fields)?;
             timers.set(id, due, None);
         }
-        if count & HAS_CALLS != 0 {
+        if count_and_flag & HAS_CALLS != 0 {
             timers.clock = fields.u64()?;
             timers.arrived = fields.u64()?;
             for _ in 0..fields.u64()? {
@@ -257,20 +258,20 @@ pub(crate) struct Offer {
     pub(crate) later: u64,
 }
 
-/// Turns the earliest of these due calls into entries for the log, at most `max_calls`. `others` is the due
-/// time of the first timer that isn't in `calls`, and a call that is due after it gets no entry. Every entry
-/// but the first is tentative, because an earlier call may still cancel it.
-pub(crate) fn entries(mut calls: Vec<DueCall>, others: u64, now: u64, max_calls: usize) -> Vec<OwnCall> {
+/// Turns the earliest of these due calls into entries for the log, at most `max_calls`. `other_due` is the
+/// due time of the first timer that isn't in `calls`, and a call that is due after it gets no entry. Every
+/// entry but the first is tentative, because an earlier call may still cancel it.
+pub(crate) fn entries(mut calls: Vec<DueCall>, other_due: u64, now: u64, max_calls: usize) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
     let mut calls = calls.into_iter().peekable();
     let mut entries = Vec::new();
     while let Some(DueCall { due, timer, input }) = calls.next() {
-        if due > others || entries.len() == max_calls {
+        if due > other_due || entries.len() == max_calls {
             break;
         }
         // The entry's time stays below the next timer's due time if it can, so that this call doesn't make
         // that timer fire before it.
-        let next_due = calls.peek().map_or(NEVER, |next| next.due).min(others);
+        let next_due = calls.peek().map_or(NEVER, |next| next.due).min(other_due);
         let time = now.min(next_due.saturating_sub(1)).max(due);
         let origin = Origin::Timer { timer, is_tentative: !entries.is_empty() };
         entries.push(OwnCall { origin, time, input });

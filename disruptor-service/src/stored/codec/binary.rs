@@ -96,12 +96,16 @@ fn read_with<T>(
         Shallow { bytes: Slice::new(bytes), base: None, max_stack_bytes, is_too_deep: &mut is_too_deep };
     let mut deserializer = Deserializer::from_flavor(source);
     let value = read(&mut deserializer);
-    match (deserializer.finalize()?.len(), value) {
-        _ if is_too_deep => Err(Refusal::TooDeep.into()),
-        (_, Err(error)) => Err(error.into()),
-        (0, Ok(value)) => Ok(value),
-        (rest, Ok(_)) => Err(format!("{rest} bytes follow the value").into()),
+    let rest = deserializer.finalize()?.len();
+    // This comes before the error of `read`, to which the limit looks like the end of the input.
+    if is_too_deep {
+        return Err(Refusal::TooDeep.into());
     }
+    let value = value?;
+    if rest > 0 {
+        return Err(format!("{rest} bytes follow the value").into());
+    }
+    Ok(value)
 }
 
 impl Format for Binary {

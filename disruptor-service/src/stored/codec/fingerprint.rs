@@ -78,10 +78,10 @@ fn named(kind: Kind, name: &str) -> u64 {
     // The first and the last bytes overlap, and with the length they determine the text.
     let bytes = name.as_bytes();
     let head = kind as u64 | (name.len() as u64) << 8;
-    if let (Some(start), Some(end)) = (bytes.first_chunk(), bytes.last_chunk()) {
+    if let (Some(start), Some(end)) = (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
         return mix(mix(head, u64::from_le_bytes(*start)), u64::from_le_bytes(*end));
     }
-    let word = match (bytes.first_chunk(), bytes.last_chunk()) {
+    let word = match (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
         (Some(start), Some(end)) => {
             u64::from(u32::from_le_bytes(*start)) << 32 | u64::from(u32::from_le_bytes(*end))
         }

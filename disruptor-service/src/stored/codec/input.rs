@@ -66,8 +66,13 @@ fn collect_fields(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
                 collect_fields(item, path, paths);
             }
         }
-        _ if value.is_null() || *value == false || value.as_f64() == Some(0.0) || *value == "" => {}
-        _ => _ = paths.insert(path.to_owned()),
+        _ => {
+            let is_default =
+                value.is_null() || *value == false || value.as_f64() == Some(0.0) || *value == "";
+            if !is_default {
+                paths.insert(path.to_owned());
+            }
+        }
     }
 }
 

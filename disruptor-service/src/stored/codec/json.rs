@@ -39,35 +39,44 @@ impl Format for Json {
             );
         }
         match read {
-            Ok(read) => match written.difference(read) {
-                Difference { path, has_lost_some: true } => format!(
-                    "{} is a `Some` that JSON stores as `null`, so it would read back as `None`: use an enum \
-                     instead of the `Option`, {OR_BINARY}",
-                    describe(path)
-                ),
-                Difference { path, has_lost_some: false } => format!(
-                    "{} would read back as a different value: give an untagged enum a tag, and check that \
-                     serde's other attributes read what they write",
-                    describe(path)
-                ),
-            },
-            Err(error) if error.starts_with("recursion limit exceeded") => Refusal::TooDeep.to_string(),
-            Err(error) => {
-                let maps: Vec<_> = written.paths(|field| field.has_number_keys).map(describe).collect();
-                // Serde buffers the content of these types, and doesn't convert buffered keys to numbers.
-                let is_buffered =
-                    error.starts_with("invalid type: string") || error.contains("untagged enum");
-                let fix = if is_buffered && !maps.is_empty() {
-                    format!(
-                        "the keys of {} aren't strings, which serde can't read inside `tag`, `untagged` or \
-                         `flatten`: use string keys, or remove that attribute",
-                        maps.join(" and of ")
-                    )
-                } else {
-                    "check that the type's `Deserialize` accepts what its `Serialize` writes".to_owned()
-                };
-                format!("its JSON wouldn't read back ({error}): {fix}")
-            }
+            Ok(read) => explain_difference(written, read),
+            Err(error) => explain_error(written, error),
         }
     }
+}
+
+/// Says why a value reads back as another one, and how to fix that.
+fn explain_difference(written: &Trace, read: &Trace) -> String {
+    match written.difference(read) {
+        Difference { path, has_lost_some: true } => format!(
+            "{} is a `Some` that JSON stores as `null`, so it would read back as `None`: use an enum \
+             instead of the `Option`, {OR_BINARY}",
+            describe(path)
+        ),
+        Difference { path, has_lost_some: false } => format!(
+            "{} would read back as a different value: give an untagged enum a tag, and check that \
+             serde's other attributes read what they write",
+            describe(path)
+        ),
+    }
+}
+
+/// Says why reading a value back has failed with this error, and how to fix that.
+fn explain_error(written: &Trace, error: &str) -> String {
+    if error.starts_with("recursion limit exceeded") {
+        return Refusal::TooDeep.to_string();
+    }
+    let maps: Vec<_> = written.paths(|field| field.has_number_keys).map(describe).collect();
+    // Serde buffers the content of these types, and doesn't convert buffered keys to numbers.
+    let is_buffered = error.starts_with("invalid type: string") || error.contains("untagged enum");
+    let fix = if is_buffered && !maps.is_empty() {
+        format!(
+            "the keys of {} aren't strings, which serde can't read inside `tag`, `untagged` or \
+             `flatten`: use string keys, or remove that attribute",
+            maps.join(" and of ")
+        )
+    } else {
+        "check that the type's `Deserialize` accepts what its `Serialize` writes".to_owned()
+    };
+    format!("its JSON wouldn't read back ({error}): {fix}")
 }

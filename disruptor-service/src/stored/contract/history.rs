@@ -69,30 +69,23 @@ impl History {
             let read = describe(Direction::Read);
             let types = self.0.entry(key_of(name)).or_default();
             let is_known = types.iter().any(|known| known.stored == written);
-            // After a rollback to an earlier type, the build isn't compared with the later types. Unless a
-            // change was confirmed, those only allow more values, and the sequencer stops at such a value
-            // instead of misreading it. It can't do that for a raw input, which a stage parses.
-            let returns_to = if rollback == Rollback::JudgedByData && name != RAW_INPUT {
-                types.iter().position(|known| known.stored == written && known.accepted.is_empty())
-            } else {
-                None
-            };
-            let count = types.len();
+            let previous = if is_known { None } else { types.len().checked_sub(1) };
+            let is_raw = name == RAW_INPUT;
+            let compared_below = compared_types(types, &written, rollback, is_raw);
             let confirmed = types.iter().flat_map(|known| known.accepted.clone()).collect::<BTreeSet<_>>();
             for (index, Written { stored, accepted }) in types.iter_mut().enumerate() {
-                let data =
-                    OldData { is_previous: !is_known && index + 1 == count, is_raw: name == RAW_INPUT };
                 let mut breaks = Breaks::new();
                 if *stored == written {
                     // This build writes such data again.
                     accepted.clear();
-                } else if returns_to.is_none_or(|own| index < own) {
+                } else if index < compared_below {
+                    let data = OldData { is_previous: previous == Some(index), is_raw };
                     compare(stored, &read, name, data, &mut breaks);
                 }
                 for (path, reason) in breaks {
                     let confirmation = confirmation(&path, &reason, &confirmed);
-                    if accepted.get(&path) == Some(&reason) || contract.accepted_paths.contains(&confirmation)
-                    {
+                    let was_accepted = accepted.get(&path) == Some(&reason);
+                    if was_accepted || contract.accepted_paths.contains(&confirmation) {
                         accepted.insert(path, reason);
                     } else {
                         refused.entry(path).or_insert(Refused { reason, confirmation });
@@ -105,6 +98,19 @@ impl History {
         }
         refuse(&refused)
     }
+}
+
+/// Returns how many of a part's `types`, oldest first, are compared with a build that writes `written`.
+///
+/// After a rollback to an earlier type, the build needn't be compared with the later types. Unless a change
+/// was confirmed, those only allow more values, and the sequencer stops at such a value instead of misreading
+/// it. It can't do that for a raw input, which a stage parses.
+fn compared_types(types: &[Written], written: &StoredType, rollback: Rollback, is_raw: bool) -> usize {
+    if rollback == Rollback::JudgedByTypes || is_raw {
+        return types.len();
+    }
+    let returns_to = types.iter().position(|known| known.stored == *written && known.accepted.is_empty());
+    returns_to.unwrap_or(types.len())
 }
 
 /// A change that breaks old data, and that the build hasn't confirmed.

@@ -59,6 +59,11 @@ impl Form {
         ["", other.kind()].contains(&self.kind())
     }
 
+    /// Returns the schema of a struct's field.
+    fn field(&self, name: &str) -> Option<&Value> {
+        self.get("properties").get(name)
+    }
+
     fn requires(&self, field: &str) -> bool {
         self.get("required").as_array().is_some_and(|required| required.iter().any(|it| it == field))
     }
@@ -67,6 +72,10 @@ impl Form {
     /// unknown fields, and false if it denies them.
     fn others(&self) -> &Value {
         self.keywords.get("additionalProperties").unwrap_or(self.get("unevaluatedProperties"))
+    }
+
+    fn denies_unknown_fields(&self) -> bool {
+        *self.others() == false
     }
 
     /// Returns the schema of a map's values, or `None` for a struct.
@@ -136,26 +145,8 @@ fn forms(root: &Value, schema: &Value, depth: usize) -> Vec<Form> {
         _ => return Vec::new(),
     };
     keywords.remove("$defs");
-    let mut list = |keyword| match keywords.remove(keyword) {
-        Some(Value::Array(items)) => Some(items),
-        other => other.map(|item| vec![item]),
-    };
-    let with = |keyword: &str, value| Form {
-        keywords: Map::from_iter([(keyword.to_owned(), value)]),
-        variant: None,
-    };
-    let inner = |schema: &Value| forms(root, schema, depth + 1);
     // Each union lists alternatives, and a form combines one alternative of every union.
-    let mut unions: Vec<Vec<Form>> = Vec::new();
-    unions.extend(list("type").map(|kinds| kinds.into_iter().map(|kind| with("type", kind)).collect()));
-    unions.extend(list("enum").map(|values| values.into_iter().map(|value| with("const", value)).collect()));
-    unions.extend(list("anyOf").map(|schemas| schemas.iter().flat_map(inner).collect()));
-    unions.extend(list("oneOf").map(|schemas| schemas.iter().flat_map(inner).map(name_variant).collect()));
-    unions.extend(list("allOf").iter().flatten().map(inner));
-    if let Some(target) = keywords.get("$ref").and_then(|it| resolve(root, it.as_str()?)) {
-        unions.push(inner(target));
-        keywords.remove("$ref");
-    }
+    let unions = take_unions(root, &mut keywords, depth);
     let combine = |forms: Vec<Form>, union: &Vec<Form>| {
         forms.iter().flat_map(|form| union.iter().map(|other| form.clone().merged(other))).collect()
     };
@@ -166,6 +157,31 @@ fn forms(root: &Value, schema: &Value, depth: usize) -> Vec<Form> {
         form.variant = form.variant.take().or_else(|| form.get("const").as_str().map(str::to_owned));
     }
     forms
+}
+
+/// Removes the keywords that list alternatives or include other schemas, and returns the forms that each of
+/// them allows.
+fn take_unions(root: &Value, keywords: &mut Map<String, Value>, depth: usize) -> Vec<Vec<Form>> {
+    let mut list = |keyword: &str| match keywords.remove(keyword) {
+        Some(Value::Array(items)) => Some(items),
+        other => other.map(|item| vec![item]),
+    };
+    let with = |keyword: &str, value| Form {
+        keywords: Map::from_iter([(keyword.to_owned(), value)]),
+        variant: None,
+    };
+    let inner = |schema: &Value| forms(root, schema, depth + 1);
+    let mut unions: Vec<Vec<Form>> = Vec::new();
+    unions.extend(list("type").map(|kinds| kinds.into_iter().map(|kind| with("type", kind)).collect()));
+    unions.extend(list("enum").map(|values| values.into_iter().map(|value| with("const", value)).collect()));
+    unions.extend(list("anyOf").map(|schemas| schemas.iter().flat_map(inner).collect()));
+    unions.extend(list("oneOf").map(|schemas| schemas.iter().flat_map(inner).map(name_variant).collect()));
+    unions.extend(list("allOf").iter().flatten().map(inner));
+    if let Some(target) = keywords.get("$ref").and_then(|it| resolve(root, it.as_str()?)) {
+        unions.push(inner(target));
+        keywords.remove("$ref");
+    }
+    unions
 }
 
 /// Names a variant after its tag, or else after its only field.
@@ -234,6 +250,13 @@ fn counterpart(olds: &[Form], index: usize, news: &[Form]) -> Option<usize> {
     unchanged.or_else(|| alike().nth(rank)).or_else(|| news.iter().position(is_plain))
 }
 
+/// Returns true if these are the forms of an untagged enum. The null of an `Option` doesn't count as a
+/// variant.
+fn is_untagged(forms: &[Form]) -> bool {
+    let values = || forms.iter().filter(|form| form.kind() != "null");
+    values().count() > 1 && values().any(|form| form.variant.is_none())
+}
+
 impl Comparison<'_> {
     /// Records a break. The first reason for a path stays.
     fn refuse(&mut self, path: &str, reason: impl Into<String>) {
@@ -247,37 +270,21 @@ impl Comparison<'_> {
         }
         let olds = forms(self.old_root, old, 0);
         let news = forms(self.new_root, new, 0);
-        let is_untagged = |forms: &[Form]| {
-            let values = || forms.iter().filter(|it| it.kind() != "null");
-            values().count() > 1 && values().any(|it| it.variant.is_none())
-        };
-        for (index, form) in olds.iter().enumerate() {
-            let Some(at) = counterpart(&olds, index, &news) else {
-                match (&form.variant, news.iter().find(|it| it.kind() != "null")) {
-                    (Some(name), _) => self.refuse(
-                        &format!("{path}.{name}"),
-                        "is a stored variant that is gone, or has another shape",
-                    ),
-                    _ if form.kind() == "null" => self.refuse(path, "can be null in stored data"),
-                    (_, other) => self.refuse(path, changed(form, other.unwrap_or(&Form::default()))),
-                }
+        for (old_index, form) in olds.iter().enumerate() {
+            let Some(new_index) = counterpart(&olds, old_index, &news) else {
+                self.refuse_lost_form(form, &news, path);
                 continue;
             };
             // Add the variant's name to the path, unless the variant is externally tagged: the name is then
             // its only field, and gets into the path as that field.
-            let has_tag = form.variant.as_ref().filter(|name| form.get("properties").get(name).is_none());
-            let path = has_tag.map_or_else(|| path.to_owned(), |name| format!("{path}.{name}"));
+            let tag = form.variant.as_deref().filter(|name| form.field(name).is_none());
+            let path = tag.map_or_else(|| path.to_owned(), |name| format!("{path}.{name}"));
             let inner = Buffered {
-                old: buffered.old || has_tag.is_some() || is_untagged(&olds),
-                new: buffered.new || has_tag.is_some() || is_untagged(&news),
+                old: buffered.old || tag.is_some() || is_untagged(&olds),
+                new: buffered.new || tag.is_some() || is_untagged(&news),
             };
-            self.forms(form, &news[at], &path, inner);
-            // Serde takes the first untagged variant that fits. So each new variant that precedes the
-            // counterpart, and could take this form's data, must have preceded this form unchanged.
-            let may_fit =
-                |new: &&Form| new.takes_kind_of(form) && (new.variant.is_none() || form.variant.is_none());
-            let came_first = |new: &Form| olds[..index].iter().any(|old| self.is_same(old, new));
-            if !news[..at].iter().filter(may_fit).all(came_first) {
+            self.forms(form, &news[new_index], &path, inner);
+            if self.may_be_intercepted(form, &olds[..old_index], &news[..new_index]) {
                 self.refuse(
                     &path,
                     "has a new or changed untagged variant, which could take the data of a later one",
@@ -291,11 +298,37 @@ impl Comparison<'_> {
         }
     }
 
+    /// Records the break for an old form that has no counterpart among the new ones.
+    fn refuse_lost_form(&mut self, old: &Form, news: &[Form], path: &str) {
+        if let Some(name) = &old.variant {
+            self.refuse(&format!("{path}.{name}"), "is a stored variant that is gone, or has another shape");
+        } else if old.kind() == "null" {
+            self.refuse(path, "can be null in stored data");
+        } else {
+            let new = news.iter().find(|new| new.kind() != "null");
+            self.refuse(path, changed(old, new.unwrap_or(&Form::default())));
+        }
+    }
+
+    /// Returns true if the data of an old form may not reach its counterpart. Serde takes the first untagged
+    /// variant that fits. So each new variant that precedes the counterpart, and could take this form's data,
+    /// must have preceded this form unchanged.
+    fn may_be_intercepted(&self, form: &Form, earlier_olds: &[Form], earlier_news: &[Form]) -> bool {
+        earlier_news.iter().any(|new| {
+            let are_both_tagged = new.variant.is_some() && form.variant.is_some();
+            let may_fit = new.takes_kind_of(form) && !are_both_tagged;
+            may_fit && !earlier_olds.iter().any(|old| self.is_same(old, new))
+        })
+    }
+
     /// Returns true if two forms are equal, and so are all types to which they refer.
     fn is_same(&self, old: &Form, new: &Form) -> bool {
-        let mut left = vec![Value::Object(old.keywords.clone())];
+        if old.keywords != new.keywords {
+            return false;
+        }
+        let mut unvisited = vec![Value::Object(old.keywords.clone())];
         let mut seen = HashSet::new();
-        while let Some(value) = left.pop() {
+        while let Some(value) = unvisited.pop() {
             if let Some(reference) = value["$ref"].as_str()
                 && seen.insert(reference.to_owned())
             {
@@ -303,96 +336,117 @@ impl Comparison<'_> {
                 if target != resolve(self.new_root, reference) {
                     return false;
                 }
-                left.extend(target.cloned());
+                unvisited.extend(target.cloned());
             }
-            let fields = value.as_object().into_iter().flatten().filter(|(key, _)| *key != "$defs");
-            left.extend(
-                fields.map(|(_, inner)| inner).chain(value.as_array().into_iter().flatten()).cloned(),
-            );
+            match value {
+                Value::Object(mut fields) => {
+                    fields.remove("$defs");
+                    unvisited.extend(fields.values().cloned());
+                }
+                Value::Array(items) => unvisited.extend(items),
+                _ => {}
+            }
         }
-        old.keywords == new.keywords
+        true
     }
 
     /// Records where the new form takes fewer values than the old one.
     fn forms(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
-        let is_number = new.kind() == "number";
-        for (keyword, value) in
-            new.keywords.iter().filter(|(keyword, _)| !UNDERSTOOD.contains(&keyword.as_str()))
+        self.other_keywords(old, new, path);
+        if let Some(constant) = new.keywords.get("const")
+            && new.kind() != "null"
+            && constant != old.get("const")
         {
-            // Any other keyword must stay the same, with two exceptions: ranges are compared below, and the
-            // pattern of a `Caller` may be widened to allow services.
-            let is_range = is_number && ["format", "minimum", "maximum"].contains(&keyword.as_str());
-            let is_caller = old.get(keyword) == PATTERN_WITHOUT_SERVICES && value == PATTERN;
-            if !is_range && !is_caller && old.get(keyword) != value {
-                self.refuse(path, format!("now has `{keyword}: {value}`, which stored data may not meet"));
-            }
-        }
-        if new.keywords.get("const").is_some_and(|value| new.kind() != "null" && value != old.get("const")) {
-            self.refuse(path, format!("must now be {}", new.get("const")));
+            self.refuse(path, format!("must now be {constant}"));
         }
         match new.kind() {
-            "number" => {
-                let old_range = old.range();
-                let new_range = new.range();
-                let loses_fraction = old.get("type") == "number" && new.get("type") == "integer";
-                let is_wide = |form: &Form| form.describe().ends_with("128");
-                if old_range.start() < new_range.start()
-                    || old_range.end() > new_range.end()
-                    || loses_fraction
-                {
-                    self.refuse(path, changed(old, new));
-                } else if buffered.new && is_wide(new) && !(buffered.old && is_wide(old)) {
-                    self.refuse(
-                        path,
-                        "has 128 bits, which serde can't read inside a tagged or untagged enum",
-                    );
-                }
-            }
-            "array" => {
-                let prefix = |form: &Form| form.get("prefixItems").as_array().map_or(0, Vec::len);
-                let item = |form: &Form, at: usize| {
-                    form.get("prefixItems").get(at).unwrap_or(form.get("items")).clone()
-                };
-                let listed = prefix(old).max(prefix(new));
-                let most = old.get("maxItems").as_u64().unwrap_or(u64::MAX);
-                for at in (0..=listed).filter(|at| (*at as u64) < most) {
-                    let path = if at < listed { format!("{path}.{at}") } else { format!("{path}[]") };
-                    self.schemas(&item(old, at), &item(new, at), &path, buffered);
-                }
-            }
+            "number" => self.numbers(old, new, path, buffered),
+            "array" => self.arrays(old, new, path, buffered),
             "object" => self.objects(old, new, path, buffered),
             _ => {}
         }
     }
 
+    /// Checks the new form's keywords that aren't `UNDERSTOOD`. They must stay the same, with two exceptions:
+    /// `numbers` compares ranges, and the pattern of a `Caller` may be widened to allow services.
+    fn other_keywords(&mut self, old: &Form, new: &Form, path: &str) {
+        for (keyword, value) in &new.keywords {
+            if UNDERSTOOD.contains(&keyword.as_str()) || old.get(keyword) == value {
+                continue;
+            }
+            let is_range =
+                new.kind() == "number" && ["format", "minimum", "maximum"].contains(&keyword.as_str());
+            let is_caller = old.get(keyword) == PATTERN_WITHOUT_SERVICES && value == PATTERN;
+            if !is_range && !is_caller {
+                self.refuse(path, format!("now has `{keyword}: {value}`, which stored data may not meet"));
+            }
+        }
+    }
+
+    /// Checks that the new type reads every number of the old one.
+    fn numbers(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        let old_range = old.range();
+        let new_range = new.range();
+        let is_narrower = old_range.start() < new_range.start() || old_range.end() > new_range.end();
+        let loses_fraction = old.get("type") == "number" && new.get("type") == "integer";
+        let was_unreadable = buffered.old && old.describe().ends_with("128");
+        let is_unreadable = buffered.new && new.describe().ends_with("128");
+        if is_narrower || loses_fraction {
+            self.refuse(path, changed(old, new));
+        } else if is_unreadable && !was_unreadable {
+            self.refuse(path, "has 128 bits, which serde can't read inside a tagged or untagged enum");
+        }
+    }
+
+    /// Compares the items of two arrays: each position of a tuple, and then the schema of all further items.
+    fn arrays(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        let tuple_length = |form: &Form| form.get("prefixItems").as_array().map_or(0, Vec::len);
+        let item = |form: &Form, index: usize| {
+            form.get("prefixItems").get(index).unwrap_or(form.get("items")).clone()
+        };
+        let positions = tuple_length(old).max(tuple_length(new));
+        let max_stored_items = old.get("maxItems").as_u64().unwrap_or(u64::MAX);
+        for index in (0..=positions).filter(|index| (*index as u64) < max_stored_items) {
+            let path = if index < positions { format!("{path}.{index}") } else { format!("{path}[]") };
+            self.schemas(&item(old, index), &item(new, index), &path, buffered);
+        }
+    }
+
     /// Compares the fields of two structs, or the keys and values of two maps.
     fn objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
-        if !buffered.old
-            && buffered.new
-            && new.entries("patternProperties").any(|(key, _)| key.ends_with(r"\d+$"))
-        {
+        let becomes_buffered = buffered.new && !buffered.old;
+        let has_integer_keys = new.entries("patternProperties").any(|(key, _)| key.ends_with(r"\d+$"));
+        let may_have_unknown_fields = self.data.is_raw && old.others().is_null();
+        if becomes_buffered && has_integer_keys {
             self.refuse(path, "has integer keys, which serde can't read inside a tagged or untagged enum");
-        } else if self.data.is_raw && old.others().is_null() && *new.others() == false {
+        } else if may_have_unknown_fields && new.denies_unknown_fields() {
             self.refuse(path, "now denies unknown fields, which clients may have sent");
         }
+        self.current_fields(old, new, path, buffered);
+        self.removed_fields(old, new, path, buffered);
+        self.map_entries(old, new, path, buffered);
+    }
 
-        let is_new = |name: &String| old.get("properties").get(name).is_none();
-        for (name, field) in new.entries("properties") {
+    /// Checks that each field of the new form can be read from the old data.
+    fn current_fields(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        for (name, new_field) in new.entries("properties") {
             let path = format!("{path}.{name}");
             if new.requires(name) && !old.requires(name) {
                 self.refuse(&path, "is required, but stored data can lack it: add `#[serde(default)]`");
-            } else if let Some(old) = old.get("properties").get(name).or(old.map_values()) {
-                self.schemas(old, field, &path, buffered);
+            } else if let Some(old_field) = old.field(name).or(old.map_values()) {
+                self.schemas(old_field, new_field, &path, buffered);
             }
         }
-        for (name, field) in
-            old.entries("properties").filter(|(name, _)| new.get("properties").get(name).is_none())
-        {
+    }
+
+    /// Checks what becomes of each field that only the old form has.
+    fn removed_fields(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        let added = new.entries("properties").find(|(name, _)| old.field(name).is_none());
+        for (name, old_field) in old.entries("properties").filter(|(name, _)| new.field(name).is_none()) {
             let path = format!("{path}.{name}");
-            let added = new.entries("properties").find(|(name, _)| is_new(name));
-            if let Some(values) = new.map_values() {
-                self.schemas(field, values, &path, buffered);
-            } else if *new.others() == false {
+            if let Some(new_values) = new.map_values() {
+                self.schemas(old_field, new_values, &path, buffered);
+            } else if new.denies_unknown_fields() {
                 self.refuse(&path, "is in stored data, and the type now denies it");
             } else if self.data.is_previous
                 && let Some((added, _)) = added
@@ -403,17 +457,23 @@ impl Comparison<'_> {
                 );
             }
         }
-        // A map's keys may stay the same, or change from unsigned to signed integers.
-        let patterns =
-            old.entries("patternProperties").map(|(pattern, values)| (Some(pattern.as_str()), values));
-        for (pattern, values) in patterns.chain(old.map_values().map(|values| (None, values))) {
-            let signed = pattern.map(|pattern| pattern.replacen(r"^\d", r"^-?\d", 1));
-            let mut candidates = [pattern, signed.as_deref()].into_iter().flatten();
-            let same = candidates.find_map(|pattern| new.get("patternProperties").get(pattern));
-            match same.or(new.map_values()) {
-                Some(new) => self.schemas(values, new, &format!("{path}[]"), buffered),
-                None => self.refuse(path, "is a map, and the type no longer takes all its keys"),
-            }
+    }
+
+    /// Checks that the new form takes the keys and the values of an old map. The keys may stay the same, or
+    /// change from unsigned to signed integers. A map without a pattern takes any key.
+    fn map_entries(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        let mut compare_values = |old_values: &Value, new_values: Option<&Value>| match new_values {
+            Some(new_values) => self.schemas(old_values, new_values, &format!("{path}[]"), buffered),
+            None => self.refuse(path, "is a map, and the type no longer takes all its keys"),
+        };
+        let new_patterns = new.get("patternProperties");
+        for (pattern, old_values) in old.entries("patternProperties") {
+            let signed = pattern.replacen(r"^\d", r"^-?\d", 1);
+            let new_values = new_patterns.get(pattern).or(new_patterns.get(&signed)).or(new.map_values());
+            compare_values(old_values, new_values);
+        }
+        if let Some(old_values) = old.map_values() {
+            compare_values(old_values, new.map_values());
         }
     }
 }

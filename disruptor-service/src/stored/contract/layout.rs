@@ -42,47 +42,51 @@ impl Layout {
         let mut breaks = Breaks::new();
         let mut places = vec![(String::new(), path.to_owned())];
         while let Some((key, path)) = places.pop() {
-            let nodes = [self, new].map(|layout| layout.0.get(&key).and_then(|node| node.split_first()));
-            let [Some((old_kind, old_names)), Some((kind, names))] = nodes else { continue };
-            let width = |widths: &[&str], kind| widths.iter().position(|it| it == kind);
-            let is_wider = WIDTHS.iter().any(|widths| {
-                width(widths, old_kind).zip(width(widths, kind)).is_some_and(|(old, new)| old < new)
-            });
-            let part = |name: &String| {
-                if name == "[]" || name.is_empty() {
-                    format!("{path}{name}")
-                } else {
-                    format!("{path}.{name}")
-                }
-            };
-            let moved = old_names
-                .iter()
-                .enumerate()
-                .find(|(at, name)| names.contains(name) && names.get(*at) != Some(name));
-            // A renamed part can't be told from one that another has replaced.
-            let gone = old_names.iter().find(|name| !names.contains(name));
-            let has_more_fields = kind != "enum" && names.len() > old_names.len();
-            let added = names.iter().find(|name| !old_names.contains(name));
-            let (path, reason) = if old_kind != kind && !is_wider {
-                (path.clone(), format!("is stored as {old_kind}, and is now {kind}"))
-            } else if let Some(name) = gone {
-                (part(name), "is in stored data, and is gone or renamed".to_owned())
-            } else if has_more_fields && let Some(name) = added {
-                (
-                    part(name),
-                    "isn't in stored data, and the binary codec has no defaults: add a variant instead"
-                        .to_owned(),
-                )
-            } else if let Some((_, name)) = moved {
-                (part(name), "has moved, and the binary codec stores only positions".to_owned())
+            let Some((old_kind, old_names)) = self.kind_and_names(&key) else { continue };
+            let Some((new_kind, new_names)) = new.kind_and_names(&key) else { continue };
+            if old_kind != new_kind && !is_widened(old_kind, new_kind) {
+                breaks.insert(path, format!("is stored as {old_kind}, and is now {new_kind}"));
+            } else if let Some((name, reason)) = misread_part(old_names, new_names, new_kind) {
+                breaks.insert(part_path(&path, name), reason.to_owned());
             } else {
-                places.extend(
-                    old_names.iter().enumerate().map(|(at, name)| (format!("{key}.{at}"), part(name))),
-                );
-                continue;
-            };
-            breaks.insert(path, reason);
+                for (index, name) in old_names.iter().enumerate() {
+                    places.push((format!("{key}.{index}"), part_path(&path, name)));
+                }
+            }
         }
         breaks
     }
+
+    fn kind_and_names(&self, key: &str) -> Option<(&String, &[String])> {
+        self.0.get(key)?.split_first()
+    }
+}
+
+/// Returns true if both kinds are integers, and the new one is wider and reads the old one's varint.
+fn is_widened(old_kind: &str, new_kind: &str) -> bool {
+    WIDTHS.iter().any(|widths| {
+        let rank = |kind: &str| widths.iter().position(|width| *width == kind);
+        matches!((rank(old_kind), rank(new_kind)), (Some(old), Some(new)) if old < new)
+    })
+}
+
+/// Compares the names of a type's fields or variants. Returns one that breaks old data, and the reason.
+fn misread_part<'a>(old: &'a [String], new: &'a [String], kind: &str) -> Option<(&'a String, &'static str)> {
+    // A renamed part can't be told from one that another has replaced.
+    if let Some(gone) = old.iter().find(|name| !new.contains(name)) {
+        return Some((gone, "is in stored data, and is gone or renamed"));
+    }
+    let has_more_fields = kind != "enum" && new.len() > old.len();
+    if has_more_fields && let Some(added) = new.iter().find(|name| !old.contains(name)) {
+        let reason = "isn't in stored data, and the binary codec has no defaults: add a variant instead";
+        return Some((added, reason));
+    }
+    let (_, moved) = old.iter().enumerate().find(|(index, name)| new.get(*index) != Some(*name))?;
+    Some((moved, "has moved, and the binary codec stores only positions"))
+}
+
+/// Appends the name of a part to a path. The elements of a collection and the content of an option need no
+/// dot.
+fn part_path(path: &str, name: &str) -> String {
+    if name == "[]" || name.is_empty() { format!("{path}{name}") } else { format!("{path}.{name}") }
 }

@@ -81,16 +81,20 @@ impl<'a> Probe<'a> {
         names: Vec<String>,
         container: Option<&'static str>,
     ) -> Result<Parts<'a>, Node> {
-        let repeated = self.outer.iter().rev().position(|outer| Some(*outer) == container);
+        let same_outer_type = self.outer.iter().rev().position(|outer| Some(*outer) == container);
         self.outer.push(container.unwrap_or_default());
-        let (target, path) = match (self.path, repeated) {
-            _ if self.outer.len() > MAX_DEPTH => return Err(Node::unknown()),
-            (Some([]), Some(up)) => {
-                return Err(Node { kind: format!("the type {} levels up", up + 1), names: vec![] });
+        if self.outer.len() > MAX_DEPTH {
+            return Err(Node::unknown());
+        }
+        let (target, path) = match self.path {
+            None => (None, None),
+            Some([target, rest @ ..]) => (Some(*target), Some(rest)),
+            Some([]) => {
+                return Err(match same_outer_type {
+                    Some(up) => Node { kind: format!("the type {} levels up", up + 1), names: vec![] },
+                    None => Node { kind: kind.to_owned(), names },
+                });
             }
-            (Some([]), None) => return Err(Node { kind: kind.to_owned(), names }),
-            (Some([target, rest @ ..]), _) => (Some(*target), Some(rest)),
-            (None, _) => (None, None),
         };
         Ok(Parts { target, inner: Self { path, outer: self.outer }, names, next: 0 })
     }
