@@ -270,25 +270,24 @@ impl<D: Declaration> Service<D> {
         if !status.leads {
             return Err(CallError::NotLeader.into());
         }
-        match &status.failure {
-            Some(failure) if failure.sequence == Some(sequence) && applies(failure) => {
-                self.recover_after(&status, allow)?;
-                // A new recovery doesn't prove that the decision was replicated: one also starts when a
-                // replaced leader is attached again.
-                if lock(&self.0.shared.current).decided_recovery >= status.recoveries {
-                    return Ok(());
-                }
-                let reason = "the service has restarted before the decision was replicated: check the \
-                              leader's status, and repeat the command if the service still fails";
-                Err(Error::Rejected { reason: reason.to_owned() })
-            }
-            other => {
-                let state = other.as_ref().map_or("the service hasn't failed".to_owned(), Failure::to_string);
-                Err(Error::Rejected {
-                    reason: format!("there is nothing to {verb} at sequence {sequence}: {state}"),
-                })
-            }
+        let failure = status.failure.as_ref();
+        let is_decidable =
+            failure.is_some_and(|failure| failure.sequence == Some(sequence) && applies(failure));
+        if !is_decidable {
+            let state = failure.map_or("the service hasn't failed".to_owned(), Failure::to_string);
+            let reason = format!("there is nothing to {verb} at sequence {sequence}: {state}");
+            return Err(Error::Rejected { reason });
         }
+        self.recover_after(&status, allow)?;
+        // A new recovery doesn't prove that the decision was replicated: one also starts when a replaced
+        // leader is attached again.
+        let is_replicated = lock(&self.0.shared.current).decided_recovery >= status.recoveries;
+        if !is_replicated {
+            let reason = "the service has restarted before the decision was replicated: check the \
+                          leader's status, and repeat the command if the service still fails";
+            return Err(Error::Rejected { reason: reason.to_owned() });
+        }
+        Ok(())
     }
 
     /// Starts a new recovery of a failed service, for example after you have repaired an effect's target.
@@ -330,13 +329,16 @@ impl<D: Declaration> Service<D> {
             Status { failure: Some(failure), .. } => Some(Err(failure.clone().into())),
             status => status.snapshot_problem.clone().map(|reason| Err(Error::Rejected { reason })),
         };
-        let replayed = || lock(&shared.current).run.as_ref().map(|run| run.ports.replayed_entries.get());
+        let replayed_entries =
+            || lock(&shared.current).run.as_ref().map(|run| run.ports.replayed_entries.get());
         loop {
-            let replayed_before = replayed();
+            let entries_before = replayed_entries();
             let result = self.wait_for(outcome);
             // A timeout is the only error that the status doesn't show.
-            let has_timed_out = result.is_err() && outcome(&self.status()).is_none_or(|now| now.is_ok());
-            if !has_timed_out || replayed() <= replayed_before {
+            let status_shows_error = || matches!(outcome(&self.status()), Some(Err(_)));
+            let has_timed_out = result.is_err() && !status_shows_error();
+            let extends_timeout = has_timed_out && replayed_entries() > entries_before;
+            if !extends_timeout {
                 return result;
             }
         }

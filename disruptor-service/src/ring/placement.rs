@@ -19,13 +19,7 @@ impl Placement {
     /// Fails if a core is listed twice, or if this process can't use it.
     pub(crate) fn check(&self) -> Result<(), String> {
         for (index, core) in self.cores.iter().enumerate() {
-            // Only an attempt shows what a container allows.
-            let attempted = *core;
-            if let Ok(attempt) = thread::Builder::new().spawn(move || pin(attempted).map(drop))
-                && let Ok(Err(reason)) = attempt.join()
-            {
-                return Err(reason);
-            }
+            check_usable(*core)?;
             if self.cores[..index].contains(core) {
                 return Err(format!("core {core} is listed twice: give each thread its own core"));
             }
@@ -41,6 +35,13 @@ impl Placement {
             listed => listed > threads,
         }
     }
+}
+
+/// Fails if a new thread can't be pinned to this core. Only an attempt shows what a container allows. If that
+/// thread can't start, or panics, the core passes.
+fn check_usable(core: usize) -> Result<(), String> {
+    let Ok(attempt) = thread::Builder::new().spawn(move || pin(core).map(drop)) else { return Ok(()) };
+    attempt.join().unwrap_or(Ok(()))
 }
 
 /// Pins this thread. Other pipelines avoid the core until the result is dropped.

@@ -361,19 +361,19 @@ impl Ports {
             return None;
         }
         let mut calls = Vec::new();
-        // When the first timer is due that isn't among `calls`.
-        let mut others = self.due().plain;
+        // The earliest due time of the timers that aren't among `calls`.
+        let mut others_due_at = self.due().plain;
         for port in &self.workers {
             let offer = lock(&port.offer).take();
             match offer {
                 Some(offer) if has_due_calls(port) => {
-                    others = others.min(offer.later);
+                    others_due_at = others_due_at.min(offer.later);
                     calls.extend(offer.calls);
                 }
-                _ => others = others.min(port.due().call),
+                _ => others_due_at = others_due_at.min(port.due().call),
             }
         }
-        let entries = timers::entries(calls, others, until, max_calls);
+        let entries = timers::entries(calls, others_due_at, until, max_calls);
         if entries.is_empty() { None } else { Some(entries) }
     }
 

@@ -27,6 +27,20 @@ pub(super) struct Attempt {
     pub(super) decisions: Result<Decisions, Failure>,
 }
 
+impl Attempt {
+    /// Returns true if the failure is a standby's verdict on its build, and something that the verdict
+    /// depends on has changed since. A standby's build may fit the data that the leader stores later.
+    fn may_get_other_verdict<D: Declaration>(
+        &self,
+        shared: &Shared<D>,
+        streams: &Streams,
+        failure: &Failure,
+    ) -> bool {
+        let is_verdict = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
+        is_verdict && !self.judged.leads && Judged::now(shared, streams) != self.judged
+    }
+}
+
 /// What the verdict on a build depends on.
 #[derive(PartialEq, Eq)]
 pub(super) struct Judged {
@@ -57,51 +71,67 @@ pub(super) fn wait<D: Declaration>(
     attempt: &Attempt,
     backoff: &mut Backoff,
 ) -> Next {
-    // A standby retries if it has no usable snapshot, because the leader may still replicate one.
-    let awaits_snapshot = failure.kind == FailureKind::Snapshot && failure.stage.is_none();
-    let retries = failure.kind == FailureKind::Storage || (awaits_snapshot && !shared.signals.leads.get());
-    let refused = refusal(shared, streams, &mut failure);
+    let retries = may_pass_by_itself(shared, &failure);
+    let refused_call = refusal(shared, streams, &mut failure);
+    let is_refused = refused_call.is_some();
     if failure.kind == FailureKind::Input
         && let Some(sequence) = failure.sequence
     {
         failure.is_answered = checks::is_handled(shared, streams, sequence) == Ok(true);
     }
     let retry_at = if retries { Some(Instant::now() + backoff.next_delay()) } else { None };
-    // A standby's build may fit the data that the leader stores later.
-    let is_verdict = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
-    let may_be_overruled = is_verdict && !attempt.judged.leads;
+    let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
+    let has_new_decision = || Decisions::load(&streams.log) != attempt.decisions;
     loop {
         let restarts = lock(&shared.commands).restart;
         // A service that is stopping records no decision of the operator, but does record its own refusal.
-        let may_decide = !shared.is_stopping() || refused.is_some();
-        let decided = if may_decide { decide(shared, streams, &failure, refused.is_some()) } else { Ok(()) };
+        let may_decide = !shared.is_stopping() || is_refused;
+        let decided = if may_decide { decide(shared, streams, &failure, is_refused) } else { Ok(()) };
         // Read this after the decision, because a stop ends the wait for its replication. The next leader may
         // then apply the call, so its caller must not hear of a refusal.
         let stops = shared.is_stopping();
-        if let Err(error) = decided {
-            report(shared, &error);
-        } else if !stops && Decisions::load(&streams.log) != attempt.decisions {
-            match refused {
-                Some(at) => {
-                    shared.gate.interrupt(&format!("call {at} was refused: {}", failure.reason), refused)
-                }
-                None => shared.gate.interrupt(&failure, None),
+        match decided {
+            Ok(()) if !stops && has_new_decision() => {
+                interrupt_after_decision(shared, &failure, refused_call);
+                return Next::Run;
             }
-            return Next::Run;
-        } else {
-            report(shared, &failure);
+            Ok(()) => report(shared, &failure),
+            Err(error) => report(shared, &error),
         }
         // Notify callers only now, so that the status already shows the failure when they check it.
         shared.gate.interrupt(&failure, None);
         if stops {
             return Next::Stop;
         }
-        let may_get_other_verdict = || may_be_overruled && Judged::now(shared, streams) != attempt.judged;
-        let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
-        if restarts || may_get_other_verdict() || is_retry_due() {
+        if restarts || attempt.may_get_other_verdict(shared, streams, &failure) || is_retry_due() {
             return Next::Run;
         }
         shared.signals.supervisor.wait(DECISION_POLL_INTERVAL);
+    }
+}
+
+/// Returns true if a later run may succeed without any decision.
+fn may_pass_by_itself<D: Declaration>(shared: &Shared<D>, failure: &Failure) -> bool {
+    if failure.kind == FailureKind::Storage {
+        return true;
+    }
+    // A standby retries if it has no usable snapshot, because the leader may still replicate one.
+    let lacks_snapshot = failure.kind == FailureKind::Snapshot && failure.stage.is_none();
+    lacks_snapshot && !shared.signals.leads.get()
+}
+
+/// Interrupts the calls in flight. If the decision has refused a call, the reason names that call.
+fn interrupt_after_decision<D: Declaration>(
+    shared: &Shared<D>,
+    failure: &Failure,
+    refused_call: Option<Sequence>,
+) {
+    match refused_call {
+        Some(sequence) => {
+            let reason = format!("call {sequence} was refused: {}", failure.reason);
+            shared.gate.interrupt(&reason, refused_call);
+        }
+        None => shared.gate.interrupt(failure, None),
     }
 }
 
@@ -134,8 +164,19 @@ fn report<D: Declaration>(shared: &Shared<D>, failure: &Failure) {
     });
 }
 
-/// Records a skip or an accepted divergence, if the operator has allowed one for this failure, or if the
-/// service refuses the call. It returns once the decision is replicated, or the service is told to stop.
+/// Returns true if the operator has asked to accept or to skip this failure, which is at `sequence`.
+fn is_allowed_by_operator<D: Declaration>(shared: &Shared<D>, failure: &Failure, sequence: Sequence) -> bool {
+    let commands = lock(&shared.commands);
+    if failure.kind == FailureKind::Diverged {
+        return commands.accepted_divergences.contains(&sequence);
+    }
+    // An answered call can't be skipped. It passes here only so that `decide` can say why.
+    (failure.can_be_skipped() || failure.is_answered) && commands.skips.contains(&sequence)
+}
+
+/// On the leader, records a skip or an accepted divergence, if the operator has allowed one for this failure,
+/// or if the service refuses the call. It returns once the decision is replicated, or the service is told to
+/// stop.
 fn decide<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -146,14 +187,7 @@ fn decide<D: Declaration>(
     if !shared.signals.leads.get() {
         return Ok(());
     }
-    let is_allowed = match &*lock(&shared.commands) {
-        commands if failure.kind == FailureKind::Diverged => {
-            commands.accepted_divergences.contains(&sequence)
-        }
-        // An answered call can't be skipped. It passes here only so that the error below can say why.
-        commands => (failure.can_be_skipped() || failure.is_answered) && commands.skips.contains(&sequence),
-    };
-    if !is_allowed && !is_refused {
+    if !is_allowed_by_operator(shared, failure, sequence) && !is_refused {
         return Ok(());
     }
     let mut decisions = Decisions::load(&streams.log)?;

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_engine::{ConsumeError, Consumer, WaitStrategy};
+use disruptor_engine::{ConsumeError, Consumer, Stream, WaitStrategy};
 use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::Guests;
 use disruptor_pipeline::Batch;
@@ -88,6 +88,19 @@ impl Replicate {
     fn room(&self, half_ring: usize) -> usize {
         assert!(self.ahead.len() <= half_ring, "at most half of the ring is ahead of the commit");
         half_ring - self.ahead.len()
+    }
+
+    /// Returns true if the entry with this sequence may enter the ring only as the first of a batch. `entry`
+    /// is `None` if this build can't decode it.
+    #[inline]
+    fn must_begin_batch(&self, sequence: Sequence, entry: Option<Entry<'_>>) -> bool {
+        if sequence < self.committed {
+            // A tentative call needs the results of all earlier entries.
+            return entry.is_some_and(|entry| entry.tentative_timer().is_some());
+        }
+        // Only the first entry of a batch may begin to run ahead, and only calls of clients may follow it.
+        let is_from_client = entry.is_some_and(|entry| entry.is_from_client());
+        self.ahead.is_empty() || !is_from_client
     }
 
     /// Lets the stage `replicate` pass the slots whose entries are below `committed`, and then runs `guests`,
@@ -182,31 +195,58 @@ impl<D: Declaration> Feeder<D> {
             if !self.holds_entry {
                 self.holds_entry = self.consumer.try_next().map_err(unreadable)?.is_some();
             }
-            let next = self.next_unpublished();
-            // Publish the committed entries. If there are none, calls that are only synced may run ahead.
-            let mut count = if self.holds_entry { usize::try_from(committed - next).unwrap_or(0) } else { 0 };
-            if count == 0 && self.holds_entry && !wants_marker && self.may_run_ahead()? {
-                count = ((synced - next).max(1) as usize).min(self.replicate.room(half_ring));
-            }
+            let count = self.count_publishable((committed, synced), wants_marker, half_ring)?;
             if count > 0 {
                 if sends_marker {
+                    // Release the marker's slot first, because the batch may have to wait for room.
                     self.replicate.advance(committed, guests);
                 }
                 if !self.publish_turn(feed, &mut pace, count, half_ring)? {
                     return Ok(());
                 }
             } else if !sends_marker {
+                // After a marker, the feeder must not wait, because only the next round releases that slot.
                 pace.note_caught_up();
-                // A new sync ends the wait only if the feeder has no entry yet, and entries may run ahead.
-                let reads_ahead = !self.holds_entry && self.replicate.word.is_some();
-                let has_moved = |(now_committed, now_synced)| {
-                    now_committed > committed || (reads_ahead && now_synced > next)
-                };
-                if !self.wait_for_log(has_moved) {
-                    return Err(Failure::log_closed().into());
-                }
+                self.wait_for_work(committed)?;
             }
         }
+    }
+
+    /// Returns how many entries may enter the ring, given the log's committed and synced ends. These are the
+    /// committed entries. If there are none, and no marker is wanted, calls that are only synced may run
+    /// ahead.
+    #[inline]
+    fn count_publishable(
+        &self,
+        (committed, synced): (Sequence, Sequence),
+        wants_marker: bool,
+        half_ring: usize,
+    ) -> Result<usize, Failure> {
+        if !self.holds_entry {
+            return Ok(0);
+        }
+        let next = self.next_unpublished();
+        let committed_entries = usize::try_from(committed - next).unwrap_or(0);
+        if committed_entries > 0 {
+            return Ok(committed_entries);
+        }
+        if wants_marker || !self.may_run_ahead()? {
+            return Ok(0);
+        }
+        let synced_entries = (synced - next).max(1) as usize;
+        Ok(synced_entries.min(self.replicate.room(half_ring)))
+    }
+
+    /// Waits for a commit beyond `committed`, for a synced entry that might run ahead, or for a request.
+    /// Fails if the log is closed.
+    #[inline]
+    fn wait_for_work(&mut self, committed: Sequence) -> Result<(), Failure> {
+        let next = self.next_unpublished();
+        // A new sync ends the wait only if the feeder has no entry yet, and entries may run ahead.
+        let reads_ahead = !self.holds_entry && self.replicate.word.is_some();
+        let has_moved =
+            |(now_committed, now_synced)| now_committed > committed || (reads_ahead && now_synced > next);
+        if self.wait_for_log(has_moved) { Ok(()) } else { Err(Failure::log_closed()) }
     }
 
     /// Publishes as many of the `waiting` entries as the pace allows. Returns false if the run is ending.
@@ -272,29 +312,21 @@ impl<D: Declaration> Feeder<D> {
         is_open
     }
 
-    /// Publishes a batch that begins with the consumer's current entry. Returns false if the run is ending.
+    /// Publishes a batch of at most `count` entries that begins with the consumer's current entry. A batch
+    /// that begins with a scheduled call has only that call. Returns false if the run is ending.
     fn publish(&mut self, feed: &mut dyn Feed<D::Event>, mut count: usize) -> Result<bool, RunError> {
         let ports = &self.handle.ports;
         let next = self.sequencer.cursor.next;
-        if !ports.is_live.get() && ports.side_run.is_aside() {
-            // This is a side run, which only runs the effects. It waits until the main run has processed each
-            // entry, so that no effect acts on a call at which the main run fails.
-            let first = self.consumer.next_sequence() - 1;
-            if !self.wait_until(|| self.shared.gate.processed() > first) {
-                return Ok(false);
-            }
-            count = count.min((self.shared.gate.processed() - first).max(1) as usize);
+        let is_side_run = !ports.is_live.get() && ports.side_run.is_aside();
+        if is_side_run {
+            let Some(processed_entries) = self.wait_for_main_run() else { return Ok(false) };
+            count = count.min(processed_entries);
         } else if !ports.is_live.get() {
             let Some(log) = self.shared.log() else { return Ok(false) };
-            // Before each batch, check the log's notes for a new manifest, skip or list of effects. The lock
-            // also keeps the supervisor from overwriting `is_unknown_to_leader` from an older list.
-            let mut watch = lock(&self.handle.watch);
-            watch.follow(&log, ports, next)?;
-            effects::follow(&log, ports, &watch.planned, &mut self.effects_version);
-            drop(watch);
+            self.follow_notes(&log)?;
             self.sequencer.checked = self.consumer.checked();
         }
-        self.sequencer.strict_from = ports.strict_from.get();
+        self.sequencer.strict_from = self.handle.ports.strict_from.get();
         let entry = Entry::decode(&self.consumer.current().map_err(unreadable)?);
         let is_scheduled = matches!(entry, Some(Entry::Call { origin: Origin::Timer { .. }, .. }));
         // A tentative scheduled call counts only if its timer is still the first after all earlier entries,
@@ -308,6 +340,27 @@ impl<D: Declaration> Feeder<D> {
         let is_open = feed.publish(count, &mut |slots| filled = self.fill(slots));
         filled?;
         Ok(is_open)
+    }
+
+    /// In a side run, waits until the main run has processed the consumer's current entry, so that no effect
+    /// acts on a call at which the main run fails. Returns how many entries the main run has processed from
+    /// that one on, or `None` if this run is ending.
+    fn wait_for_main_run(&self) -> Option<usize> {
+        let first = self.consumer.next_sequence() - 1;
+        if !self.wait_until(|| self.shared.gate.processed() > first) {
+            return None;
+        }
+        Some((self.shared.gate.processed() - first).max(1) as usize)
+    }
+
+    /// Checks the log's notes for a new manifest, skip or list of effects.
+    fn follow_notes(&mut self, log: &Stream) -> Result<(), RunError> {
+        let ports = &self.handle.ports;
+        // The lock also keeps the supervisor from overwriting `is_unknown_to_leader` from an older list.
+        let mut watch = lock(&self.handle.watch);
+        watch.follow(log, ports, self.sequencer.cursor.next)?;
+        effects::follow(log, ports, &watch.planned, &mut self.effects_version);
+        Ok(())
     }
 
     /// Returns the sequence below which every entry has passed this run's collector.
@@ -329,7 +382,8 @@ impl<D: Declaration> Feeder<D> {
         true
     }
 
-    /// Fills the slots, starting with the consumer's current entry. Unused slots become markers.
+    /// Fills the slots, starting with the consumer's current entry, and marks the calls at which an effect's
+    /// batch ends. Unused slots become markers, also after an entry has failed.
     fn fill(&mut self, mut slots: Batch<'_, Slot<D::Event>>) -> Result<(), Failure> {
         let mut last_call: Option<&mut Header> = None;
         let mut filled = Ok(());
@@ -404,17 +458,7 @@ impl<D: Declaration> Feeder<D> {
         let event = if is_first { self.consumer.current().map(Some) } else { self.consumer.try_next() };
         let Some(event) = event.map_err(unreadable)? else { return Ok(false) };
         let entry = Entry::decode(&event);
-        let is_ahead = event.sequence >= self.replicate.committed;
-        // Only the first entry of a batch may begin to run ahead, and only the calls of clients may follow
-        // it. A tentative call needs the results of all earlier entries, so it begins a batch, too.
-        let must_wait = |entry: Entry<'_>| {
-            if is_ahead {
-                self.replicate.ahead.is_empty() || !entry.is_from_client()
-            } else {
-                entry.tentative_timer().is_some()
-            }
-        };
-        if !is_first && entry.map_or(is_ahead, must_wait) {
+        if !is_first && self.replicate.must_begin_batch(event.sequence, entry) {
             self.holds_entry = true;
             return Ok(false);
         }

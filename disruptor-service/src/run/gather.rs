@@ -23,17 +23,14 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the main process waits for stage processes before it prints a warning.
 const WARNING_DELAY: Duration = Duration::from_secs(3);
 
-/// Waits for processes that run all the stages that this process doesn't run.
+/// Waits for processes that run all the stages that this process doesn't run, and gives `wiring` the links to
+/// them. Meanwhile, the status shows the missing stages.
 pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<(), Failure> {
     let Some(directory) = shared.config.directory.as_deref() else { return Ok(()) };
     if wiring.elsewhere.is_empty() {
         return Ok(());
     }
     let unusable = |error| Failure::storage(format!("cannot listen in {}: {error}", directory.display()));
-    let is_stopping = {
-        let shared = Arc::clone(shared);
-        move || shared.is_stopping()
-    };
     let listener = Listener::bind(directory).map_err(unusable)?;
     let ring = ring_name(directory, wiring.ports.has_side_run.get()).map_err(unusable)?;
     let mut missing = wiring.elsewhere.clone();
@@ -47,7 +44,7 @@ pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
         if missing.is_empty() {
             break Ok(());
         }
-        if is_stopping() {
+        if shared.is_stopping() {
             break Err(stopping());
         }
         if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
@@ -65,7 +62,8 @@ pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
         }
     };
     shared.update(|current| current.status.missing_stages.clear());
-    wiring.role = Some(Role::Main { ring, links, is_stopping: Box::new(is_stopping) });
+    let shared = Arc::clone(shared);
+    wiring.role = Some(Role::Main { ring, links, is_stopping: Box::new(move || shared.is_stopping()) });
     gathered
 }
 

@@ -199,16 +199,19 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let found = survey(log, &lock(&shared.recipe), &shared.config, &decisions, Some(written))?;
         let stored = found.manifest.clone();
         let snapshot_problem = found.problem.clone();
-        let end = found.log.end;
+        let log_end = found.log.end;
         let newest = found.snapshots.first().map(|newest| &newest.snapshot);
         let samples = newest.map_or_else(Vec::new, |it| it.samples.clone());
-        let last_output = if let Written::UpTo(last) = written { last.sequence } else { -1 };
-        let handled_below = newest.map_or(0, |it| it.cursor.next).max(last_output + 1);
+        let newest_end = newest.map_or(0, |it| it.cursor.next);
+        let handled_below = match written {
+            Written::UpTo(last_output) => newest_end.max(last_output.sequence + 1),
+            Written::Count(_) => newest_end,
+        };
 
         let Plan { manifest, snapshot, snapshot_bytes, resharded, needs_snapshot } =
             judge(D::STAGES, &shared.config, found, leads)?;
         let cursor = snapshot.as_ref().map_or(Cursor::START, |it| it.cursor);
-        assert!(cursor.next <= end, "the judge chooses only a snapshot that the log reaches");
+        assert!(cursor.next <= log_end, "the judge chooses only a snapshot that the log reaches");
         let produced = snapshot.as_ref().map_or(Produced::NONE, |it| it.produced);
         let loaded = match snapshot {
             Some(snapshot) => Loaded::of::<D>(Arc::unwrap_or_clone(snapshot), snapshot_bytes)?,
@@ -216,7 +219,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         };
         let preconditions =
             Preconditions { handled_below, needs_snapshot, has_resharded: !resharded.is_empty() };
-        let planned_at = if leads { Some(end) } else { None };
+        let planned_at = if leads { Some(log_end) } else { None };
         let has_later_input = manifest.schemas.has_later_input(&shared.config.contract);
         let recovery = Self {
             shared,

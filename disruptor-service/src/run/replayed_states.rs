@@ -105,13 +105,7 @@ impl Replayer {
         if is_ending() {
             return Err(Unreplayed::Abandoned);
         }
-        let manifest = lock(&handle.watch).planned.clone();
-        let decisions = self.decisions.clone();
-        let basis =
-            Basis { first: baseline.next, manifest, resharded: Vec::new(), decisions, limits: self.limits };
-        let recipe = lock(&shared.recipe);
-        let mut machine = Machine::repeating(&recipe, &shared.config, snapshot, basis, next)?;
-        drop(recipe);
+        let mut machine = self.fresh_stages(target, baseline.next, snapshot)?;
 
         let mut digest = baseline.digest;
         let mut entries = log.consumer(Start::At(baseline.next));
@@ -120,10 +114,9 @@ impl Replayer {
                 return Err(Unreplayed::Abandoned);
             }
             handle.ports.replayed_entries.set(handle.ports.replayed_entries.get() + 1);
-            let event = entries.next_within(Duration::ZERO).map_err(Failure::storage)?;
-            let Some((event, entry)) = event.and_then(|event| Some((event, Entry::decode(&event)?))) else {
-                return Err(Unreplayed::Failed(format!("the log lacks sequence {}", machine.next())));
-            };
+            let missing = || Unreplayed::Failed(format!("the log lacks sequence {}", machine.next()));
+            let event = entries.next_within(Duration::ZERO).map_err(Failure::storage)?.ok_or_else(missing)?;
+            let entry = Entry::decode(&event).ok_or_else(missing)?;
             let results = machine.apply(Stamp::of(&event), entry)?;
             digest.add_entry(event.sequence, results.hash());
             for change in &machine.schedule_changes {
@@ -142,6 +135,20 @@ impl Replayer {
         Ok(machine.freeze()?)
     }
 
+    /// Creates stages that have the states of `snapshot`, and go on at the sequence `first`.
+    fn fresh_stages<D: Declaration>(
+        &self,
+        target: &Target<'_, D>,
+        first: Sequence,
+        snapshot: Option<Snapshot>,
+    ) -> Result<Machine<D>, Failure> {
+        let manifest = lock(&target.handle.watch).planned.clone();
+        let decisions = self.decisions.clone();
+        let basis = Basis { first, manifest, resharded: Vec::new(), decisions, limits: self.limits };
+        let recipe = lock(&target.shared.recipe);
+        Machine::repeating(&recipe, &target.shared.config, snapshot, basis, target.next)
+    }
+
     /// Returns the newest baseline from which a replay can start, with its snapshot, which is `None` at the
     /// start of the log. A stored snapshot must have the baseline's hash, and the log must still have the
     /// entries after it.
@@ -149,18 +156,25 @@ impl Replayer {
         let first = log.first_sequence().map_err(Failure::storage)?;
         for baseline in self.baselines.iter().rev().filter(|baseline| baseline.next >= first) {
             let Some(hash) = baseline.hash else { return Ok((*baseline, None)) };
-            for name in NOTES {
-                // A recovery reports a snapshot that can't be read, and the next snapshot replaces it.
-                let Ok(Some(bytes)) = log.note(name) else { continue };
-                if !Snapshot::head(&bytes).is_ok_and(|head| head.cursor.next == baseline.next) {
-                    continue;
-                }
-                let snapshot = Snapshot::decode(&bytes)?;
-                if snapshot.hash() == hash {
-                    return Ok((*baseline, Some(snapshot)));
-                }
+            if let Some(snapshot) = find_snapshot(log, baseline.next, hash)? {
+                return Ok((*baseline, Some(snapshot)));
             }
         }
         Err(Unreplayed::Failed("no stored snapshot has states that this server has had".to_owned()))
     }
+}
+
+/// Returns the stored snapshot that ends at `next` and has this hash, if there is one.
+fn find_snapshot(log: &Stream, next: Sequence, hash: u64) -> Result<Option<Snapshot>, Unreplayed> {
+    for name in NOTES {
+        // A recovery reports a snapshot that can't be read, and the next snapshot replaces it.
+        let Ok(Some(bytes)) = log.note(name) else { continue };
+        if Snapshot::head(&bytes).is_ok_and(|head| head.cursor.next == next) {
+            let snapshot = Snapshot::decode(&bytes)?;
+            if snapshot.hash() == hash {
+                return Ok(Some(snapshot));
+            }
+        }
+    }
+    Ok(None)
 }

@@ -172,40 +172,27 @@ impl<D: Declaration> Shared<D> {
         lock(&self.current).run.clone()
     }
 
+    /// Returns the recorded status, updated with the log's progress and with the figures of the current run.
     pub(crate) fn status(&self) -> Status {
         let current = lock(&self.current);
         let mut status = current.status.clone();
         status.leads = self.signals.leads.get();
         status.processed = self.gate.processed();
         status.committed = current.streams.as_ref().map_or(status.processed, |it| it.log.committed());
-        if let Some(run) = &current.run {
-            status.version = run.ports.version.get() as u32;
-            status.timers = run.ports.timers();
-            status.outputs = run.ports.outputs.get() as u64;
-            let sessions = lock(&run.ports.sessions);
-            status.sessions = sessions.len();
-            status.dropped_messages = sessions.dropped();
-            drop(sessions);
-            status.warnings.clone_from(&lock(&run.ports.warnings));
-            // A stage keeps the time of an earlier run until this run has measured one.
-            let earlier_handlers = std::mem::take(&mut status.handlers);
-            for (stage, time) in D::STAGES.iter().zip(&run.ports.handler_times) {
-                let earlier = earlier_handlers.iter().find(|it| it.stage == stage.name);
-                if let Some(time) = time.get().or(earlier.map(|it| it.time)) {
-                    status.handlers.push(HandlerStatus { stage: stage.name, time });
-                }
-            }
-            let stalls = lock(&run.stalls);
-            let effects = run.ports.effects.iter().zip(&*stalls).map(|(port, stall)| {
-                let stalled = match stall {
-                    Some(stall) if stall.next == port.next() => stall.since.elapsed(),
-                    _ => Duration::ZERO,
-                };
-                EffectStatus { stage: D::STAGES[port.stage].name, next: port.next(), stalled }
-            });
-            status.effects = effects.collect();
-            status.channels = run.ports.channels.status(D::TARGETS, self.config.max_backlog);
-        }
+        let Some(run) = &current.run else { return status };
+        let ports = &run.ports;
+        status.version = ports.version.get() as u32;
+        status.timers = ports.timers();
+        status.outputs = ports.outputs.get() as u64;
+        let sessions = lock(&ports.sessions);
+        status.sessions = sessions.len();
+        status.dropped_messages = sessions.dropped();
+        drop(sessions);
+        status.warnings.clone_from(&lock(&ports.warnings));
+        status.handlers = handler_statuses::<D>(ports, &status.handlers);
+        let stalls = lock(&run.stalls);
+        status.effects = effect_statuses::<D>(ports, &stalls);
+        status.channels = ports.channels.status(D::TARGETS, self.config.max_backlog);
         status
     }
 
@@ -292,4 +279,29 @@ impl<D: Declaration> Shared<D> {
             }
         }
     }
+}
+
+/// Returns the time of each stage's handler. A stage keeps its time from `earlier` until this run has
+/// measured one, and is left out if it has neither.
+fn handler_statuses<D: Declaration>(ports: &Ports, earlier: &[HandlerStatus]) -> Vec<HandlerStatus> {
+    let mut handlers = Vec::new();
+    for (stage, measured) in D::STAGES.iter().zip(&ports.handler_times) {
+        let earlier_time = earlier.iter().find(|it| it.stage == stage.name).map(|it| it.time);
+        if let Some(time) = measured.get().or(earlier_time) {
+            handlers.push(HandlerStatus { stage: stage.name, time });
+        }
+    }
+    handlers
+}
+
+/// Returns the status of each effect. A stall counts only while the effect is still at that position.
+fn effect_statuses<D: Declaration>(ports: &Ports, stalls: &[Option<Stall>]) -> Vec<EffectStatus> {
+    let effects = ports.effects.iter().zip(stalls).map(|(port, stall)| {
+        let stalled = match stall {
+            Some(stall) if stall.next == port.next() => stall.since.elapsed(),
+            _ => Duration::ZERO,
+        };
+        EffectStatus { stage: D::STAGES[port.stage].name, next: port.next(), stalled }
+    });
+    effects.collect()
 }

@@ -118,17 +118,23 @@ impl<D: Declaration> SnapshotWriter<D> {
                 Err(Unsaved::Failed(failure)) => Err(failure),
             };
             self.handle.ports.is_snapshotting.set(false);
-            self.shared.update(|current| match saved {
-                Ok(None) => {}
-                Ok(Some(snapshot)) => {
-                    current.status.snapshot = Some(snapshot);
-                    current.status.snapshot_problem = None;
-                    current.status.snapshots += 1;
-                }
-                Err(failure) => current.status.snapshot_problem = Some(failure.reason),
-            });
+            self.show_outcome(saved);
             self.handle.ports.signals.supervisor.wake();
         }
+    }
+
+    /// Shows in the status the snapshot that was saved, or why saving it has failed. `Ok(None)` means that
+    /// there was nothing to save.
+    fn show_outcome(&self, saved: Result<Option<SnapshotStatus>, Failure>) {
+        self.shared.update(|current| match saved {
+            Ok(None) => {}
+            Ok(Some(snapshot)) => {
+                current.status.snapshot = Some(snapshot);
+                current.status.snapshot_problem = None;
+                current.status.snapshots += 1;
+            }
+            Err(failure) => current.status.snapshot_problem = Some(failure.reason),
+        });
     }
 
     /// Records what this snapshot has cost, so that the next one can choose between a clone and a replay.
@@ -198,7 +204,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(received)
     }
 
-    /// Waits for every stage's part, and for the effects and the outputs of all earlier calls.
+    /// Assembles a snapshot from every stage's part, once the effects and the outputs of all earlier calls
+    /// are complete.
     fn collect(
         &self,
         parts: &Receiver<Part>,
@@ -213,23 +220,20 @@ impl<D: Declaration> SnapshotWriter<D> {
             states = self.replay(states, cursor.next, received.digest)?;
         }
         states.sort_by_key(|state| state.worker);
-        let states: Vec<_> = states.into_iter().map(|state| (state.frozen)()).collect();
+        let encoded_states: Vec<_> = states.into_iter().map(|state| (state.frozen)()).collect();
         self.wait_for_effects(cursor.next)?;
         if let Some(effect) = received.unfinished_effect {
             let name = D::STAGES[ports.effects[effect].stage].name;
             let reason = format!("the effect `{name}` hasn't finished its batch; the next call finishes it");
             return Err(Failure::storage(reason).into());
         }
-        // Wait for the earlier outputs, because a recovery from this snapshot won't produce them again.
         if let Some(receipt) = received.receipt {
-            let last_output = receipt.wait_unless_broken().map_err(outputs::unavailable)?;
-            self.outputs_hold.advance(last_output);
-            self.outputs_hold.store().map_err(outputs::unavailable)?;
+            self.wait_for_outputs(&receipt)?;
         }
         self.release_last_output(received.produced)?;
         let manifest = lock(&self.handle.watch).planned.clone();
         let mut saved = Vec::new();
-        for (port, bytes) in ports.workers.iter().zip(states) {
+        for (port, bytes) in ports.workers.iter().zip(encoded_states) {
             let stage = manifest.stage(D::STAGES[port.stage].name).id.clone();
             saved.push(Saved { stage, bytes: bytes.map_err(Failure::storage)? });
         }
@@ -282,6 +286,15 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(())
     }
 
+    /// Waits until the outputs up to this receipt's are durable, because a recovery from the snapshot won't
+    /// produce them again. Then moves `outputs_hold` to the last of them.
+    fn wait_for_outputs(&self, receipt: &Receipt) -> Result<(), Failure> {
+        let last_output = receipt.wait_unless_broken().map_err(outputs::unavailable)?;
+        self.outputs_hold.advance(last_output);
+        self.outputs_hold.store().map_err(outputs::unavailable)?;
+        Ok(())
+    }
+
     /// Lets retention by age remove the last output too, which is otherwise kept for the next recovery. A
     /// recovery that finds no output uses the stream's first sequence as the number of outputs. That is right
     /// only if the stream has never had other events, so otherwise the last output stays.
@@ -293,6 +306,21 @@ impl<D: Declaration> SnapshotWriter<D> {
             self.outputs_hold.store().map_err(outputs::unavailable)?;
         }
         Ok(())
+    }
+
+    /// Compares this replica's hash with the leader's, and fails the run if they differ. A new snapshot also
+    /// clears the status's `snapshot_problem`.
+    fn compare_with_leader(&self, hash: SnapshotHash) {
+        if let Err(failure) = lock(&self.snapshot_hashes).verify(hash) {
+            self.handle.ports.fail(failure);
+        }
+        self.shared.update(|current| {
+            // A new snapshot of the leader replaces a damaged one. An old `Entry::Snapshot`, which the
+            // recovery merely replays, doesn't.
+            if hash.next > current.status.recovery_to {
+                current.status.snapshot_problem = None;
+            }
+        });
     }
 
     /// The leader saves the snapshot, writes its hash to the log, and returns its status. A standby only
@@ -308,16 +336,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         let next = snapshot.cursor.next;
         let hash = SnapshotHash { next, build: self.shared.config.version, hash };
         if !is_live {
-            if let Err(failure) = lock(&self.snapshot_hashes).verify(hash) {
-                self.handle.ports.fail(failure);
-            }
-            self.shared.update(|current| {
-                // A new snapshot of the leader replaces a damaged one. An old `Entry::Snapshot`, which the
-                // recovery merely replays, doesn't.
-                if next > current.status.recovery_to {
-                    current.status.snapshot_problem = None;
-                }
-            });
+            self.compare_with_leader(hash);
             return Ok(None);
         }
         // Store the effects' positions first, so that the effects aren't repeated even if a recovery falls

@@ -30,21 +30,13 @@ pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Strea
 fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
     let mut backoff = RETRY_BACKOFF;
     loop {
-        let judged = Judged::now(shared, streams);
-        begin_recovery(shared);
-        let loaded = Decisions::load(&streams.log);
-        let forced = loaded.clone().and_then(|it| checks::force_skips(shared, streams, it));
-        // A leader's replay already runs effects and writes outputs, so the standbys need its skips first. A
-        // standby that begins to lead during its run waits before it goes live.
-        let must_wait = shared.signals.leads.get() && lock(&shared.current).has_unreplicated_notes;
-        if must_wait && !shared.wait_for_standbys(&streams.log) {
-            shared.gate.interrupt(&"the service stopped", None);
-            return;
-        }
-        // Keep what this run starts with, so that after a failure, `failed::wait` notices what has changed.
-        let attempt = Attempt { judged, decisions: forced.clone().or(loaded) };
-        let ended = match forced.and_then(|decisions| recover::start(shared, streams, decisions, None)) {
-            Ok(run) => run_to_end(shared, streams, run, &mut backoff),
+        let (attempt, decisions) = begin_attempt(shared, streams);
+        let ended = match decisions {
+            Ok(_) if !replicate_decisions(shared, streams) => Ok(()),
+            Ok(decisions) => match recover::start(shared, streams, decisions, None) {
+                Ok(run) => run_to_end(shared, streams, run, &mut backoff),
+                Err(failure) => Err(failure.into()),
+            },
             Err(failure) => Err(failure.into()),
         };
         shared.signals.with_isolation(|it| it.end_recovery());
@@ -64,6 +56,32 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
             return;
         }
     }
+}
+
+/// Stores the forced skips, and returns the decisions for the next run. The `Attempt` records what that run
+/// starts with, so that after a failure, `failed::wait` notices what has changed.
+fn begin_attempt<D: Declaration>(
+    shared: &Arc<Shared<D>>,
+    streams: &Streams,
+) -> (Attempt, Result<Decisions, Failure>) {
+    let judged = Judged::now(shared, streams);
+    begin_recovery(shared);
+    let stored = match Decisions::load(&streams.log) {
+        Ok(stored) => stored,
+        Err(failure) => return (Attempt { judged, decisions: Err(failure.clone()) }, Err(failure)),
+    };
+    match checks::force_skips(shared, streams, stored.clone()) {
+        Ok(decisions) => (Attempt { judged, decisions: Ok(decisions.clone()) }, Ok(decisions)),
+        Err(failure) => (Attempt { judged, decisions: Ok(stored) }, Err(failure)),
+    }
+}
+
+/// On a leader, waits until the standbys have its decisions, because its replay already runs effects and
+/// writes outputs. A standby that begins to lead during its run waits before it goes live instead. Returns
+/// false if the service is told to stop first.
+fn replicate_decisions<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> bool {
+    let must_wait = shared.signals.leads.get() && lock(&shared.current).has_unreplicated_notes;
+    !must_wait || shared.wait_for_standbys(&streams.log)
 }
 
 fn begin_recovery<D: Declaration>(shared: &Shared<D>) {

@@ -52,6 +52,16 @@ impl Record {
         let missed = if reason == CloseReason::Lost { None } else { self.sent.checked_sub(received) };
         Ending { reason: Some(reason), missed }
     }
+
+    /// Returns true if the client's last message has the same time here, whether it is still kept or
+    /// acknowledged.
+    fn has_same_history(&self, resume: Resume) -> bool {
+        if resume.received == self.acknowledged {
+            return resume.time == self.acknowledged_time;
+        }
+        let last_message = resume.received.checked_sub(1).and_then(|number| self.message(number));
+        last_message.is_some_and(|message| message.time == resume.time)
+    }
 }
 
 impl Sessions {
@@ -86,24 +96,20 @@ impl Sessions {
             return if resume.session.is_some() { forgotten } else { Verdict::Missing };
         };
         let record = &self.records[&session];
-        let last = resume.received.checked_sub(1).and_then(|last| record.message(last));
-        // The client's last message must have the same time here, whether it is still kept or acknowledged.
-        let is_same_history = last.is_some_and(|last| last.time == resume.time)
-            || (resume.received == record.acknowledged && resume.time == record.acknowledged_time);
-        match (record.closed, record.presence) {
-            (Some(_), _) if resume.session.is_none() => Verdict::Missing,
-            (Some(closed), _) => Verdict::Closed(record.ending(closed.reason, resume.received)),
-            (None, Presence::Closing(_) | Presence::Unknown) => Verdict::Closing,
-            (None, _) if !is_same_history => {
-                self.condemn(session, CloseReason::Lost);
-                Verdict::Closing
-            }
-            (None, _) => {
-                let (_, connection) = self.connect(client).expect("the session is open");
-                self.acknowledge(session, resume.received);
-                Verdict::Attached { session, connection }
-            }
+        if let Some(closed) = record.closed {
+            let ended = Verdict::Closed(record.ending(closed.reason, resume.received));
+            return if resume.session.is_some() { ended } else { Verdict::Missing };
         }
+        if matches!(record.presence, Presence::Closing(_) | Presence::Unknown) {
+            return Verdict::Closing;
+        }
+        if !record.has_same_history(resume) {
+            self.condemn(session, CloseReason::Lost);
+            return Verdict::Closing;
+        }
+        let (_, connection) = self.connect(client).expect("the session is open");
+        self.acknowledge(session, resume.received);
+        Verdict::Attached { session, connection }
     }
 
     /// Gives a client's open session to a new connection. Returns the session, and the number that identifies
@@ -173,6 +179,7 @@ impl Sessions {
             deadlines.take_while(|(deadline, _)| *deadline <= now).take(max_entries).copied().collect();
         let mut entries = Vec::new();
         for (_, session) in due {
+            // A session that is already closing keeps its reason, so the entry takes it from the record.
             self.condemn(session, CloseReason::Expired);
             let Record { client, caller, presence: Presence::Closing(reason), .. } = &self.records[&session]
             else {

@@ -62,6 +62,21 @@ impl<S> Workers<S> {
         }
         self.timers.cancel(id);
     }
+
+    /// Fails if two timers have collided, or if one of the old worker's timers wasn't moved.
+    fn check_moved_timers(&self) -> Result<(), String> {
+        if let Some(id) = self.collision {
+            return Err(format!(
+                "`reshard` has moved two timers with the id {id} to the same worker: use `share_timer`"
+            ));
+        }
+        if let Some(id) = self.timers().first() {
+            return Err(format!(
+                "`reshard` has left the timer {id} behind: call `move_timer` for each timer"
+            ));
+        }
+        Ok(())
+    }
 }
 
 impl<S> fmt::Debug for Workers<S> {
@@ -83,24 +98,24 @@ impl<D: Declaration> Builder<D> {
     where
         D: Keeps<S, STAGE>,
     {
-        let convert = move |initial: &dyn Any, saved: &[Vec<u8>]| {
+        let erased = move |initial: &dyn Any, saved: &[Vec<u8>]| {
             let initial = initial.downcast_ref().expect("the declaration names this type");
             convert(initial, saved, D::STAGES[STAGE].workers, &divide)
         };
-        let reshard = Reshard(Arc::new(AssertUnwindSafe(Box::new(convert))));
+        let reshard = Reshard(Arc::new(AssertUnwindSafe(Box::new(erased))));
         self.config.reshards.push((D::STAGES[STAGE].name, reshard));
         self
     }
 }
 
-/// Divides what the old workers have saved among `count` new workers, and returns what those would save.
+/// Divides what the old workers have saved among the new workers, and returns what those would save.
 fn convert<S: State>(
     initial: &S,
     saved: &[Vec<u8>],
-    count: usize,
+    new_workers: usize,
     divide: &dyn Fn(S, &mut Workers<S>),
 ) -> Result<Vec<Vec<u8>>, String> {
-    let new = vec![NewWorker { state: initial.clone(), timers: Timers::default() }; count];
+    let new = vec![NewWorker { state: initial.clone(), timers: Timers::default() }; new_workers];
     let mut workers = Workers { new, timers: Timers::default(), collision: None };
     let mut highest_id = 0;
     for bytes in saved {
@@ -112,18 +127,9 @@ fn convert<S: State>(
         // exceeds that counter times the number of workers.
         highest_id = highest_id.max(ids * saved.len() as u64);
         catch(|| divide(old, &mut workers)).map_err(|panic| format!("`reshard` {panic}"))?;
-        if let Some(id) = workers.collision {
-            return Err(format!(
-                "`reshard` has moved two timers with the id {id} to the same worker: use `share_timer`"
-            ));
-        }
-        if let Some(id) = workers.timers().first() {
-            return Err(format!(
-                "`reshard` has left the timer {id} behind: call `move_timer` for each timer"
-            ));
-        }
+        workers.check_moved_timers()?;
     }
-    let ids = highest_id.div_ceil(count as u64);
+    let ids = highest_id.div_ceil(new_workers as u64);
     let encode =
         |NewWorker { state, timers }| Ok(WorkerState { ids, timers, state: &save_state(&state)? }.encode());
     workers.new.into_iter().map(encode).collect()

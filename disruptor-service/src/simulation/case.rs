@@ -86,6 +86,7 @@ impl Case {
         self.0.iter().any(Step::is_slow)
     }
 
+    /// Generates this many random steps. If there are `callers`, a step of a client may come before each.
     pub(super) fn generate<D: Declaration>(
         random: &mut Random,
         steps: usize,
@@ -99,15 +100,8 @@ impl Case {
         let max_millis = 10_u64.pow(random.number(1..10) as u32);
         for step in 0..steps {
             if !callers.is_empty() {
-                let client = random.number(0..callers.len() as u64);
-                let choice = if step == 0 { 0 } else { random.number(0..100) };
-                match choice {
-                    0..50 => case.push(Step::Client(client, callers[client as usize].clone())),
-                    50..70 => case.push(Step::Read(client)),
-                    70..80 => case.push(Step::Disconnect(client)),
-                    80..84 => case.push(Step::Leave(client)),
-                    _ => {}
-                }
+                let is_first = step == 0;
+                case.extend(generate_client_step(random, callers, is_first));
             }
             case.push(match random.number(0..100) {
                 0..70 => {
@@ -125,6 +119,22 @@ impl Case {
             });
         }
         Ok(Self(case))
+    }
+}
+
+/// Picks a client, and returns what it does, if anything. At the start of a case, it always connects.
+fn generate_client_step(random: &mut Random, callers: &[Caller], is_first: bool) -> Option<Step> {
+    let client = random.number(0..callers.len() as u64);
+    let connect = || Step::Client(client, callers[client as usize].clone());
+    if is_first {
+        return Some(connect());
+    }
+    match random.number(0..100) {
+        0..50 => Some(connect()),
+        50..70 => Some(Step::Read(client)),
+        70..80 => Some(Step::Disconnect(client)),
+        80..84 => Some(Step::Leave(client)),
+        _ => None,
     }
 }
 
@@ -167,47 +177,46 @@ impl FromStr for Case {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let step = |line: &str| {
-            let (word, rest) = line.split_once(' ').map_or((line, ""), |(word, rest)| (word, rest.trim()));
-            Some(match (word, rest.parse().ok()) {
-                ("call", _) => Step::Call(parse_shown(rest)?),
-                ("client", _) => {
-                    let (client, caller) = rest.split_once(' ')?;
-                    Step::Client(
-                        client.parse().ok()?,
-                        Caller::parse(str::from_utf8(&parse_shown(caller.trim())?).ok()?)?,
-                    )
-                }
-                ("read", client) => Step::Read(client?),
-                ("disconnect", client) => Step::Disconnect(client?),
-                ("leave", client) => Step::Leave(client?),
-                ("retry", calls) => Step::Retry(calls?),
-                ("wait", millis) => Step::Wait(millis?),
-                ("outage", millis) => Step::Outage(millis?),
-                ("crash", entries) => Step::Crash(entries?),
-                ("failover", millis) => Step::Failover(millis?),
-                ("service", _) => Step::Service(rest.to_owned()),
-                ("deliver", _) => Step::Send(rest.to_owned(), Fate::Delivered),
-                ("lose", _) => Step::Send(rest.to_owned(), Fate::AnswerLost),
-                ("delay", _) => Step::Send(rest.to_owned(), Fate::Delayed),
-                ("arrive", batch) => Step::Arrive(batch?),
-                _ if !rest.is_empty() => return None,
-                ("snapshot", _) => Step::Snapshot,
-                ("follow", _) => Step::Follow,
-                ("upgrade", _) => Step::Upgrade,
-                ("pause", _) => Step::Pause,
-                ("clock", _) => Step::Clock,
-                ("process", _) => Step::Process,
-                _ => return None,
-            })
-        };
         let lines = (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty());
-        let error = |number, line| {
-            format!("line {number} of the case isn't a step: `{line}`; `Case` lists the steps")
-        };
-        lines
-            .map(|(number, line)| step(line).ok_or_else(|| error(number, line)))
-            .collect::<Result<_, _>>()
-            .map(Self)
+        let mut steps = Vec::new();
+        for (number, line) in lines {
+            let error =
+                || format!("line {number} of the case isn't a step: `{line}`; `Case` lists the steps");
+            steps.push(parse_step(line).ok_or_else(error)?);
+        }
+        Ok(Self(steps))
     }
+}
+
+fn parse_step(line: &str) -> Option<Step> {
+    let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
+    Some(match (word, rest.trim()) {
+        ("call", input) => Step::Call(parse_shown(input)?),
+        ("client", arguments) => {
+            let (client, caller) = arguments.split_once(' ')?;
+            let client = client.parse().ok()?;
+            let caller_bytes = parse_shown(caller.trim())?;
+            Step::Client(client, Caller::parse(str::from_utf8(&caller_bytes).ok()?)?)
+        }
+        ("read", client) => Step::Read(client.parse().ok()?),
+        ("disconnect", client) => Step::Disconnect(client.parse().ok()?),
+        ("leave", client) => Step::Leave(client.parse().ok()?),
+        ("retry", calls) => Step::Retry(calls.parse().ok()?),
+        ("wait", millis) => Step::Wait(millis.parse().ok()?),
+        ("outage", millis) => Step::Outage(millis.parse().ok()?),
+        ("crash", entries) => Step::Crash(entries.parse().ok()?),
+        ("failover", millis) => Step::Failover(millis.parse().ok()?),
+        ("service", name) => Step::Service(name.to_owned()),
+        ("deliver", target) => Step::Send(target.to_owned(), Fate::Delivered),
+        ("lose", target) => Step::Send(target.to_owned(), Fate::AnswerLost),
+        ("delay", target) => Step::Send(target.to_owned(), Fate::Delayed),
+        ("arrive", batch) => Step::Arrive(batch.parse().ok()?),
+        ("snapshot", "") => Step::Snapshot,
+        ("follow", "") => Step::Follow,
+        ("upgrade", "") => Step::Upgrade,
+        ("pause", "") => Step::Pause,
+        ("clock", "") => Step::Clock,
+        ("process", "") => Step::Process,
+        _ => return None,
+    })
 }

@@ -70,14 +70,13 @@ impl Clients {
         let client = self.clients.get_mut(&number).filter(|client| client.caller == *caller);
         if let Some(client) = client {
             let is_open = client.resume.session.is_some_and(|session| self.open.contains_key(&session));
-            match Attachment::attach(sessions, client.id, client.resume) {
-                Attached::Open(attachment) => {
-                    client.resume.session = Some(attachment.session);
-                    client.attachment = Some(attachment);
-                    return Ok(None);
-                }
-                _ if is_open => return fault(format!("Client {number} can't resume its open session.")),
-                _ => {}
+            if let Attached::Open(attachment) = Attachment::attach(sessions, client.id, client.resume) {
+                client.resume.session = Some(attachment.session);
+                client.attachment = Some(attachment);
+                return Ok(None);
+            }
+            if is_open {
+                return fault(format!("Client {number} can't resume its open session."));
             }
         }
         self.ids += 1;
@@ -116,8 +115,8 @@ impl Clients {
         let expected = &sent[resume.received as usize..];
         let mut found = Vec::new();
         loop {
-            attachment.read(Sequence::MAX, |number, message| {
-                resume.received = number + 1;
+            attachment.read(Sequence::MAX, |message_number, message| {
+                resume.received = message_number + 1;
                 resume.time = message.time;
                 found.push(message.json.to_vec());
                 true

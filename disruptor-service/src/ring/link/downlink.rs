@@ -16,6 +16,7 @@ use crate::base::failure::{Failure, FailureKind};
 use crate::base::identity::Identity;
 use crate::base::relaxed::Flag;
 use crate::base::sync::lock;
+use crate::handler::follow_up::FollowUpCall;
 use crate::ring::parts::{FrozenState, Part};
 use crate::ring::ports::{Peers, Ports};
 
@@ -112,6 +113,26 @@ pub(crate) fn status(ports: &Ports) -> Status {
     }
 }
 
+/// Moves an effect to the position that its process has reported, and queues its follow-up calls.
+fn advance_effect(ports: &Ports, effect: usize, next: Sequence, follow_ups: Vec<FollowUpCall>) {
+    let port = &ports.effects[effect];
+    let has_follow_ups = !follow_ups.is_empty();
+    if next <= port.next() && !has_follow_ups {
+        return;
+    }
+    port.update_outbox(next, |outbox| outbox.calls.extend(follow_ups));
+    if has_follow_ups {
+        ports.signals.supervisor.wake();
+    }
+    // Only the leader writes the position to disk. A standby receives it through replication.
+    if let Some(position) = &port.position
+        && ports.signals.leads.get()
+        && let Err(error) = position.write()
+    {
+        ports.fail(Failure::storage(error));
+    }
+}
+
 impl Link {
     pub(crate) fn new(stream: UnixStream, stages: Vec<usize>, names: String) -> Self {
         Self {
@@ -150,18 +171,15 @@ impl Link {
         drop(self.send(&Down::Ask { id, worker, name: name.to_owned() }, query));
     }
 
-    /// The link's thread. It returns when either process closes the connection.
+    /// The link's thread. It sends the run's status, and adds the messages that arrive to the ports. It
+    /// returns when either process closes the connection.
     pub(crate) fn run(&self, ports: &Ports) {
         let mut sent = Status::default();
         loop {
             // Stop sending updates once the replica is live, because its status then stays the same until the
             // run ends.
-            if !sent.is_live
-                && let now = status(ports)
-                && now != sent
-            {
-                drop(self.send(&Down::Status(now.clone()), &[]));
-                sent = now;
+            if !sent.is_live {
+                self.send_changed_status(ports, &mut sent);
             }
             // This call only waits, for a message or for the next check of the status.
             let timeout = if sent.is_live { None } else { Some(STATUS_INTERVAL) };
@@ -169,12 +187,21 @@ impl Link {
             let mut inbox = lock(&self.inbox);
             // Poll again under the lock, because another thread may have read the bytes in the meantime. A
             // socket that is still readable but returns no bytes has been closed.
-            let is_readable = is_readable(&self.stream, Some(Duration::ZERO));
+            let is_still_readable = is_readable(&self.stream, Some(Duration::ZERO));
             match self.read(&mut inbox, ports) {
-                Ok(0) if is_readable => return self.fail(ports, &"its connection was closed"),
+                Ok(0) if is_still_readable => return self.fail(ports, &"its connection was closed"),
                 Ok(_) => {}
                 Err(error) => return self.fail(ports, &error),
             }
+        }
+    }
+
+    /// Sends the run's status unless it equals `sent`, which then becomes that status.
+    fn send_changed_status(&self, ports: &Ports, sent: &mut Status) {
+        let current = status(ports);
+        if current != *sent {
+            drop(self.send(&Down::Status(current.clone()), &[]));
+            *sent = current;
         }
     }
 
@@ -201,7 +228,8 @@ impl Link {
         drop(queries);
     }
 
-    /// Handles the bytes that are in the socket, and returns their number.
+    /// Reads the bytes that are in the socket, handles each complete message, and returns the number of bytes
+    /// read. A message that can't be decoded is an error, but the later ones are still handled.
     fn read(&self, Inbox { bytes, states }: &mut Inbox, ports: &Ports) -> io::Result<usize> {
         let start = bytes.len();
         let available = rustix::io::ioctl_fionread(&self.stream)? as usize;
@@ -211,16 +239,16 @@ impl Link {
             return Err(error);
         }
         let mut rest = &bytes[..];
-        let mut handled = Ok(available);
+        let mut result = Ok(available);
         while let Some((message, payload)) = message::take(&mut rest) {
             match serde_json::from_slice(message) {
                 Ok(message) => self.handle(message, payload, states, ports),
-                Err(error) => handled = Err(error.into()),
+                Err(error) => result = Err(error.into()),
             }
         }
         let used = bytes.len() - rest.len();
         bytes.drain(..used);
-        handled
+        result
     }
 
     /// Applies a stage process's message to the ports. `states` collects the chunks of each worker's state.
@@ -241,23 +269,7 @@ impl Link {
                 ports.signals.supervisor.wake();
             }
             Up::Warning(warning) => ports.warn(warning),
-            Up::Position { effect, next, follow_ups } => {
-                let port = &ports.effects[effect];
-                let has_follow_ups = !follow_ups.is_empty();
-                // Only the leader writes the position to disk. A standby receives it through replication.
-                if next > port.next() || has_follow_ups {
-                    port.update_outbox(next, |outbox| outbox.calls.extend(follow_ups));
-                    if has_follow_ups {
-                        ports.signals.supervisor.wake();
-                    }
-                    if let Some(position) = &port.position
-                        && ports.signals.leads.get()
-                        && let Err(error) = position.write()
-                    {
-                        ports.fail(Failure::storage(error));
-                    }
-                }
-            }
+            Up::Position { effect, next, follow_ups } => advance_effect(ports, effect, next, follow_ups),
             Up::EffectError { effect, failure } => *lock(&ports.effects[effect].error) = Some(failure),
             Up::StateChunk { worker } => states.entry(worker).or_default().extend_from_slice(payload),
             Up::State { worker, pause, error } => {

@@ -65,23 +65,40 @@ impl Peers for Uplink {
 impl Writer {
     /// Buffers a frame for everything that the stages have added to the ports or changed since the last call.
     fn put_changes(&mut self, ports: &Ports) {
+        self.put_worker_changes(ports);
+        self.put_effect_changes(ports);
+        for warning in lock(&ports.warnings).drain(..) {
+            put(&mut self.frames, &Up::Warning(warning), &[]);
+        }
+        // The main process keeps the failure with the lowest sequence, so repeating a failure does no harm.
+        if let Some(failure) = ports.failure() {
+            put(&mut self.frames, &Up::Failed(failure), &[]);
+        }
+    }
+
+    /// Buffers each worker's new outputs, its timers if they have changed, and its offer.
+    fn put_worker_changes(&mut self, ports: &Ports) {
         for (worker, (port, sent)) in ports.workers.iter().zip(&mut self.timers).enumerate() {
             let mut outputs = lock(&port.outputs);
             if !outputs.is_empty() {
                 put(&mut self.frames, &Up::Outputs { worker }, &outputs);
                 outputs.clear();
             }
-            let now =
+            let timers =
                 SentTimers { due: port.due(), count: port.timers(), first_timer: port.first_timer.get() };
-            if *sent != now {
-                *sent = now;
-                let SentTimers { due, count, first_timer } = now;
+            if *sent != timers {
+                *sent = timers;
+                let SentTimers { due, count, first_timer } = timers;
                 put(&mut self.frames, &Up::Timers { worker, due, first_timer, count }, &[]);
             }
             if let Some(offer) = lock(&port.offer).take() {
                 put(&mut self.frames, &Up::Offer { worker, offer }, &[]);
             }
         }
+    }
+
+    /// Buffers each effect's new position and follow-up calls, and its error.
+    fn put_effect_changes(&mut self, ports: &Ports) {
         for (effect, (port, sent)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
             // The position never passes the cause of a follow-up that is still in the outbox.
             let follow_ups = Vec::from(port.change_outbox(|outbox| std::mem::take(&mut outbox.calls)));
@@ -93,13 +110,6 @@ impl Writer {
             if let Some(failure) = lock(&port.error).take() {
                 put(&mut self.frames, &Up::EffectError { effect, failure }, &[]);
             }
-        }
-        for warning in lock(&ports.warnings).drain(..) {
-            put(&mut self.frames, &Up::Warning(warning), &[]);
-        }
-        // The main process keeps the failure with the lowest sequence, so repeating a failure does no harm.
-        if let Some(failure) = ports.failure() {
-            put(&mut self.frames, &Up::Failed(failure), &[]);
         }
     }
 

@@ -49,16 +49,16 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
         return Err(rejected(format!("the service has no channel to `{}`", target.escape_debug())));
     };
     let courier = Courier { shared, ports: &ports, target };
-    let from = courier.confirm().map_err(rejected)?;
-    if courier.outbox(|outbox| outbox.find(from)).is_ok() {
+    let halted_at = courier.confirm().map_err(rejected)?;
+    if courier.find(halted_at).is_ok() {
         return Err(rejected(format!("the channel to `{target}` hasn't halted")));
     }
-    let to = courier.outbox(|outbox| outbox.resume_at(from));
-    let receiver = courier.ask(Action::Resume { from, to }).map_err(rejected)?;
-    if let Err(mismatch) = courier.outbox(|outbox| outbox.find(receiver)) {
+    let resume_at = courier.outbox(|outbox| outbox.resume_at(halted_at));
+    let position = courier.ask(Action::Resume { from: halted_at, to: resume_at }).map_err(rejected)?;
+    if let Err(mismatch) = courier.find(position) {
         return Err(rejected(format!("the receiver has changed meanwhile, so try again: {mismatch}")));
     }
-    courier.note_delivery(receiver);
+    courier.note_delivery(position);
     ports.channels.changed.notify(usize::MAX);
     Ok(())
 }
@@ -75,19 +75,13 @@ impl<D: Declaration> Courier<'_, D> {
     fn run(&self) {
         let mut backoff = RETRY_BACKOFF;
         // The receiver's position, while it is known and fits the outbox.
-        let mut receiver = None;
+        let mut fitting_position = None;
         // The position at which the channel has halted.
         let mut halted_at = None;
         while !self.ports.is_stopping.get()
             && self.outbox(|outbox| is_in_use(self.target, outbox, D::TARGETS))
         {
-            let answer = self.deliver(receiver.take()).and_then(|position| {
-                // A position that doesn't fit the outbox may only mean that one end is a leader that was
-                // replaced. So before the channel halts, both ends must prove that they still lead.
-                let is_doubtful = self.find(position).is_err() && halted_at != Some(position);
-                if is_doubtful { self.confirm() } else { Ok(position) }
-            });
-            let position = match answer {
+            let position = match self.deliver_and_check(fitting_position.take(), halted_at) {
                 Ok(position) => position,
                 Err(reason) => {
                     if halted_at.is_none() {
@@ -100,7 +94,7 @@ impl<D: Declaration> Courier<'_, D> {
             backoff.reset();
             match self.find(position) {
                 Ok(()) => {
-                    receiver = Some(position);
+                    fitting_position = Some(position);
                     halted_at = None;
                     self.note_delivery(position);
                     self.sleep(IDLE_INTERVAL, || self.outbox(Outbox::end) != position);
@@ -112,6 +106,15 @@ impl<D: Declaration> Courier<'_, D> {
                 }
             }
         }
+    }
+
+    /// Like `deliver`, but confirms a position that doesn't fit the outbox, unless the channel has already
+    /// halted there. The mismatch may only mean that one end is a leader that was replaced. So before the
+    /// channel halts, both ends must prove that they still lead.
+    fn deliver_and_check(&self, receiver: Option<Position>, halted_at: Option<Position>) -> Answer {
+        let position = self.deliver(receiver)?;
+        let is_new_mismatch = self.find(position).is_err() && halted_at != Some(position);
+        if is_new_mismatch { self.confirm() } else { Ok(position) }
     }
 
     /// Describes why the channel has halted, and what a resume would do.

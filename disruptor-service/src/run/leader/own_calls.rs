@@ -91,13 +91,11 @@ impl OwnCalls {
         let due = handle.ports.due();
         match due.firing(now) {
             None => return Ok(Duration::from_nanos(due.first() - now).min(max_sleep)),
+            // A tick that is in flight may fire the timer already.
+            Some(Firing::Tick(_)) if !is_settled && self.last_tick_reaches(due.plain) => {}
             Some(Firing::Tick(at)) => {
-                // A tick that is in flight may fire the timer already.
-                let may_fire = |tick: &Tick| !tick.receipt.is_lost() && tick.time >= due.plain;
-                if is_settled || !self.tick.as_ref().is_some_and(may_fire) {
-                    let appended = gate.append(Entry::Tick, time(at));
-                    self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
-                }
+                let appended = gate.append(Entry::Tick, time(at));
+                self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
             }
             // Wait for the entries in flight, because one may cancel the calls. The wait ends, because the
             // gate admits no call that must come after an overdue scheduled call.
@@ -111,10 +109,16 @@ impl OwnCalls {
         }
         // Look at the timers again as soon as the entries in flight, if there are any, have been processed.
         let written_end = gate.changes_end();
-        if is_settled && written_end <= end {
+        let has_entries_in_flight = !is_settled || written_end > end;
+        if !has_entries_in_flight {
             return Ok(max_sleep);
         }
         Ok(leading.wake_after(written_end).unwrap_or(max_sleep))
+    }
+
+    /// Returns true if the last tick isn't lost, and fires the timers that are due at this time.
+    fn last_tick_reaches(&self, due: u64) -> bool {
+        self.tick.as_ref().is_some_and(|tick| !tick.receipt.is_lost() && tick.time >= due)
     }
 
     /// Returns the scheduled calls that are due, as the workers see them once they have handled the entries
@@ -135,17 +139,21 @@ impl OwnCalls {
             handle.ask(|requests| requests.due_calls = Some(now));
             return None;
         };
-        // A call is void if an earlier call of its batch has cancelled it, or has set an earlier timer. The
-        // batch size doubles while no call is void, and otherwise falls back to one.
         let void_calls = handle.ports.void_calls.get();
-        let max_calls =
-            if void_calls > self.void_calls { 1 } else { (2 * self.batch_calls).max(MIN_BATCH_CALLS) };
-        let max_calls = max_calls.min(MAX_DUE_CALLS).min(log.ring_size());
+        let max_calls = self.next_batch_size(void_calls).min(MAX_DUE_CALLS).min(log.ring_size());
         let calls = handle.ports.take_due_calls(asked.until, end, max_calls)?;
         self.asked = None;
         self.batch_calls = calls.len();
         self.void_calls = void_calls;
         Some(calls)
+    }
+
+    /// Returns how many scheduled calls may be written together, given the run's number of void calls. A call
+    /// is void if an earlier call of its batch has cancelled it, or has set an earlier timer. The size
+    /// doubles while no call is void, and otherwise falls back to one.
+    fn next_batch_size(&self, void_calls: i64) -> usize {
+        let has_new_void_call = void_calls > self.void_calls;
+        if has_new_void_call { 1 } else { (2 * self.batch_calls).max(MIN_BATCH_CALLS) }
     }
 
     /// Writes the effects' follow-up calls. Each effect has only one batch in flight, so that a lost batch
@@ -157,29 +165,50 @@ impl OwnCalls {
         let effects = &leading.handle.ports.effects;
         let mut sleep = None;
         self.follow_ups.resize_with(effects.len(), FollowUps::default);
-        for (port, FollowUps { since, in_flight }) in effects.iter().zip(&mut self.follow_ups) {
-            if in_flight.as_ref().is_some_and(|it| it.receipt.is_lost()) {
-                // Only a recovery finds out which of them the log has kept.
-                return Err(Failure::storage("the log's disk failed while follow-up calls were written"));
+        for (port, follow_ups) in effects.iter().zip(&mut self.follow_ups) {
+            if let Some(retry_delay) = follow_ups.write_next_batch(leading, port)? {
+                sleep = Some(retry_delay);
             }
-            let committed = in_flight.take_if(|it| it.receipt.wait_within(Duration::ZERO).is_ok());
-            if in_flight.is_none() && !lock(&port.outbox).calls.is_empty() {
-                let calls = next_follow_ups(leading, port, committed.map_or(0, |it| it.calls))?;
-                if !calls.is_empty() {
-                    match leading.gate.append_follow_ups(&calls, *since.get_or_insert_with(Instant::now)) {
-                        Ok(receipt) => {
-                            *since = None;
-                            *in_flight = Some(InFlight { receipt, calls: calls.len() });
-                        }
-                        Err(error) => sleep = Some(retry_after(error, Duration::MAX)?),
-                    }
-                }
-            }
-            if let Some(in_flight) = in_flight {
-                sleep = leading.wake_after(in_flight.receipt.sequence() + 1).or(sleep);
+            if let Some(in_flight) = &follow_ups.in_flight
+                && let Some(limit) = leading.wake_after(in_flight.receipt.sequence() + 1)
+            {
+                sleep = Some(limit);
             }
         }
         Ok(sleep)
+    }
+}
+
+impl FollowUps {
+    /// Writes an effect's next batch, once its previous batch is committed. If the log refuses the batch,
+    /// returns how long to wait before the next attempt.
+    fn write_next_batch<D: Declaration>(
+        &mut self,
+        leading: &Leading<'_, D>,
+        port: &EffectPort,
+    ) -> Result<Option<Duration>, Failure> {
+        if self.in_flight.as_ref().is_some_and(|batch| batch.receipt.is_lost()) {
+            // Only a recovery finds out which of the calls the log has kept.
+            return Err(Failure::storage("the log's disk failed while follow-up calls were written"));
+        }
+        let committed_batch =
+            self.in_flight.take_if(|batch| batch.receipt.wait_within(Duration::ZERO).is_ok());
+        if self.in_flight.is_some() || lock(&port.outbox).calls.is_empty() {
+            return Ok(None);
+        }
+        let calls = next_follow_ups(leading, port, committed_batch.map_or(0, |batch| batch.calls))?;
+        if calls.is_empty() {
+            return Ok(None);
+        }
+        let waiting_since = *self.since.get_or_insert_with(Instant::now);
+        match leading.gate.append_follow_ups(&calls, waiting_since) {
+            Ok(receipt) => {
+                self.since = None;
+                self.in_flight = Some(InFlight { receipt, calls: calls.len() });
+                Ok(None)
+            }
+            Err(error) => retry_after(error, Duration::MAX).map(Some),
+        }
     }
 }
 
@@ -193,14 +222,15 @@ fn next_follow_ups<D: Declaration>(
     committed: usize,
 ) -> Result<Vec<OwnCall>, Failure> {
     let calls: Vec<_> = port.change_outbox(|outbox| {
-        let repeated = outbox.calls.partition_point(|call| Some(call.cause) <= outbox.logged);
-        outbox.calls.drain(..repeated.max(committed));
+        let duplicates = outbox.calls.partition_point(|call| Some(call.cause) <= outbox.logged);
+        outbox.calls.drain(..duplicates.max(committed));
         outbox.calls.iter().take(MAX_FOLLOW_UPS.min(leading.log.ring_size())).cloned().collect()
     });
     if let Some(position) = &port.position {
         position.write().map_err(Failure::storage)?;
     }
-    let effect = origin_of(&lock(&leading.handle.watch).planned.stage(D::STAGES[port.stage].name).id);
+    let stage_name = D::STAGES[port.stage].name;
+    let effect = origin_of(&lock(&leading.handle.watch).planned.stage(stage_name).id);
     let time = nanos(SystemTime::now());
     let entry =
         |call: FollowUpCall| OwnCall { origin: Origin::Effect(effect, call.cause), time, input: call.input };

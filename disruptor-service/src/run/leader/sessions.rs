@@ -77,7 +77,7 @@ impl SessionWriter {
         }
     }
 
-    /// Logs the ends of the sessions that are due, one batch at a time.
+    /// Logs the ends of the sessions that are due, one batch at a time. Returns how long to sleep.
     fn close_due<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -86,22 +86,24 @@ impl SessionWriter {
     ) -> Result<Duration, Failure> {
         let Leading { gate, handle, log } = leading;
         let sessions = &handle.ports.sessions;
+        let sleep_limit = |closing: &Receipt| leading.wake_after(closing.sequence() + 1).unwrap_or(max_sleep);
         self.closing.take_if(|receipt| !gate.is_in_flight(receipt));
-        if self.closing.is_none() {
-            let due = lock(sessions).due(now, MAX_CLOSED_TOGETHER.min(log.ring_size()));
-            if due.is_empty() {
-                let left = |deadline: u64| Duration::from_nanos(deadline.saturating_sub(now));
-                return Ok(lock(sessions).next_deadline().map_or(max_sleep, left).min(max_sleep));
-            }
-            match gate.close_sessions(&due, *self.due_since.get_or_insert_with(Instant::now)) {
-                Ok(receipt) => {
-                    self.closing = Some(receipt);
-                    self.due_since = None;
-                }
-                Err(error) => return retry_after(error, max_sleep),
-            }
+        if let Some(closing) = &self.closing {
+            return Ok(sleep_limit(closing));
         }
-        let Some(closing) = &self.closing else { return Ok(max_sleep) };
-        Ok(leading.wake_after(closing.sequence() + 1).unwrap_or(max_sleep))
+        let due = lock(sessions).due(now, MAX_CLOSED_TOGETHER.min(log.ring_size()));
+        if due.is_empty() {
+            let time_until = |deadline: u64| Duration::from_nanos(deadline.saturating_sub(now));
+            return Ok(lock(sessions).next_deadline().map_or(max_sleep, time_until).min(max_sleep));
+        }
+        let due_since = *self.due_since.get_or_insert_with(Instant::now);
+        match gate.close_sessions(&due, due_since) {
+            Ok(receipt) => {
+                self.due_since = None;
+                let closing = self.closing.insert(receipt);
+                Ok(sleep_limit(closing))
+            }
+            Err(error) => retry_after(error, max_sleep),
+        }
     }
 }

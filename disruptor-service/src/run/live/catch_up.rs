@@ -28,8 +28,8 @@ use crate::stored::source::Source;
 
 impl<D: Declaration> Run<D> {
     /// One turn of a run that isn't live. Once the replay has reached its target, the run goes live if this
-    /// replica leads, and otherwise becomes a standby. The target is the end of the log when the run started,
-    /// or when this replica became the leader. Returns how long the supervisor may sleep.
+    /// replica leads, and otherwise becomes a standby. The target is what was committed when the run started,
+    /// or the end of the log when this replica became the leader. Returns how long the supervisor may sleep.
     pub(super) fn catch_up(&mut self) -> Result<Duration, RunError> {
         let ports = &self.handle.ports;
         if !self.target.leads && ports.signals.leads.get() {
@@ -68,25 +68,34 @@ impl<D: Declaration> Run<D> {
     /// so that the next run starts from the leader's states.
     fn adopt_snapshot(&mut self) -> Result<(), RunError> {
         let config = &self.shared.config;
-        let after = lock(&self.handle.watch).adopts_snapshot_after(config.version);
-        let Some(after) = after else { return Ok(()) };
+        let build_from = lock(&self.handle.watch).adopts_snapshot_after(config.version);
+        let Some(build_from) = build_from else { return Ok(()) };
         if config.ignores_snapshots {
             return Ok(());
         }
+        let end = self.newest_snapshot_end()?;
+        let last_adopted = &mut lock(&self.shared.current).adopted_snapshot;
+        // Adopt only a snapshot that the new build has written, and only once this run has produced the
+        // outputs up to it.
+        let may_adopt = end > build_from && end <= self.shared.gate.processed();
+        // Try each snapshot once: if the next run can't use it, that run waits for another.
+        if !may_adopt || end == *last_adopted {
+            return Ok(());
+        }
+        *last_adopted = end;
+        Err(RunError::Replan)
+    }
+
+    /// Returns the sequence at which the newest stored snapshot ends. It reads the snapshots again only if
+    /// their notes have changed.
+    fn newest_snapshot_end(&mut self) -> Result<Sequence, Failure> {
         let note_versions = NOTES.map(|name| self.log.note_version(name));
         let end = match self.stored_snapshot {
             Some(known) if known.note_versions == note_versions => known.end,
             _ => newest_snapshot(&self.log)?,
         };
         self.stored_snapshot = Some(StoredSnapshot { note_versions, end });
-        let adopted = &mut lock(&self.shared.current).adopted_snapshot;
-        // Adopt only a snapshot that the new build has written, and only once this run has produced the
-        // outputs up to it. Try each snapshot once: if the next run can't use it, that run waits for another.
-        if end <= after || end > self.shared.gate.processed() || end == *adopted {
-            return Ok(());
-        }
-        *adopted = end;
-        Err(RunError::Replan)
+        Ok(end)
     }
 
     /// Makes the run live, in the order that this module's documentation lists.
@@ -159,14 +168,14 @@ impl<D: Declaration> Run<D> {
     /// states of this new build. After a reshard, it writes a snapshot at once and waits for it, because only
     /// this build can compute those states again.
     fn save_new_states(&mut self) {
-        let is_new_build =
+        let standbys_must_adopt =
             lock(&self.handle.watch).adopts_snapshot_after(self.shared.config.version).is_some();
         if self.preconditions.has_resharded {
             self.write_snapshot(Instant::now().checked_add(self.shared.config.timeout));
         } else if self.preconditions.needs_snapshot {
             lock(&self.shared.commands).snapshot = true;
         }
-        if is_new_build {
+        if standbys_must_adopt {
             lock(&self.shared.commands).snapshot = true;
         }
     }

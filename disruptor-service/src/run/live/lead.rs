@@ -46,18 +46,22 @@ impl<D: Declaration> Run<D> {
             return;
         }
         let work = ports.work.get();
-        let Mark { at: requested, work: work_before } = self.snapshot;
-        let due_at = work_before.saturating_add_unsigned(shared.config.snapshot_calls);
-        let is_late = work > work_before && requested.elapsed() >= shared.config.snapshot_interval;
-        let is_due = work >= due_at || is_late || self.holds_back_retention();
-        if !is_due && !lock(&shared.commands).snapshot {
-            ports.wake_at_work.set(due_at);
-        } else if let Ok(receipt) = shared.gate.append(Entry::Snapshot, SystemTime::now()) {
-            lock(&shared.commands).snapshot = false;
-            self.snapshot_request = Some(receipt);
-            self.snapshot = Mark::now(work);
-            self.has_requested_snapshot = true;
+        let last_request = self.snapshot;
+        let due_at_work = last_request.work.saturating_add_unsigned(shared.config.snapshot_calls);
+        let has_new_work = work > last_request.work;
+        let is_late = has_new_work && last_request.at.elapsed() >= shared.config.snapshot_interval;
+        let is_due = work >= due_at_work || is_late || self.holds_back_retention();
+        let is_wanted = is_due || lock(&shared.commands).snapshot;
+        if !is_wanted {
+            ports.wake_at_work.set(due_at_work);
+            return;
         }
+        // If the log refuses the entry, the next turn tries again.
+        let Ok(receipt) = shared.gate.append(Entry::Snapshot, SystemTime::now()) else { return };
+        lock(&shared.commands).snapshot = false;
+        self.snapshot_request = Some(receipt);
+        self.snapshot = Mark::now(work);
+        self.has_requested_snapshot = true;
     }
 
     /// Returns true if a new snapshot is due so that retention by age can remove old data. One is needed even

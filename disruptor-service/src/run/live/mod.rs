@@ -153,9 +153,22 @@ impl<D: Declaration> Run<D> {
         self.handle.ports.fail(error);
     }
 
-    /// Returns true if the run must end with an error. It first records the failures that no stage has
-    /// recorded in this run's ports: those of the side run, of the outputs' disk, and of the ring.
+    /// Records any new failure, and returns true if the run must end with an error.
     pub(super) fn has_failed(&self) -> bool {
+        self.record_failures();
+        match self.handle.ports.error() {
+            // A new leader may replace a call that isn't committed, so nobody may learn of its failure, or
+            // skip it.
+            Some(RunError::Failed(Failure {
+                kind: FailureKind::Input, sequence: Some(sequence), ..
+            })) => sequence < self.log.committed(),
+            error => error.is_some(),
+        }
+    }
+
+    /// Records the failures that no stage has recorded in this run's ports: those of the side run, of the
+    /// outputs' disk, and of the ring.
+    fn record_failures(&self) {
         let ports = &self.handle.ports;
         if let Some(side_run) = &self.side_run
             && side_run.has_failed()
@@ -174,23 +187,15 @@ impl<D: Declaration> Run<D> {
         {
             ports.fail(self.explain(&stopped));
         }
-        match ports.error() {
-            // A new leader may replace a call that isn't committed, so nobody may learn of its failure, or
-            // skip it.
-            Some(RunError::Failed(Failure {
-                kind: FailureKind::Input, sequence: Some(sequence), ..
-            })) => sequence < self.log.committed(),
-            error => error.is_some(),
-        }
     }
 
     /// Describes why a stage has stopped the ring without recording a failure. The wrappers record every
     /// other kind, so the cause is an effect's error, a panic in a hook, or a dead process.
     fn explain(&self, stopped: &disruptor_pipeline::Failure) -> Failure {
         let ports = &self.handle.ports;
-        if let Some(effect) =
-            ports.effects.iter().find(|effect| D::STAGES[effect.stage].name == stopped.stage())
-            && let Some(error) = lock(&effect.error).take()
+        let effect = ports.effects.iter().find(|effect| D::STAGES[effect.stage].name == stopped.stage());
+        let effect_error = effect.and_then(|effect| lock(&effect.error).take());
+        if let Some(error) = effect_error
             && !stopped.is_panic()
         {
             return error;

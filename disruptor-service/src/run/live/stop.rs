@@ -9,9 +9,10 @@ use super::{FollowUps, Run, STOP_POLL_INTERVAL};
 use crate::base::declaration::Declaration;
 use crate::base::failure::RunError;
 use crate::base::sync::lock;
+use crate::ring::ports::Ports;
 use crate::ring::side_run::STUCK_HALT_TIMEOUT;
 use crate::run::effects::EffectWatchdog;
-use crate::run::leader::Leading;
+use crate::run::leader::{Leading, OwnCalls};
 use crate::run::shared::Stop;
 
 /// How long the stages get to finish their slots when a run ends. In a graceful stop, this timeout starts
@@ -81,16 +82,11 @@ impl<D: Declaration> Run<D> {
         let ports = Arc::clone(&self.handle.ports);
         // Without these entries, the delivered messages would stay in the outbox. The next build may lack
         // their target, or have another name, and must not find them waiting.
-        let delivered = self.deliveries.write_now(&gate, &ports);
-        self.wait(deadline, FollowUps::Write, &|| delivered.is_none_or(|end| gate.processed() >= end));
-        ports.wants_hashes.set(ports.work.get() > self.checkpoint.work || ports.wants_hashes.get());
-        // A replay for an earlier snapshot may still be running. It gives up at its next entry, but can't be
-        // interrupted while it loads its states. Extend the deadline by that wait, so that the last snapshot
-        // still has its time.
-        let wait_began = Instant::now();
-        self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
-        let deadline = deadline.and_then(|deadline| deadline.checked_add(wait_began.elapsed()));
-        self.wait(deadline, FollowUps::Write, &|| !ports.is_snapshotting.get());
+        let deliveries_end = self.deliveries.write_now(&gate, &ports);
+        self.wait(deadline, FollowUps::Write, &|| deliveries_end.is_none_or(|end| gate.processed() >= end));
+        let has_work_since_checkpoint = ports.work.get() > self.checkpoint.work;
+        ports.wants_hashes.set(has_work_since_checkpoint || ports.wants_hashes.get());
+        let deadline = self.wait_for_earlier_snapshot(&ports, deadline);
         if ports.work.get() > 0 {
             self.write_snapshot(deadline);
         }
@@ -98,7 +94,19 @@ impl<D: Declaration> Run<D> {
         self.wait(deadline, FollowUps::Write, &|| !ports.wants_hashes.get());
     }
 
-    /// Stops the run's threads, and returns the run's error.
+    /// Waits for the snapshot that is in progress, if there is one. Returns the deadline, extended by the
+    /// wait for that snapshot's replay, so that the last snapshot still has its time.
+    fn wait_for_earlier_snapshot(&mut self, ports: &Ports, deadline: Option<Instant>) -> Option<Instant> {
+        // A replay gives up at its next entry, but can't be interrupted while it loads its states.
+        let wait_began = Instant::now();
+        self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
+        let deadline = deadline.and_then(|deadline| deadline.checked_add(wait_began.elapsed()));
+        self.wait(deadline, FollowUps::Write, &|| !ports.is_snapshotting.get());
+        deadline
+    }
+
+    /// Stops the run's threads, saves what its effects have done, and keeps its last status. Returns the
+    /// run's error.
     pub(super) fn end(self) -> Result<(), RunError> {
         let side_run_timeout = if self.has_stuck_effect() { STUCK_HALT_TIMEOUT } else { DRAIN_TIMEOUT };
         let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
@@ -107,16 +115,7 @@ impl<D: Declaration> Run<D> {
             side_run.threads.stop(&side_run.handle, side_run_timeout);
         }
         threads.stop(&handle, DRAIN_TIMEOUT);
-        // Keep logging the effects' last follow-up calls until all are committed, or the time is up. Without
-        // them in the log, the next run would repeat the effects that have made them.
-        let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;
-        while ports.is_live.get()
-            && own_calls.write_follow_ups(&Leading::new(&shared, &handle, &log)).is_ok()
-            && ports.effects.iter().any(|effect| !lock(&effect.outbox).calls.is_empty())
-            && Instant::now() < deadline
-        {
-            std::thread::sleep(STOP_POLL_INTERVAL);
-        }
+        write_last_follow_ups(&mut own_calls, &Leading::new(&shared, &handle, &log), ports);
         if ports.signals.leads.get() {
             // If a position can't be stored, the next run repeats the effect for the last calls.
             for position in ports.effects.iter().filter_map(|it| it.position.as_ref()) {
@@ -131,5 +130,18 @@ impl<D: Declaration> Run<D> {
         });
         shared.gate.disconnect();
         error.map_or(Ok(()), Err)
+    }
+}
+
+/// In a live run, keeps logging the effects' last follow-up calls until all are committed, a write fails, or
+/// the time is up. Without them in the log, the next run would repeat the effects that have made them.
+fn write_last_follow_ups<D: Declaration>(own_calls: &mut OwnCalls, leading: &Leading<'_, D>, ports: &Ports) {
+    let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;
+    while ports.is_live.get() && own_calls.write_follow_ups(leading).is_ok() {
+        let are_all_committed = ports.effects.iter().all(|effect| lock(&effect.outbox).calls.is_empty());
+        if are_all_committed || Instant::now() >= deadline {
+            return;
+        }
+        std::thread::sleep(STOP_POLL_INTERVAL);
     }
 }

@@ -39,8 +39,9 @@ impl<D: Declaration> Run<D> {
     /// this run doesn't become a side run. If its plan is outdated, the run is made to end instead.
     pub(crate) fn set_aside_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
         let ports = &self.handle.ports;
-        let has_own_effects = !ports.is_live.get() && self.side_run.is_none();
-        if !has_own_effects || !self.has_stuck_effect() {
+        let has_own_effects = self.side_run.is_none();
+        let is_recovery_held_up = !ports.is_live.get() && has_own_effects && self.has_stuck_effect();
+        if !is_recovery_held_up {
             return None;
         }
         if lock(&self.handle.watch).is_premature(self.log.next_sequence()) {
