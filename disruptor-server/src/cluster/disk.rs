@@ -87,6 +87,10 @@ impl Record {
     }
 
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
+        if directory.is_dir() && !directory.join(RECORD).exists() {
+            // An earlier attempt may have ended between making the directory and syncing its name.
+            files::sync_parent(directory)?;
+        }
         files::create_directories(directory)?;
         files::replace_with_mode(
             &directory.join(RECORD),

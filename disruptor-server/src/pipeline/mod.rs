@@ -56,6 +56,7 @@ use flow::JOURNAL;
 pub(crate) use flow::as_local;
 pub use kinds::StageKinds;
 use plan::Plan;
+pub(crate) use problems::file_failed;
 pub use released::try_examples;
 pub(crate) use removal::{is_deleted, remove_directory, remove_leftovers};
 use running::Stages;

@@ -23,7 +23,7 @@ pub(super) fn stream_failed(error: &Error) -> Problem {
 }
 
 /// `context` says what has failed, such as "cannot write FILE".
-pub(super) fn file_failed(context: &str, error: &io::Error) -> Problem {
+pub(crate) fn file_failed(context: &str, error: &io::Error) -> Problem {
     let text = format!("{context}: {}", system::explain(error));
     build!(Problem { cause: cause_of(error), ..Problem::new(text) })
 }

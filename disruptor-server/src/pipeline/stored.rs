@@ -64,6 +64,9 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
         if is_same_definition && let Some(old_metadata) = old_metadata {
             fs::File::open(&path)?.set_modified(old_metadata.modified()?)?;
         }
+    } else if !files::witness(&path).exists() {
+        // The first write may have ended before it had synced the file's name.
+        files::sync_parent(&path)?;
     }
     // The witness is an empty file that lets `check_definition_exists` notice a lost definition.
     files::add_witness(&path);

@@ -3,19 +3,33 @@
 //! The [change lock](Pipelines::lock_changes) lets one change run at a time. The cluster takes that lock
 //! itself, so it must be free when a request is passed on.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disruptor_api::{Definition, Problem};
+use disruptor_engine::files;
 
 use super::refusal::{Refusal, has_damage, lacks_room, needs_cluster};
 use super::replicas::{RECORD, is_replica};
 use super::{Created, Hosted, Instance, Pipelines};
-use crate::pipeline::{Pipeline, read_definition, remove_directory, targets};
+use crate::pipeline::{Pipeline, STREAM, file_failed, read_definition, remove_directory, targets};
+use crate::util::if_there;
 
 /// How long to wait for a pipeline's journal to be reopened when its definition changes.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const REOPEN_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Makes the directories durable that an earlier creation has left. It may have ended between making one and
+/// syncing its name, and the next creation syncs only what it makes itself.
+fn sync_unfinished(directory: &Path) -> Result<(), Vec<Problem>> {
+    let stream = directory.join(STREAM);
+    for path in [directory, stream.as_path(), stream.join("journal").as_path()] {
+        if_there(files::sync_parent(path))
+            .map_err(|error| vec![file_failed(&format!("cannot create {}", path.display()), &error)])?;
+    }
+    Ok(())
+}
 
 impl Pipelines {
     /// Records in a user's definition which service owns the pipeline, if any.
@@ -62,6 +76,9 @@ impl Pipelines {
         Pipeline::validate(&definition, &kinds)?;
         let directory = self.directory.join(&definition.name);
         let is_new = !directory.exists();
+        if directory.is_dir() {
+            sync_unfinished(&directory)?;
+        }
         let created = Pipeline::new(&directory, definition, &kinds);
         if created.is_err() && is_new {
             // The new pipeline has no events yet. Ignore a cleanup error, because the original error is more

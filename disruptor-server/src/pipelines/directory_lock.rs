@@ -37,8 +37,14 @@ impl DirectoryLock {
             // Continue without the lock if the file system can't lock a directory, as with NFS. Each journal
             // is still protected by its own lock.
             Ok(()) | Err(TryLockError::Error(_)) => {
-                // The directory usually doesn't exist. If it can't be removed, it only takes up space.
-                let _ = fs::remove_dir_all(directory.join(UNFINISHED_RESTORES));
+                let restores = directory.join(UNFINISHED_RESTORES);
+                if restores.exists() {
+                    // A restore may have ended between moving its pipeline into place and syncing the name.
+                    // An error is left to the pipelines, which report a failing disk when they are opened.
+                    let _ = file.sync_all();
+                    // If the directory can't be removed, it only takes up space.
+                    let _ = fs::remove_dir_all(restores);
+                }
                 Ok(Self(file))
             }
         }
