@@ -17,6 +17,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use disruptor_api::{Definition, ProblemCause};
+use disruptor_engine::files;
 use tokio::sync::watch;
 
 use super::refusal::needs_cluster;
@@ -238,6 +239,10 @@ impl Pipelines {
             let is_local = read_definition(&directory).is_ok() && !is_replica(&directory);
             // The pipeline may have been opened or deleted before the lock was taken.
             if !is_local || self.failure(&name).is_none() {
+                continue;
+            }
+            // The error may have kept a restore from syncing the directory's name.
+            if files::sync_parent(&directory).is_err() {
                 continue;
             }
             match self.open_stored(&name) {

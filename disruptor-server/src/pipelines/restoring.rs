@@ -22,7 +22,7 @@ use disruptor_api::{Definition, Problem};
 use disruptor_engine::{Sequence, files};
 
 use super::{Hosted, Instance, Pipelines, Refusal};
-use crate::pipeline::{Pipeline, as_local, remove_directory};
+use crate::pipeline::{Pipeline, as_local, file_failed, remove_directory};
 use crate::stages::to_stored;
 
 /// The directory in the data directory that holds pipelines while they are being restored.
@@ -145,7 +145,7 @@ pub(crate) fn move_into_place(restored: &Path, data: &Path, name: &str) -> Resul
         return Err(exists(name));
     }
     files::rename(restored, &directory).map_err(|error| {
-        Refusal::Failed(Problem::new(format!("cannot create {}: {error}", directory.display())))
+        Refusal::Failed(file_failed(&format!("cannot create {}", directory.display()), &error))
     })
 }
 
@@ -200,8 +200,7 @@ impl Pipelines {
             write_wanted_definition(restored, &definition)?;
         }
         tracing::debug!(pipeline = name, will_replicate = cluster.is_some(), "adopting a restored pipeline");
-        let opened =
-            move_into_place(restored, &self.directory, &name).and_then(|()| self.open_restored(&name));
+        let opened = self.open_restored(restored, &name);
         drop(one_at_a_time);
         let Some(cluster) = cluster else { return opened };
         let replicated = opened.and_then(|local| {
@@ -216,19 +215,32 @@ impl Pipelines {
         replicated
     }
 
-    /// Opens a pipeline that was just moved into place. If that fails, its directory is removed.
-    fn open_restored(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
-        let problems = match self.open_stored(name) {
-            Ok(hosted) => return Ok(hosted),
-            Err(problems) => problems,
-        };
+    /// Moves a restored directory into place, and opens its pipeline. If that fails, the pipeline is removed.
+    fn open_restored(&self, restored: &Path, name: &str) -> Result<Arc<Hosted>, Refusal> {
+        match move_into_place(restored, &self.directory, name) {
+            Ok(()) => {}
+            // The directory was moved, and only the sync has failed.
+            Err(Refusal::Failed(problem)) if matches!(restored.try_exists(), Ok(false)) => {
+                self.discard_restored(name, vec![problem.clone()]);
+                return Err(Refusal::Failed(problem));
+            }
+            Err(refusal) => return Err(refusal),
+        }
+        self.open_stored(name).map_err(|problems| {
+            self.discard_restored(name, problems.clone());
+            problems.into()
+        })
+    }
+
+    /// Removes a restored pipeline that is in place, but can't be used because of these problems.
+    fn discard_restored(&self, name: &str, problems: Vec<Problem>) {
+        let directory = self.directory.join(name);
         // No client has used the pipeline yet, and the backup still has all its data. If the directory can't
         // be removed, record the failure so that it is visible, because a repeated restore skips a pipeline
         // that exists.
-        if remove_directory(&self.directory.join(name)).is_err() {
-            self.fail(name, problems.clone());
+        if remove_directory(&directory).is_err() && directory.try_exists().unwrap_or(true) {
+            self.fail(name, problems);
         }
-        Err(problems.into())
     }
 
     fn replicate_restored(&self, definition: &Definition) -> Result<Arc<Hosted>, Refusal> {
