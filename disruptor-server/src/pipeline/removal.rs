@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use disruptor_api::Problem;
+use disruptor_api::{Problem, ProblemCause};
 use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{files, system};
 
@@ -19,7 +19,8 @@ const EXTENSION: &str = "deleted";
 /// The attempts span about a minute. After that, the server's next start removes the files.
 const MAX_ATTEMPTS: usize = 16;
 
-/// Removes the directory of a deleted pipeline, if the directory exists.
+/// Removes the directory of a deleted pipeline, if the directory exists. After an error, the directory may be
+/// gone, but not durably.
 pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     // Threads that are still exiting must not write to a new pipeline with the same name. The files of an
     // earlier deletion may still be there, so each gets a name of its own.
@@ -27,12 +28,16 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     // Nothing changes before this step, so a crash leaves either a whole pipeline or none.
     if_there(fs::rename(directory, &renamed))
         .map_err(|error| problems::file_failed(&format!("cannot remove {}", directory.display()), &error))?;
-    // This needs a file descriptor, and deleting a pipeline is how an operator frees some.
-    if let Err(error) = files::sync_parent(directory) {
-        let cause = system::explain(&error);
-        log(format_args!("warning: a power failure could bring {} back: {cause}", directory.display()));
-    }
+    let synced = files::sync_parent(directory);
     remove_files(renamed);
+    let Err(error) = synced else { return Ok(()) };
+    let context = format!("a power failure could bring {} back", directory.display());
+    let problem = problems::file_failed(&context, &error);
+    if problem.cause == ProblemCause::DiskError {
+        return Err(problem.help("check the disk, and delete the pipeline again"));
+    }
+    // The sync needs a file descriptor, and deleting a pipeline is how an operator frees some.
+    log(format_args!("warning: {}", problem.text));
     Ok(())
 }
 
