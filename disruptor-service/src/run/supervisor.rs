@@ -31,12 +31,13 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
     let mut backoff = RETRY_BACKOFF;
     loop {
         let (attempt, decisions) = begin_attempt(shared, streams);
-        let ended = match decisions {
-            Ok(_) if !replicate_decisions(shared, streams) => Ok(()),
-            Ok(decisions) => match recover::start(shared, streams, decisions, None) {
-                Ok(run) => run_to_end(shared, streams, run, &mut backoff),
-                Err(failure) => Err(failure.into()),
-            },
+        // Wait even if `decisions` is an error, because some skips may have been stored before it.
+        if !replicate_decisions(shared, streams) {
+            shared.gate.interrupt(&"the service stopped", None);
+            return;
+        }
+        let ended = match decisions.and_then(|decisions| recover::start(shared, streams, decisions, None)) {
+            Ok(run) => run_to_end(shared, streams, run, &mut backoff),
             Err(failure) => Err(failure.into()),
         };
         shared.signals.with_isolation(|it| it.end_recovery());
