@@ -567,7 +567,8 @@ impl GroupState {
     /// Returns `None` if the whole state must be saved instead.
     fn encode_changes(&mut self, head: &Head, now: Millis, time: SystemTime) -> Option<Vec<u8>> {
         let changes = self.dispatcher.changes.as_ref()?;
-        // The last whole state only holds back retention once all events that it had read are finished.
+        // Once all events that the last whole state had read are finished, that state would do nothing but
+        // hold back retention, so it is replaced.
         let is_base_finished = self.dispatcher.position() >= changes.frontier;
         if is_base_finished || self.core.notes.saves_whole_groups() {
             return None;
