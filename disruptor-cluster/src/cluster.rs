@@ -312,7 +312,8 @@ impl Cluster {
     /// Checks that the other nodes could continue if this one [left](Self::leave).
     ///
     /// # Errors
-    /// On Raft, returns [`Error::Unavailable`] if too few of the other voters have working replicas.
+    /// On Raft, returns [`Error::Unavailable`] if too few of the other voters have working replicas, or if
+    /// this node is still joining the cluster.
     pub fn check_leave(&self) -> Result<(), Error> {
         if let Backend::Raft(raft) = &self.0 { raft.check_leave() } else { Ok(()) }
     }

@@ -10,19 +10,31 @@ use std::sync::Arc;
 use disruptor_engine::lock;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::node::Node;
+use super::recovery::POLL_INTERVAL;
 use super::replica::{LEADER_TIMEOUT, Replica};
 use crate::raft::formats::message::Request;
-use crate::raft::formats::types::DiskId;
+use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::transport::link::decode_reply;
 use crate::raft::transport::peers::Peer;
 
 /// How many groups are surveyed at a time, so that no reply waits behind thousands of others.
 const MAX_SURVEYS: usize = 32;
 
+const NOT_JOINED: &str = "this server can't give up its vote while it is joining the cluster; wait until \
+                          `voters` shows it, or stop it and run `disruptor cluster remove`";
+
 impl Replica {
+    /// Whether this replica is a member, and no earlier replica of its server still votes.
+    fn has_joined(&self) -> bool {
+        let members = self.members();
+        let own = self.endpoint.member();
+        let has_predecessor = members.voting().any(|(id, voter)| id != self.id && voter.is_same_server(&own));
+        members.all.contains_key(&self.id) && !has_predecessor && !self.is_in_doubt()
+    }
+
     /// Fails if the group would have no majority without this replica. A server whose replica is closed, new
     /// or in doubt has no vote, even though it is connected.
     async fn check_leave(&self, leaving: &BTreeSet<DiskId>) -> io::Result<()> {
@@ -66,8 +78,19 @@ impl Node {
         checked
     }
 
-    /// Fails if a group would have no majority without this node.
+    /// Waits until this node's replica of the list of pipelines has joined, unless it has left already. A
+    /// replica gives up only its own vote, so the vote of an emptied or replaced disk would otherwise stay.
+    /// The pipelines drop an absent voter once the list has.
+    async fn wait_until_joined(&self) {
+        let has_joined = || self.replica(&Key::REGISTRY).is_ok_and(|list| list.has_joined());
+        while self.site(&Key::REGISTRY).is_ok() && !has_joined() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Fails if this node is still joining, or if a group would have no majority without it.
     pub(crate) async fn check_leave(&self) -> io::Result<()> {
+        timeout(LEADER_TIMEOUT, self.wait_until_joined()).await.map_err(|_| io::Error::other(NOT_JOINED))?;
         let leaving = &self.find_leaving().await;
         let replicas = self.replicas.all();
         let check = |replica: Arc<Replica>| async move { replica.check_leave(leaving).await };
