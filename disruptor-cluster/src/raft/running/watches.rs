@@ -60,7 +60,11 @@ impl Replica {
         {
             let is_serving = *serving.borrow_and_update() == Some(true);
             let is_reached = self.endpoint.peers.get(caller.disk).is_ok();
-            let view = View { is_serving, is_member: self.members().all.contains_key(&id), is_reached };
+            // A follower that leaves must stay until its removal is committed. If that entry were lost, the
+            // others could need its vote.
+            let is_member =
+                self.members().all.contains_key(&id) || self.committed_members().all.contains_key(&id);
+            let view = View { is_serving, is_member, is_reached };
             if is_reached && known.is_some_and(|known| !known.is_reached) {
                 // The first heartbeat couldn't be sent, because this node had no connection to the follower.
                 self.greet(id).await?;
