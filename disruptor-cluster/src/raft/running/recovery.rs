@@ -238,6 +238,14 @@ impl Node {
         Ok(groups)
     }
 
+    /// Whether the survivor with this name is a member of a group, or this node's replica can't tell.
+    fn may_have_replica(&self, key: &Key, name: &str) -> bool {
+        let Ok(replica) = self.replica(key) else { return true };
+        let Some(peer) = self.endpoint.peers.named(name) else { return true };
+        let members = replica.members().all;
+        members.is_empty() || members.values().any(|member| member.is_same_server(&peer.member))
+    }
+
     /// Tells the survivors to open their replicas even if they must drop damaged parts, because a damaged
     /// replica may still have the most events. Returns their standings once they have had time for an
     /// election. Fails if a replica stays closed, or an elected one can't serve.
@@ -246,6 +254,9 @@ impl Node {
         let told = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
         let mut holders: Vec<_> = told.into_iter().map(|(name, _)| name).collect();
         holders.push(self.endpoint.settings.node.clone());
+        // A survivor also refuses if it hasn't started its replica yet, as after a disk error at its start.
+        // One that has lost its replica opens an empty one once the list of pipelines has a leader.
+        holders.extend(survivors.iter().filter(|name| self.may_have_replica(&site.key, name)).cloned());
         let deadline = Instant::now() + HEALING_TIME;
         sleep(ELECTION_TIME).await;
         loop {

@@ -183,6 +183,12 @@ impl Servers {
         image
     }
 
+    /// Stops a server's replica of the stream. Its node and its list keep running.
+    pub(super) fn stop_replica(&mut self, name: &str) {
+        let (stopped, ..) = Replication::new(Handle::current(), None);
+        self.running.get_mut(name).expect("it runs").replication = stopped;
+    }
+
     pub(super) fn leader(&self) -> Option<String> {
         let leaders = self.running.iter().map(|(name, it)| (it.replication.status(), name));
         leaders

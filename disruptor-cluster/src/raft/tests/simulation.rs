@@ -476,6 +476,27 @@ fn a_recovery_continues_from_the_survivor_with_all_events_although_its_checkpoin
 }
 
 #[test]
+fn a_recovery_does_not_pass_over_a_survivor_that_has_not_started_its_replica() {
+    simulate(0..1, async |servers| {
+        let lost = servers.leader().expect("a server leads");
+        let others: Vec<_> = PEERS.into_iter().filter(|name| *name != lost).collect();
+        let behind = servers.crash(others[0]);
+        servers.work(Duration::from_secs(1)).await;
+        let lost_image = servers.crash(&lost);
+        servers.stop_replica(others[1]);
+        servers.rest(Duration::from_secs(2)).await;
+        servers.start(others[0], &PEERS, behind);
+        servers.rest(Duration::from_secs(2)).await;
+        let node = servers.running[others[0]].node.clone();
+        let error = node.recover(Some(std::slice::from_ref(&lost))).await.expect_err("it would drop events");
+        assert!(error.to_string().contains(&format!("`{}` can't open", others[1])), "{error}");
+        let ahead = servers.crash(others[1]);
+        servers.start(others[1], &PEERS, ahead);
+        servers.start(&lost, &PEERS, lost_image);
+    });
+}
+
+#[test]
 fn the_list_keeps_its_events_although_its_checkpoint_is_damaged_on_all_servers() {
     simulate(0..1, async |servers| {
         servers.rest(Duration::from_secs(2)).await;
