@@ -11,9 +11,11 @@ use crate::pipelines::Refusal;
 use crate::util::lock;
 
 const LEFT: &str = "this server has left the cluster";
+const LEAVING: &str = "this server is leaving the cluster";
 const LEFT_HELP: &str = "ask another one, or restart this one to join again";
 
 impl Cluster {
+    /// Whether this server has left the cluster, or has begun to and can't turn back.
     pub(crate) fn has_left(&self) -> bool {
         lock(&self.state).has_left
     }
@@ -39,6 +41,7 @@ impl Cluster {
     /// the names of the pipelines that didn't finish in time.
     pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
         self.backend().begin_leave()?;
+        self.show_as_leaving();
         let mut busy = self.end(limit, Replication::leave);
         if !self.backend().leave(limit) {
             busy.push("the pipeline list".to_owned());
@@ -46,6 +49,15 @@ impl Cluster {
         self.membership.leave();
         self.show_as_left();
         Ok(busy)
+    }
+
+    /// Makes this server unhealthy. Its disk is no longer probed from here on, and a fault can hold up the
+    /// rest of the leave for long.
+    fn show_as_leaving(&self) {
+        let mut state = lock(&self.state);
+        state.is_stopping = true;
+        state.has_left = true;
+        state.problem = Some(format!("{LEAVING}; {LEFT_HELP}"));
     }
 
     /// Records that this server has left the cluster. Its status then says so, and so does the error for each
@@ -56,9 +68,7 @@ impl Cluster {
                 self.pipelines.fail(&name, vec![Problem::new(LEFT).help(LEFT_HELP)]);
             }
         }
-        let mut state = lock(&self.state);
-        state.has_left = true;
-        state.problem = Some(format!("{LEFT}; {LEFT_HELP}"));
+        lock(&self.state).problem = Some(format!("{LEFT}; {LEFT_HELP}"));
     }
 
     /// Ends all replications at the same time, and returns the pipelines that didn't finish in time.
