@@ -118,8 +118,8 @@ impl Cluster {
         if servers.len() > 1 && (self.has_release || self.is_on_nats()) {
             return Err("only this build's Raft knows of other leaves");
         }
-        let did_work = self.is_calm() && self.probe(None).await.is_ok();
         let faults = self.disturbances();
+        let did_work = self.is_calm() && self.probe(None).await.is_ok();
         let results = match servers {
             [server] => vec![self.routine_command(server, "cluster leave").await.is_ok()],
             _ => join_all(servers.iter().map(|server| self.request_leave(server))).await,
