@@ -51,6 +51,13 @@ impl Server {
         self.forgotten.borrow().is_some() || matches!(*self.defect.borrow(), Some(Defect::Damage(_)))
     }
 
+    /// Whether its files were damaged under its running process, which may not have read them since.
+    pub(super) fn may_have_unseen_damage(&self) -> bool {
+        let defect = self.defect.borrow();
+        let is_same_start = matches!(&*defect, Some(Defect::Damage(it)) if it.starts == self.starts());
+        is_same_start && self.process().is_some()
+    }
+
     /// Whether a text, or the server's log, names its defect.
     pub(super) fn has_named_defect(&self, text: &str) -> bool {
         let (start, words) = match &*self.defect.borrow() {
@@ -96,6 +103,9 @@ impl Cluster {
         let members = self.members();
         if !self.heals_itself() || members.iter().any(|server| server.is_impaired()) {
             return Err("it is no intact cluster of this build");
+        }
+        if members.len() < 3 {
+            return Err("two voters can't do without either vote");
         }
         let mut targets: Vec<Target> = Vec::new();
         for server in &members {
