@@ -300,12 +300,18 @@ impl Cluster {
         server.set_disk(DiskState::Healthy);
         data.put(server.host, DATA).expect("the disk has room");
         server.defect.take();
-        self.note_forgotten(server);
+        self.note_forgotten(server, |_| true);
     }
 
-    fn note_forgotten(&self, server: &Server) {
-        let ends = self.model.borrow().logs.iter().map(|(name, log)| (name.clone(), log.end())).collect();
-        server.forgotten.replace(Some(ends));
+    /// The end of a deleted pipeline isn't noted, because another pipeline may get the name.
+    fn note_forgotten(&self, server: &Server, is_lost: impl Fn(&str) -> bool) {
+        let mut forgotten = server.forgotten.borrow_mut();
+        let ends = forgotten.get_or_insert_default();
+        for (name, log) in &self.model.borrow().logs {
+            if is_lost(name) && log.existence == Existence::Live {
+                ends.insert(name.clone(), log.end());
+            }
+        }
     }
 
     pub(super) fn wipe(&self, server: &Server) -> Result<(), Skipped> {
@@ -322,7 +328,7 @@ impl Cluster {
         let is_removed = fs::remove_dir_all(directory).is_ok();
         if is_removed {
             server.host.disk.flush().expect("the files are readable");
-            self.note_forgotten(server);
+            self.note_forgotten(server, |name| name == pipeline);
         }
         server.is_held.set(false);
         self.start(server);

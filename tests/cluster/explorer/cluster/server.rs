@@ -76,7 +76,7 @@ pub(super) struct Server {
     pub(super) disturbed_at: Cell<Duration>,
     /// When the last fault began before which it could reach another member.
     pub(super) had_peer_at: Cell<Duration>,
-    /// Each pipeline's known end when its disk was replaced. Set until the cluster settles.
+    /// Each pipeline's known end when it lost its replica. Set until the cluster settles.
     pub(super) forgotten: RefCell<Option<BTreeMap<String, u64>>>,
     pub(super) defect: RefCell<Option<Defect>>,
     pub(super) idle_connections: RefCell<Vec<Connection>>,
