@@ -51,11 +51,11 @@ impl Server {
         self.forgotten.borrow().is_some() || matches!(*self.defect.borrow(), Some(Defect::Damage(_)))
     }
 
-    /// Whether its files were damaged under its running process, which may not have read them since.
-    pub(super) fn may_have_unseen_damage(&self) -> bool {
-        let defect = self.defect.borrow();
-        let is_same_start = matches!(&*defect, Some(Defect::Damage(it)) if it.starts == self.starts());
-        is_same_start && self.process().is_some()
+    /// Whether it has damage that may cost it a vote later: at its next start, or when an operator mends it.
+    pub(super) fn has_latent_damage(&self) -> bool {
+        let Some(Defect::Damage(Damaged { heals, starts, .. })) = *self.defect.borrow() else { return false };
+        let has_run_since = self.process().is_some() && self.starts() == starts;
+        has_run_since || !heals
     }
 
     /// Whether a text, or the server's log, names its defect.
@@ -105,7 +105,7 @@ impl Cluster {
             return Err("it is no intact cluster of this build");
         }
         if members.len() < 3 {
-            return Err("two voters can't do without either vote");
+            return Err("the loss of one vote would leave no majority");
         }
         let mut targets: Vec<Target> = Vec::new();
         for server in &members {

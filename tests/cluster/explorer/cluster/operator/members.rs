@@ -118,8 +118,9 @@ impl Cluster {
         if servers.len() > 1 && (self.has_release || self.is_on_nats()) {
             return Err("only this build's Raft knows of other leaves");
         }
-        if members.len() - servers.len() < 3 && members.iter().any(|it| it.may_have_unseen_damage()) {
-            return Err("damage that no server knows of could cost one of two voters its vote");
+        let others: Vec<_> = members.iter().filter(|member| !servers.contains(member)).collect();
+        if others.len() < 3 && others.iter().any(|other| other.has_latent_damage()) {
+            return Err("the others wouldn't be a good majority");
         }
         let faults = self.disturbances();
         let did_work = self.is_calm() && self.probe(None).await.is_ok();
