@@ -68,7 +68,10 @@ impl Cluster {
             }
         }
         self.rank_members().await;
-        self.unsettled.set(Unsettled::default());
+        // Damage that no scrub has met yet takes effect only at a later start.
+        let has_damage = self.members().iter().any(|server| server.is_impaired());
+        let identity = self.unsettled.get().identity && has_damage;
+        self.unsettled.set(Unsettled { identity, ..Unsettled::default() });
         self.is_whole.set(true);
         self.load.is_resting.set(false);
         announce();
