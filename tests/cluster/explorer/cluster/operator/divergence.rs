@@ -85,7 +85,9 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) async fn accept_divergence(&'static self, server: &'static Server) {
+    pub(super) async fn accept_divergence(&'static self) {
+        // The step's `leader` may mean another server by now.
+        let server = self.members().into_iter().find(|it| !it.is_apart.get()).expect("one was chosen");
         let name = self.main_pipeline();
         let before = self.disturbances();
         let earlier = self.reflected_acceptance(server);

@@ -118,7 +118,7 @@ impl Cluster {
             Action::Skip { server, restart } => self.fail_and_skip(self.one(&server)?, restart).await?,
             Action::UpgradeService { server } => self.upgrade_service(self.one(&server)?).await?,
             Action::Diverge { .. } => self.repair_diverged().await,
-            Action::AcceptDivergence { server } => self.accept_divergence(self.one(&server)?).await,
+            Action::AcceptDivergence { .. } => self.accept_divergence().await,
             Action::RotateInput => self.rotate_input()?,
             Action::SpoilInput => self.spoil_input().await?,
 
