@@ -31,8 +31,9 @@ impl Cluster {
     }
 
     /// Like [`require`](Self::require), for a cluster with an [intact service](Self::intact_service).
-    pub(super) async fn await_that(&'static self, attempt: impl AsyncFnMut() -> Checked) {
-        assert!(self.require(attempt).await.is_ok(), "no server has a defect");
+    pub(super) async fn await_that(&'static self, mut attempt: impl AsyncFnMut() -> Checked) {
+        // The operator may still have to mend JetStream or a channel.
+        while self.require(async || attempt().await).await.is_err() {}
     }
 
     /// Returns the sequence at which the service has stopped, once a critical alert of this kind names it.
