@@ -337,8 +337,7 @@ impl Cluster {
 
     pub(super) async fn copy(&self, from: &Server, to: &Server) -> Result<(), Skipped> {
         self.check_impair(to)?;
-        from.is_held.set(true);
-        from.stop().await;
+        self.hold_and_stop(&[from]).await;
         let image = from.image().without_times();
         from.is_held.set(false);
         if from == to && to.defect.borrow().is_some() {
