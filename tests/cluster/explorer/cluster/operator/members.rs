@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 
 use crate::cluster::finding::{Checked, check};
 use crate::cluster::http::API;
-use crate::cluster::model::Kind;
+use crate::cluster::model::{Existence, Kind, ORDERS};
 use crate::cluster::server::{Build, Ran, Server, excerpt};
 use crate::cluster::{Cluster, Skipped};
 use crate::tracer::tasks::sleep;
@@ -122,8 +122,10 @@ impl Cluster {
         if others.len() < 3 && others.iter().any(|other| other.has_latent_damage()) {
             return Err("the others wouldn't be a good majority");
         }
+        // A deletion that is under way may take effect after the probe.
+        let has_orders = self.model.borrow().logs[ORDERS].existence == Existence::Live;
         let faults = self.disturbances();
-        let did_work = self.is_calm() && self.probe(None).await.is_ok();
+        let did_work = has_orders && self.is_calm() && self.probe(None).await.is_ok();
         let results = match servers {
             [server] => vec![self.routine_command(server, "cluster leave").await.is_ok()],
             _ => join_all(servers.iter().map(|server| self.request_leave(server))).await,
