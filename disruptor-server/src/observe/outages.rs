@@ -178,7 +178,9 @@ fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
     }
     for (name, status) in cluster.statuses() {
         let reason = status.problem.unwrap_or_else(|| match status.leader {
-            Some(leader) => format!("this replica doesn't follow its leader `{leader}` yet"),
+            Some(leader) => {
+                format!("its leader `{leader}` takes no events, or this replica doesn't follow it yet")
+            }
             None => "no server leads it".to_owned(),
         });
         // A leader that accepts events despite a problem has no outage.

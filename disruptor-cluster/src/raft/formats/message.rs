@@ -230,7 +230,7 @@ pub(crate) struct Report {
 /// What a leader tells its followers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct View {
-    /// Whether the leader accepts events.
+    /// Whether the leader accepts events, and has a majority that can commit them.
     pub(crate) is_serving: bool,
     /// Whether the group has the follower. A removed follower gets no entry that tells it so.
     pub(crate) is_member: bool,

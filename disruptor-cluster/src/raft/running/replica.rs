@@ -89,6 +89,8 @@ pub(crate) struct Replica {
     pub(crate) has_company: Notify,
     /// Whether it leads and accepts events. `None` once the run is ending.
     pub(crate) is_serving: watch::Sender<Option<bool>>,
+    /// Whether it leads, but no majority follows it. Its remaining followers can't tell that by themselves.
+    pub(crate) lacks_majority: watch::Sender<bool>,
     pub(crate) watchers: Watchers,
     pub(crate) rival: Mutex<Option<Rival>>,
     /// Until when the stages of this leader may act.

@@ -53,12 +53,14 @@ impl Replica {
         }
         let mut metrics = self.raft.server_metrics();
         let mut serving = self.is_serving.subscribe();
+        let mut minority = self.lacks_majority.subscribe();
         let mut watchers = self.watchers.subscribe();
         let mut peers = self.endpoint.peers.connected.subscribe();
         while self.leading() == Some(vote)
             && watchers.borrow_and_update().get(&id).is_some_and(|it| it.call == leaving.call)
         {
-            let is_serving = *serving.borrow_and_update() == Some(true);
+            let lacks_majority = *minority.borrow_and_update();
+            let is_serving = *serving.borrow_and_update() == Some(true) && !lacks_majority;
             let is_reached = self.endpoint.peers.get(caller.disk).is_ok();
             // A follower that leaves must stay until its removal is committed. If that entry were lost, the
             // others could need its vote.
@@ -76,6 +78,7 @@ impl Replica {
                 biased;
                 changed = metrics.changed() => changed.map_err(|_| not_leader())?,
                 _ = serving.changed() => {}
+                _ = minority.changed() => {}
                 _ = watchers.changed() => {}
                 _ = peers.changed() => {}
             }
@@ -98,6 +101,15 @@ impl Replica {
             all.insert(id, Watcher { member: caller.clone(), report, call, left: None });
         });
         Ok(Leaving { leader: self, follower: id, call })
+    }
+
+    /// On a leader, lets the followers know whether it lacks a majority. Only a change wakes their calls.
+    pub(super) fn set_lacks_majority(&self, lacks_majority: bool) {
+        self.lacks_majority.send_if_modified(|known| {
+            let has_changed = *known != lacks_majority;
+            *known = lacks_majority;
+            has_changed
+        });
     }
 
     /// On a leader, holds a follower's call open until that follower has lacked a committed entry for

@@ -484,11 +484,10 @@ impl Group {
             Some(rival) => (None, Some(rival.alert)),
             None => (None, run.refusal.clone()),
         };
-        let obstacle = if leadership.lacks_majority(&turn, is_serving) {
-            Some(leadership.replica.describe_minority())
-        } else {
-            prevailing_alert
-        };
+        let lacks_majority = leadership.lacks_majority(&turn, is_serving);
+        leadership.replica.set_lacks_majority(lacks_majority);
+        let obstacle =
+            if lacks_majority { Some(leadership.replica.describe_minority()) } else { prevailing_alert };
         let is_available = is_serving && leadership.handover.is_none() && obstacle.is_none();
         let is_ready = turn.fitness.is_ready();
         let barred_reason = match turn.fitness.readiness {

@@ -173,6 +173,7 @@ impl Group {
             following: watch::Sender::new(Following::Nobody(None)),
             has_company: Default::default(),
             is_serving: watch::Sender::new(Some(false)),
+            lacks_majority: watch::Sender::new(false),
             watchers,
             rival: Mutex::default(),
             lease_end: Mutex::new(Instant::now()),
