@@ -93,6 +93,8 @@ pub(crate) struct Replica {
     pub(crate) lacks_majority: watch::Sender<bool>,
     pub(crate) watchers: Watchers,
     pub(crate) rival: Mutex<Option<Rival>>,
+    /// While this follower is behind, the replica that each responding disk had at the last survey.
+    pub(crate) surveyed_ids: Mutex<BTreeMap<DiskId, ReplicaId>>,
     /// Until when the stages of this leader may act.
     pub(crate) lease_end: Mutex<Instant>,
 }

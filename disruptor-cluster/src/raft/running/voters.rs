@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -18,6 +19,9 @@ use crate::raft::transport::watchers::Watcher;
 /// How often the leader looks at a learner that is catching up, and at a member that is absent.
 const LEARNER_INTERVAL: Duration = Duration::from_millis(20);
 const ABSENCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a follower is behind before it asks the other servers for their replicas, and asks again.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A replica that loses its vote leaves the group.
 const KEEPS_REMOVED_AS_LEARNERS: bool = false;
@@ -121,6 +125,25 @@ impl Replica {
         present
     }
 
+    /// Keeps `surveyed_ids` current. A follower that is behind has old members, so only the other servers can
+    /// tell it that a voter has lost its replica. Runs for as long as the replica does.
+    pub(crate) async fn keep_surveying_while_behind(self: Arc<Self>) {
+        let mut following = self.following.subscribe();
+        let mut leader_end = 0;
+        loop {
+            leader_end = following.borrow_and_update().end().unwrap_or(leader_end);
+            if self.machine.stream.committed() >= leader_end {
+                lock(&self.surveyed_ids).clear();
+                following.changed().await.expect("the replica has the sender");
+                continue;
+            }
+            sleep(SURVEY_INTERVAL.max(self.turns.idle_interval())).await;
+            let is_behind = self.machine.stream.committed() < leader_end;
+            let others = if is_behind { self.survey().await } else { Vec::new() };
+            *lock(&self.surveyed_ids) = others.iter().map(|it| (it.member.disk, it.replica)).collect();
+        }
+    }
+
     /// Returns the servers whose votes are committed, without those that are known to have lost their
     /// replicas.
     pub(crate) fn voter_names(&self) -> Vec<String> {
@@ -130,13 +153,14 @@ impl Replica {
         let learners = || latest.all.iter().filter(|(id, _)| !latest.is_voter(**id)).map(|(_, it)| it);
         // A voter is lost if its server is known to have another replica now, on the same disk or on a new
         // one.
-        let is_lost = |voter: &Member| {
+        let is_lost = |id: ReplicaId, voter: &Member| {
+            let has_other_id = lock(&self.surveyed_ids).get(&voter.disk).is_some_and(|other| *other != id);
             let is_name_in_use = self.endpoint.peers.named(&voter.name).is_some()
                 || learners().any(|learner| learner.name == voter.name);
             let is_replaced_here = voter.is_same_server(&own);
             let has_learner_on_its_disk = learners().any(|learner| learner.disk == voter.disk);
             let has_new_disk = || is_name_in_use && self.endpoint.peers.get(voter.disk).is_err();
-            is_replaced_here || has_learner_on_its_disk || has_new_disk()
+            is_replaced_here || has_other_id || has_learner_on_its_disk || has_new_disk()
         };
         let mut names = BTreeSet::new();
         for (id, voter) in committed.voting() {
@@ -147,7 +171,7 @@ impl Replica {
             }
             if id == self.id {
                 names.insert(own.name.clone());
-            } else if !is_lost(voter) {
+            } else if !is_lost(id, voter) {
                 names.insert(voter.name.clone());
             }
         }

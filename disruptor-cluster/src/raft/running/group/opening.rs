@@ -176,6 +176,7 @@ impl Group {
             lacks_majority: watch::Sender::new(false),
             watchers,
             rival: Mutex::default(),
+            surveyed_ids: Mutex::default(),
             lease_end: Mutex::new(Instant::now()),
         })
     }
@@ -184,6 +185,7 @@ impl Group {
         let memory = run.store.stream.memory().empty(Use::Replication);
         run.spawn(Arc::clone(&run.replica).keep_up(Arc::clone(&self.site), memory));
         run.spawn(Arc::clone(&run.replica).keep_following(Arc::clone(&self.node)));
+        run.spawn(Arc::clone(&run.replica).keep_surveying_while_behind());
         if run.store.machine.state().is_partial {
             run.spawn(Arc::clone(&run.replica).finish_catch_up());
         }
