@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `raft/checkpoint` | a [`Checkpoint`] |
 //! | `raft/log-ID/` | the log of the replica with this id |
+//! | `raft/next/` | an empty replica that is about to replace this one |
 //! | `raft/partial` | empty; it exists from the beginning of a catch-up to its end |
 
 use std::fs;

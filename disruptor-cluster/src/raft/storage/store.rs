@@ -7,7 +7,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use disruptor_engine::replica::{self, NoteWatch, Source, WriteAhead};
@@ -27,6 +27,9 @@ use crate::raft::formats::types::{
 };
 use crate::replication::checkpoint::{NatsCheckpoint, RAFT_DIRECTORY};
 use crate::replication::{REPLICATE, is_blank, move_aside};
+
+/// Where a restart prepares the empty replica, inside the old one's directory of Raft.
+const NEXT_DIRECTORY: &str = "next";
 
 /// What happens to a replica's files before it runs again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,24 +247,43 @@ impl Site {
         let old = self.open_stream()?;
         let was_blank = is_blank(&old);
         drop(old);
+        // Whatever needs space comes before the old stream moves, so that a full disk doesn't cost the vote.
+        let next = self.raft().join(NEXT_DIRECTORY);
+        if let Err(error) = self.create_empty(&next, first, &stored) {
+            // If this fails too, the next attempt removes the files.
+            let _ = fs::remove_dir_all(&next);
+            return Err(error);
+        }
         let reason = "the leader's events don't follow on from this replica's events";
         let aside = if was_blank { move_aside(&self.directory)? } else { self.set_aside(reason, report)? };
+        let old_raft = aside.join(RAFT_DIRECTORY);
+        let next = old_raft.join(NEXT_DIRECTORY);
+        let log = log_name(stored.replica);
+        files::rename(&old_raft.join(&log), &next.join(RAFT_DIRECTORY).join(log))?;
+        files::rename(&next, &self.directory)?;
+        if was_blank { fs::remove_dir_all(aside) } else { Ok(()) }
+    }
+
+    /// Creates all files of an empty replica that begins at `first`, apart from its log. It has the id and
+    /// the vote of `stored`. What an interrupted attempt has left in `directory` is removed first.
+    fn create_empty(&self, directory: &Path, first: Sequence, stored: &Checkpoint) -> io::Result<()> {
+        if directory.exists() {
+            fs::remove_dir_all(directory)?;
+        }
+        let storage = Arc::clone(&self.storage);
+        let empty = Self::new(storage, self.key.clone(), directory.to_owned(), self.options.clone());
         // Create `replica.json` and the empty stream.
-        NatsCheckpoint::read(&self.directory, self.key.id).map_err(io::Error::other)?;
-        drop(self.options.clone().first_sequence(first).open(&self.directory).map_err(io::Error::other)?);
-        files::create_directories(&self.raft())?;
+        NatsCheckpoint::read(directory, self.key.id).map_err(io::Error::other)?;
+        drop(self.options.clone().first_sequence(first).open(directory).map_err(io::Error::other)?);
+        files::create_directories(&empty.raft())?;
         // The new stream lacks what the applied entries have written, so only a catch-up makes it whole.
         if stored.applied.last.is_some() {
-            files::replace(&self.partial_path(), b"")?;
+            files::replace(&empty.partial_path(), b"")?;
         }
-        // The log has moved aside with the old stream, so it is fetched back.
-        let log = log_name(stored.replica);
-        files::rename(&aside.join(RAFT_DIRECTORY).join(&log), &self.raft().join(log))?;
-        let births = [stored.births[0], self.storage.world.birth(&self.raft())];
+        let births = [stored.births[0], self.storage.world.birth(&empty.raft())];
         let past = stored.history.map_or(Past::Nothing, Past::Raft);
         let applied = Applied { dead_letters: 0, ..stored.applied.clone() };
-        self.write_checkpoint(&Checkpoint { births, past, applied, ..stored })?;
-        if was_blank { fs::remove_dir_all(aside) } else { Ok(()) }
+        empty.write_checkpoint(&Checkpoint { births, past, applied, ..*stored })
     }
 }
 
