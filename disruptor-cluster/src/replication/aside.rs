@@ -21,7 +21,10 @@ const INFIX: &str = ".aside-";
 pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     let (parent, prefix) = parent_and_prefix(directory)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let mut paths = (now..).map(|seconds| parent.join(format!("{prefix}{seconds}")));
+    // The names must sort in the order of the moves, even if the clock was set back.
+    let newest = moved_aside(directory).iter().filter_map(|path| seconds_in(path)).max();
+    let first_seconds = now.max(newest.unwrap_or(0));
+    let mut paths = (first_seconds..).map(|seconds| parent.join(format!("{prefix}{seconds}")));
     let aside = paths.find(|path| !path.exists()).expect("the numbers don't end");
     fs::rename(directory, &aside)?;
     File::open(parent)?.sync_all()?;
@@ -55,6 +58,12 @@ pub(crate) fn is_blank(stream: &Stream) -> bool {
     stream.synced() == 0 || has_nothing().unwrap_or(false)
 }
 
+/// Returns the time in the name of a directory that was moved aside.
+fn seconds_in(aside: &Path) -> Option<u64> {
+    let (_, seconds) = aside.to_str()?.rsplit_once(INFIX)?;
+    seconds.parse().ok()
+}
+
 /// Returns a directory's parent, and how the names of its copies that were moved aside begin.
 fn parent_and_prefix(directory: &Path) -> io::Result<(PathBuf, String)> {
     let directory = std::path::absolute(directory)?;
@@ -67,6 +76,17 @@ mod tests {
     use disruptor_engine::{Options, Start};
 
     use super::*;
+
+    #[test]
+    fn the_last_move_sorts_last_after_the_clock_was_set_back() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = scratch.path().join("stream");
+        let earlier = scratch.path().join("stream.aside-9000000000");
+        fs::create_dir(&stream).expect("created");
+        fs::create_dir(&earlier).expect("created");
+        let later = move_aside(&stream).expect("moved");
+        assert_eq!(moved_aside(&stream), [earlier, later]);
+    }
 
     #[test]
     fn a_stream_without_events_is_blank_only_if_nothing_has_outlived_them() {
