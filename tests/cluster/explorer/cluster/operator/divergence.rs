@@ -148,12 +148,14 @@ impl Cluster {
 
     /// The server must raise an alert for as long as it has such a directory.
     async fn remove_outputs_aside(&'static self, server: &Server) {
-        let outputs = server.host.path(DATA).join(format!("{}-outputs", self.main_pipeline()));
+        let pipeline = format!("{}-outputs", self.main_pipeline());
+        let outputs = server.host.path(DATA).join(&pipeline);
         let entries = fs::read_dir(outputs).expect("it has outputs").map(|it| it.expect("it is readable"));
         let aside: Vec<_> =
             entries.filter(|it| it.file_name().to_string_lossy().contains(".aside-")).collect();
         for entry in aside {
-            let name = entry.file_name().to_string_lossy().into_owned();
+            // The service's log may have been moved aside in the same second.
+            let name = format!("{pipeline}/{}", entry.file_name().to_string_lossy());
             // The leader may have a directory of the same name.
             let is_own = |text: &str| text.contains(&name) && !text.starts_with("On the leader");
             let has_alert = async || {
