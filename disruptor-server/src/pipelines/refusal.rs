@@ -50,7 +50,12 @@ impl Refusal {
 
 impl From<Vec<Problem>> for Refusal {
     fn from(mut problems: Vec<Problem>) -> Self {
-        if lacks_room(&problems) { Self::NoRoom(problems.remove(0)) } else { Self::Wrong(problems) }
+        let [only] = &problems[..] else { return Self::Wrong(problems) };
+        match only.cause {
+            ProblemCause::NoRoom => Self::NoRoom(problems.remove(0)),
+            ProblemCause::DiskError | ProblemCause::Unreadable => Self::Failed(problems.remove(0)),
+            _ => Self::Wrong(problems),
+        }
     }
 }
 
@@ -68,4 +73,21 @@ pub(super) fn needs_cluster() -> Problem {
     Problem::new("the pipeline is replicated, but this server isn't part of a cluster")
         .at("/consistency")
         .help("start the server with --node and --peers, or leave `consistency` out")
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+    use crate::pipeline::file_failed;
+
+    #[test]
+    fn an_error_of_the_disk_is_not_blamed_on_the_definition() {
+        let refusal =
+            |errno: Errno| Refusal::from(vec![file_failed("cannot write", &io::Error::from(errno))]);
+        assert!(matches!(refusal(Errno::IO), Refusal::Failed(_)));
+        assert!(matches!(refusal(Errno::NOSPC), Refusal::NoRoom(_)));
+        assert!(matches!(Refusal::from(vec![needs_cluster()]), Refusal::Wrong(_)));
+    }
 }
