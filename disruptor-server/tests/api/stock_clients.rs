@@ -199,6 +199,18 @@ fn structured_cloud_events_are_stored_whole_with_their_own_keys() {
 }
 
 #[test]
+fn repeated_cloud_events_in_csv_rows_are_stored_once() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let request = format!("POST {EVENTS}?format=csv");
+    let rows = b"specversion,id,source,type\n1.0,first,shop,sold\n1.0,second,shop,sold\n";
+    for _ in 0..2 {
+        call(server.address(), &request, &["Content-Type: application/cloudevents+json"], rows).expect(200);
+    }
+    assert_eq!(stored(server.address()).len(), 2);
+}
+
+#[test]
 fn null_leaves_a_member_of_a_structured_cloud_event_unset() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());

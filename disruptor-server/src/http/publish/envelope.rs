@@ -217,10 +217,11 @@ impl Envelope {
         }
     }
 
-    /// Whether the request's parameters or attributes set any field of its events.
+    /// Whether the request's parameters, attributes or CloudEvents set any field of its events.
     fn has_fields(&self) -> bool {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
-        [key, kind, correlation, causation].into_iter().any(Option::is_some) || self.attributes().is_some()
+        let has_parameters = [key, kind, correlation, causation].into_iter().any(Option::is_some);
+        has_parameters || self.attributes().is_some() || self.cloud_mode.is_some()
     }
 
     /// Returns the messages for a part of the request. `before` is the number of earlier events.
