@@ -79,7 +79,7 @@ pub use crate::stages::{Allowed, Stage, Verdict, replayed};
 pub(crate) use crate::stages::{Delivery, Relay, check_together, targets};
 
 /// The file in a pipeline's directory that has its definition.
-const DEFINITION: &str = "pipeline.json";
+pub(crate) const DEFINITION: &str = "pipeline.json";
 
 /// The directory of a pipeline's stream.
 pub(crate) const STREAM: &str = "stream";

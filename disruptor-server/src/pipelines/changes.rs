@@ -13,7 +13,9 @@ use disruptor_engine::files;
 use super::refusal::{Refusal, has_damage, lacks_room, needs_cluster};
 use super::replicas::{RECORD, is_replica};
 use super::{Created, Hosted, Instance, Pipelines};
-use crate::pipeline::{Pipeline, STREAM, file_failed, read_definition, remove_directory, targets};
+use crate::pipeline::{
+    DEFINITION, Pipeline, STREAM, file_failed, read_definition, remove_directory, targets,
+};
 use crate::util::if_there;
 
 /// How long to wait for a pipeline's journal to be reopened when its definition changes.
@@ -29,6 +31,14 @@ fn sync_unfinished(directory: &Path) -> Result<(), Vec<Problem>> {
             .map_err(|error| vec![file_failed(&format!("cannot create {}", path.display()), &error)])?;
     }
     Ok(())
+}
+
+/// Makes the stored definition durable. A failed attempt to write it may have left it in place without
+/// syncing its name, and the next attempt doesn't write a definition that it finds unchanged.
+pub(super) fn sync_definition(directory: &Path) -> Result<(), Vec<Problem>> {
+    let path = directory.join(DEFINITION);
+    if_there(files::sync_parent(&path))
+        .map_err(|error| vec![file_failed(&format!("cannot write {}", path.display()), &error)])
 }
 
 impl Pipelines {
@@ -196,7 +206,9 @@ impl Pipelines {
         let directory = self.directory.join(&definition.name);
         let deadline = Instant::now() + REOPEN_TIMEOUT;
         loop {
-            match Pipeline::new(&directory, definition.clone(), &self.kinds()) {
+            let opened = sync_definition(&directory)
+                .and_then(|()| Pipeline::new(&directory, definition.clone(), &self.kinds()));
+            match opened {
                 Ok(pipeline) => return Ok(self.add(pipeline)),
                 // Retry, because the old journal is closed asynchronously on its own thread.
                 Err(problems) if Instant::now() < deadline && !is_lasting(&problems) => {
