@@ -109,12 +109,18 @@ fn was_never_led(directory: &Path) -> bool {
         && serde_json::from_slice::<serde_json::Value>(&position).is_ok_and(|json| json["leader"].is_null())
 }
 
-/// Removes the files that mark a directory as a replica. The events are kept.
+/// Durably removes the files that mark a directory as a replica. The events are kept.
 pub(super) fn unmark(directory: &Path) -> io::Result<()> {
     // A position without a Raft log would look like damage, so the position goes first.
-    if_there(fs::remove_file(directory.join(STREAM).join(POSITION_FILE)))?;
+    let position = directory.join(STREAM).join(POSITION_FILE);
+    if_there(fs::remove_file(&position))?;
     if_there(fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)))?;
-    if_there(fs::remove_file(directory.join(RECORD)))
+    if_there(files::sync_parent(&position))?;
+    // If a power failure brought the record back, the pipeline would open as a replica, although it has
+    // accepted events as a local one.
+    let record = directory.join(RECORD);
+    if_there(fs::remove_file(&record))?;
+    if_there(files::sync_parent(&record))
 }
 
 /// Whether the directory belongs to a local pipeline. A pipeline with an unreadable definition counts as
