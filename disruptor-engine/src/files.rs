@@ -55,11 +55,17 @@ pub(crate) fn point(_step: &str) {
 /// Creates a directory durably, together with any parents that don't exist. Syncing a file doesn't make the
 /// names above it survive a power failure.
 ///
+/// An empty directory is made durable too, because an earlier call may have ended before its sync.
+///
 /// # Errors
 /// Returns the OS error.
 pub fn create_directories(path: &Path) -> io::Result<()> {
-    if path.is_dir() || path.as_os_str().is_empty() {
+    if path.as_os_str().is_empty() {
         return Ok(());
+    }
+    if path.is_dir() {
+        let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
+        return if is_empty { sync_name_if_possible(path) } else { Ok(()) };
     }
     if let Some(parent) = path.parent() {
         create_directories(parent)?;
@@ -70,10 +76,18 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
             return Err(error);
         }
     }
-    match sync_parent(path) {
+    sync_name_if_possible(path)
+}
+
+/// Like [`sync_parent`], but succeeds if the parent is a directory that this process can never sync.
+fn sync_name_if_possible(directory: &Path) -> io::Result<()> {
+    let Err(error) = sync_parent(directory) else { return Ok(()) };
+    match error.kind() {
         // A user may be allowed to write to a directory, but not to open it.
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
-        synced => synced,
+        ErrorKind::PermissionDenied => Ok(()),
+        // The parent of a mount point may be on a file system that has no sync.
+        ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput | ErrorKind::Unsupported => Ok(()),
+        _ => Err(error),
     }
 }
 

@@ -58,7 +58,10 @@ impl Consumers {
         findings: Arc<Findings>,
     ) -> Result<Self, Error> {
         let directory = stream.join("consumers");
-        files::create_directories(&directory).map_err(Error::io("create", &directory))?;
+        // An empty directory needs no sync until the first consumer is created, which syncs it.
+        if !directory.is_dir() {
+            files::create_directories(&directory).map_err(Error::io("create", &directory))?;
+        }
         let fence = Arc::new(Fence::take_over(stream));
         let all = Self {
             directory,

@@ -64,6 +64,7 @@ impl Named {
         findings: &Arc<Findings>,
         memory: &Account,
     ) -> Result<Self, Error> {
+        let is_new = !directory.is_dir();
         files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         let flaw = inspect::inspect(&directory)?;
         if let Some(damage) = flaw.as_ref().and_then(Flaw::damage) {
@@ -82,6 +83,10 @@ impl Named {
         let has_slots = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
         let slots = if has_slots { Some(Slots::open(&directory)?) } else { None };
         let snapshot = read_snapshot_sequence(&directory, slots.as_ref())?;
+        if !is_new && position.is_none() && snapshot.is_none() {
+            // The consumer's creation may have ended before it had synced the name of its last file.
+            files::sync_parent(&directory.join(POSITION)).map_err(Error::io("sync", &directory))?;
+        }
         let upstream = all_upstream(&before);
         Ok(Self {
             name: name.to_owned(),

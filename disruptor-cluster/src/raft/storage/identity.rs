@@ -126,8 +126,9 @@ fn create_and_lock(directory: &Path) -> io::Result<File> {
     if !directory.is_dir() {
         // Only the owner may enter, because the list of pipelines can have secrets.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        files::sync_parent(directory)?;
     }
+    // This syncs the name of an empty directory, which may also be left from an earlier attempt.
+    files::create_directories(directory)?;
     let file = File::open(directory)?;
     let started = std::time::Instant::now();
     while rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {

@@ -289,7 +289,10 @@ impl Shared {
 
     /// Marks the stream as partial, before a catch-up changes its files.
     pub(crate) fn begin_catch_up(&self) -> io::Result<()> {
-        if !self.partial_path.exists() {
+        if self.partial_path.exists() {
+            // An earlier attempt may have failed to sync the mark.
+            files::sync_parent(&self.partial_path)?;
+        } else {
             files::replace(&self.partial_path, b"")?;
         }
         self.state().is_partial = true;
@@ -302,8 +305,13 @@ impl Shared {
             return Err(io::Error::other("the journal doesn't take the events"));
         }
         self.checkpoint()?;
-        if self.partial_path.exists() {
+        let is_marked = self.partial_path.exists();
+        if is_marked {
             fs::remove_file(&self.partial_path)?;
+        }
+        // An earlier attempt may have removed the mark, and failed to sync that.
+        let is_partial = self.state().is_partial;
+        if is_marked || is_partial {
             files::sync_parent(&self.partial_path)?;
         }
         self.state().is_partial = false;

@@ -160,9 +160,12 @@ impl Positions {
         let directory = self.file.parent().expect("the file is in a directory");
         // Don't create the parent directories, because the pipeline may have been deleted.
         match fs::create_dir(directory) {
-            Ok(()) => files::sync_parent(directory)?,
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(error),
+            created => created?,
+        }
+        // An earlier attempt may have made the directory, and failed to sync its name.
+        if !self.file.exists() {
+            files::sync_parent(directory)?;
         }
         files::replace(&self.file, &files::seal(text))?;
         files::add_witness(&self.file);
