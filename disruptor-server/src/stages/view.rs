@@ -264,6 +264,7 @@ impl View {
         let mut passage = self.try_pass(&consumer.current().ok()?).filter(|it| *it != Passage::Interrupted);
         let stop = StopOnDrop(Arc::default());
         let is_dropped = Arc::clone(&stop.0);
+        // Relaxed: the flag guards no other data.
         self.stop_when(Arc::new(move || is_dropped.load(Ordering::Relaxed)));
         loop {
             if let Some(passage) = passage {
