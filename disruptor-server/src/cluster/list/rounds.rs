@@ -42,7 +42,11 @@ impl Cluster {
         if self.ensure_running().is_ok() && self.problem() != problem {
             let text = problem.as_deref().unwrap_or("the pipeline list is available again");
             log(format_args!("cluster: {text}"));
-            lock(&self.state).problem = problem;
+            let mut state = lock(&self.state);
+            // A leave may have begun meanwhile, and its problem is what keeps this server unhealthy.
+            if !state.is_stopping {
+                state.problem = problem;
+            }
         }
         lock(&self.state).has_reconciled = true;
     }
