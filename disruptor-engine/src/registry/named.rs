@@ -234,7 +234,7 @@ impl Named {
         }
         // Opening the consumer may have read only the state's sequence, because a state may be large. So
         // verify the checksum before relying on that sequence.
-        let verified = if self.has_slots() {
+        let verified = if self.is_part_of_group() {
             self.load_snapshot().map(drop)
         } else {
             files::verify(&self.snapshot_path()).map(drop)
@@ -293,7 +293,7 @@ impl Named {
 
     /// Reads the saved state from the slots, or else from the file `snapshot`.
     fn read_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
-        if self.has_slots() {
+        if self.is_part_of_group() {
             let in_slots = lock(&self.saving).as_ref().map_or(Ok(None), Slots::read)?;
             if let Some(contents) = in_slots {
                 return split_snapshot(self.snapshot_path(), contents);
@@ -301,10 +301,6 @@ impl Named {
         }
         // A replica that ran an earlier version has stored even a group's state in this file.
         load_snapshot(self.snapshot_path())
-    }
-
-    fn has_slots(&self) -> bool {
-        self.is_group() || self.is_changes()
     }
 
     pub(crate) fn is_group(&self) -> bool {
@@ -316,7 +312,7 @@ impl Named {
         self.name.starts_with(CHANGES_PREFIX)
     }
 
-    /// Whether this is a group, or the note with a group's changes.
+    /// Whether this is a group, or the note with a group's changes. Only these have slots.
     pub(super) fn is_part_of_group(&self) -> bool {
         self.is_group() || self.is_changes()
     }
