@@ -327,6 +327,8 @@ impl<D: Declaration> Service<D> {
         let outcome = |status: &Status| match status {
             Status { snapshot: Some(latest), .. } if latest.next > before.committed => Some(Ok(*latest)),
             Status { failure: Some(failure), .. } => Some(Err(failure.clone().into())),
+            // Only a leader saves snapshots.
+            Status { leads: false, .. } => Some(Err(shared.refusal().into())),
             status => status.snapshot_problem.clone().map(|reason| Err(Error::Rejected { reason })),
         };
         let replayed_entries =
