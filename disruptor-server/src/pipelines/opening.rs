@@ -16,12 +16,12 @@ use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
-use disruptor_api::{Definition, ProblemCause};
+use disruptor_api::Definition;
 use disruptor_engine::files;
 use tokio::sync::watch;
 
 use super::changes::sync_definition;
-use super::refusal::needs_cluster;
+use super::refusal::{may_pass, needs_cluster};
 use super::{Hosted, Pipelines, is_replica};
 use crate::pipeline::{Pipeline, check_definition_exists, read_definition, targets};
 use crate::util::{lock, log, run_blocking};
@@ -226,12 +226,11 @@ impl Pipelines {
         }
     }
 
-    /// Tries again to open the local pipelines that an I/O error has kept closed. Any other failure needs an
-    /// operator, who may be in the middle of restoring the files.
+    /// Tries again to open the local pipelines that an I/O error or a lack of room has kept closed. Any other
+    /// failure needs an operator, who may be in the middle of restoring the files.
     pub(crate) fn retry_after_disk_errors(&self) {
         for (name, problems) in self.failures() {
-            let is_io_error = |cause| matches!(cause, ProblemCause::DiskError | ProblemCause::Unreadable);
-            if !problems.iter().any(|problem| is_io_error(problem.cause)) {
+            if !may_pass(&problems) {
                 continue;
             }
             let Some(_one_at_a_time) = self.try_lock_changes() else { return };
@@ -248,7 +247,7 @@ impl Pipelines {
                 continue;
             }
             match self.open_stored(&name) {
-                Ok(_) => log(format_args!("pipeline `{name}`: it is open, because the disk works again")),
+                Ok(_) => log(format_args!("pipeline `{name}`: it is open, because the error has passed")),
                 Err(problems) => self.fail(&name, problems),
             }
         }

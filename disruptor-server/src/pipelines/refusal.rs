@@ -64,6 +64,13 @@ pub(super) fn lacks_room(problems: &[Problem]) -> bool {
     matches!(problems, [only] if only.cause == ProblemCause::NoRoom)
 }
 
+/// Whether an I/O error, a full disk or a limit of the OS is among the problems. These need no repair of the
+/// pipeline's files.
+pub(super) fn may_pass(problems: &[Problem]) -> bool {
+    use ProblemCause::{DiskError, NoRoom, Unreadable};
+    problems.iter().any(|problem| matches!(problem.cause, DiskError | NoRoom | Unreadable))
+}
+
 /// Whether a damaged or unreadable file is among the problems.
 pub(crate) fn has_damage(problems: &[Problem]) -> bool {
     problems.iter().any(|problem| matches!(problem.cause, ProblemCause::Damage | ProblemCause::Unreadable))
