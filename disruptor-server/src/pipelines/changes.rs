@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::{Definition, Problem};
 use disruptor_engine::files;
 
-use super::refusal::{Refusal, has_damage, lacks_room, needs_cluster};
+use super::refusal::{Refusal, has_damage, lacks_room, may_pass, needs_cluster};
 use super::replicas::{RECORD, is_replica};
 use super::{Created, Hosted, Instance, Pipelines};
 use crate::pipeline::{
@@ -22,9 +22,9 @@ use crate::util::if_there;
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const REOPEN_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Makes the directories durable that an earlier creation has left. It may have ended between making one and
-/// syncing its name, and the next creation syncs only what it makes itself.
-fn sync_unfinished(directory: &Path) -> Result<(), Vec<Problem>> {
+/// Makes the directories and the definition durable that an earlier creation, restore or change has left. It
+/// may have ended between making a name and syncing it, and the next attempt syncs only what it makes itself.
+pub(super) fn sync_unfinished(directory: &Path) -> Result<(), Vec<Problem>> {
     let stream = directory.join(STREAM);
     for path in [directory, stream.as_path(), stream.join("journal").as_path()] {
         if_there(files::sync_parent(path))
@@ -35,7 +35,7 @@ fn sync_unfinished(directory: &Path) -> Result<(), Vec<Problem>> {
 
 /// Makes the stored definition durable. A failed attempt to write it may have left it in place without
 /// syncing its name, and the next attempt doesn't write a definition that it finds unchanged.
-pub(super) fn sync_definition(directory: &Path) -> Result<(), Vec<Problem>> {
+fn sync_definition(directory: &Path) -> Result<(), Vec<Problem>> {
     let path = directory.join(DEFINITION);
     if_there(files::sync_parent(&path))
         .map_err(|error| vec![file_failed(&format!("cannot write {}", path.display()), &error)])
@@ -69,8 +69,12 @@ impl Pipelines {
             let problem = Problem::new(format!("there is a replicated pipeline `{name}`"));
             return Err(Refusal::Conflict(problem.help("choose another name")));
         }
-        let has_failed_to_open = self.failure(&name).is_some() && Pipeline::exists(&directory);
-        if has_failed_to_open {
+        if let Some(problems) = self.failure(&name)
+            && Pipeline::exists(&directory)
+        {
+            if may_pass(&problems) {
+                sync_unfinished(&directory)?;
+            }
             // Try again with its stored definition, because a creation must not change an existing pipeline.
             return Ok(Created::existing(self.open_stored(&name)?, &definition));
         }

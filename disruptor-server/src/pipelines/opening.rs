@@ -17,10 +17,9 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use disruptor_api::Definition;
-use disruptor_engine::files;
 use tokio::sync::watch;
 
-use super::changes::sync_definition;
+use super::changes::sync_unfinished;
 use super::refusal::{may_pass, needs_cluster};
 use super::{Hosted, Pipelines, is_replica};
 use crate::pipeline::{Pipeline, check_definition_exists, read_definition, targets};
@@ -241,9 +240,7 @@ impl Pipelines {
             if !is_local || self.failure(&name).is_none() {
                 continue;
             }
-            // The error may have kept a restore from syncing the directory's name, or a change from syncing
-            // the definition's.
-            if files::sync_parent(&directory).is_err() || sync_definition(&directory).is_err() {
+            if sync_unfinished(&directory).is_err() {
                 continue;
             }
             match self.open_stored(&name) {
