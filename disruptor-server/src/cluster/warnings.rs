@@ -80,6 +80,12 @@ pub(super) struct Findings {
 impl Cluster {
     /// Returns the text of each current [`Warning`]. Requests call this, so it must not block.
     pub(crate) fn warnings(&self) -> Vec<String> {
+        let warnings = self.found_warnings();
+        warnings.iter().map(Warning::to_string).collect()
+    }
+
+    /// Returns the warnings that the last round of reconciliation has found.
+    fn found_warnings(&self) -> Vec<Warning> {
         let state = lock(&self.state);
         let findings = &state.findings;
         let mut warnings = findings.backend.clone();
@@ -89,7 +95,7 @@ impl Cluster {
                 warnings.push(Warning::Stranger { voter: voter.clone() });
             }
         }
-        warnings.iter().map(Warning::to_string).collect()
+        warnings
     }
 
     /// Updates the [`Findings`]. Each round of reconciliation calls this, and says whether it has succeeded.

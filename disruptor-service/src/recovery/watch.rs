@@ -78,8 +78,8 @@ impl Watch {
 
     /// Returns the sequence after which this run's snapshots must have the same hashes as the leader's, or
     /// `UNRECORDED` if the hashes are never compared.
-    pub(crate) fn compares_snapshots_from(&self) -> Sequence {
-        self.planned.compares_snapshots_from(self.first)
+    pub(crate) fn first_compared_snapshot(&self) -> Sequence {
+        self.planned.first_compared_snapshot(self.first)
     }
 
     /// Returns a sequence if this standby must replace its states with a snapshot that the leader takes after

@@ -268,7 +268,7 @@ impl<D: Declaration> Replay<D> {
         let pass = self.start(stored, survey.clone())?;
         let compared = Compared {
             accepted_below: stored.decisions.accepted_below,
-            hashes_from: manifest.compares_snapshots_from(pass.machine.next()),
+            hashes_from: manifest.first_compared_snapshot(pass.machine.next()),
             replays_from: manifest.replays_from,
             build: self.shared.config.version,
             outputs: &self.outputs,

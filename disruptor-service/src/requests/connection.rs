@@ -323,8 +323,9 @@ impl<D: Declaration> Connection<D> {
         number < self.resumed.next
     }
 
-    /// Notes the input with which the client has sent a call again. That retry gets the stored reply only if
-    /// the logged input is the same. Call [`try_compare`](Self::try_compare) before you send the retry.
+    /// Remembers the input of a call that the client has repeated, because the call gets its stored reply
+    /// only if the log has the same input. Does nothing if no logged call has this number. The server must
+    /// call [`try_compare`](Self::try_compare) before it passes the call to `try_send`.
     pub fn expect_input(&mut self, number: u64, input: RepeatedInput) {
         if let Some(sequence) = self.resumed.sequence_of(number) {
             self.repeats.push(Repeat { number, sequence, input });

@@ -153,7 +153,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     }
 
     /// Tries once to send the input that a server has parsed from a body, without blocking. The returned
-    /// future has no timeout. If the body is invalid, the call can still be a retry.
+    /// future has no timeout. If the body didn't parse, `input` is the parser's error. That error is returned
+    /// only if the log doesn't know the call's id, because an earlier build may have accepted the body.
     #[doc(hidden)]
     pub fn send_parsed(
         self,

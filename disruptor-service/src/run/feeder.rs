@@ -490,7 +490,7 @@ impl<D: Declaration> Feeder<D> {
             }
             Entry::SnapshotHash(hash)
                 if event.sequence >= self.accepted_below
-                    && hash.next > lock(&self.handle.watch).compares_snapshots_from() =>
+                    && hash.next > lock(&self.handle.watch).first_compared_snapshot() =>
             {
                 lock(&self.snapshot_hashes).verify(hash)?;
             }

@@ -368,7 +368,7 @@ mod tests {
 
     /// Returns the kinds that this file defines, apart from those that need more than a payload.
     fn internal_kinds() -> Vec<&'static str> {
-        let constants = include_str!("entry.rs").lines().filter(|line| line.starts_with("const "));
+        let constants = include_str!("entry.rs").lines().filter(|line| line.contains(": &str = "));
         let texts = constants.filter_map(|line| line.split('"').nth(1));
         texts.filter(|kind| kind.starts_with(PREFIX) && ![PREFIX, MESSAGE, HASHES].contains(kind)).collect()
     }

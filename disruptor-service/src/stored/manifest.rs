@@ -184,7 +184,7 @@ impl Manifest {
     /// Returns the sequence after which a run's snapshots must have the same hashes as the leader's. `first`
     /// is the run's first entry. If the run's states may differ from the leader's, the result is
     /// [`UNRECORDED`], so that no snapshot is compared.
-    pub(crate) fn compares_snapshots_from(&self, first: Sequence) -> Sequence {
+    pub(crate) fn first_compared_snapshot(&self, first: Sequence) -> Sequence {
         if self.shares_states(first) { self.hashes_from } else { UNRECORDED }
     }
 

@@ -251,6 +251,9 @@ impl<S> Appends<'_, S> {
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'_, S> {
     type Item = Appended;
 
+    /// Sends what openraft has ready, and returns the next reply. While no reply is there, it waits for the
+    /// earliest of three times: the oldest request's timeout, the time to send a held request, and the end of
+    /// a trailing follower's pause.
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Appended>> {
         let this = &mut *self;
         if this.has_failed {
@@ -273,8 +276,11 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
             if reply_deadline.is_some_and(|deadline| deadline <= now) {
                 return Poll::Ready(Some(Err(this.fail(io::ErrorKind::TimedOut.into()))));
             }
-            if let Some(trailing) = &mut this.trailing {
-                trailing.until.take_if(|until| *until <= now);
+            if let Some(trailing) = &mut this.trailing
+                && trailing.until.is_some_and(|until| until <= now)
+            {
+                // The pause is over, so the next turn of the loop takes requests again.
+                trailing.until = None;
             }
             if let Some(held) = this.held.take_if(|held| held.due <= now) {
                 this.send(held.request);

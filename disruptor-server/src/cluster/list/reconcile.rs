@@ -178,9 +178,9 @@ impl Cluster {
         let facts = Facts {
             own: own.as_ref(),
             listed: &slot.content,
-            written_micros: slot.written_micros,
+            entry_written_micros: slot.written_micros,
             is_legacy: slot.is_legacy,
-            created_micros: list.created_micros,
+            list_created_micros: list.created_micros,
             fingerprints: &self.fingerprints,
             is_deleted: &|id| lock(&self.tombstones).has(name, id),
         };

@@ -14,10 +14,10 @@ pub(super) struct Facts<'a> {
     pub(super) own: Option<&'a Record>,
     /// The list's entry, when it was stored, and whether an earlier release wrote it.
     pub(super) listed: &'a Content,
-    pub(super) written_micros: u64,
+    pub(super) entry_written_micros: u64,
     pub(super) is_legacy: bool,
     /// When the list was created.
-    pub(super) created_micros: u64,
+    pub(super) list_created_micros: u64,
     /// The fingerprints of this server's secrets.
     pub(super) fingerprints: &'a BTreeSet<String>,
     /// Whether an id has a tombstone.
@@ -140,12 +140,12 @@ impl Facts<'_> {
     fn step_for_marker(&self, own: &Record) -> Step {
         let was_seen_listed = own.seen_micros > 0;
         let existed_micros = if was_seen_listed { own.seen_micros } else { own.listing.changed_micros };
-        let is_marker_older = self.written_micros < existed_micros;
+        let is_marker_older = self.entry_written_micros < existed_micros;
         if is_marker_older {
             return Step::Restore(own.listing.clone());
         }
         // Only a marker that follows the pipeline's entry in the same list is certainly about this pipeline.
-        let was_in_same_list = was_seen_listed && own.seen_micros >= self.created_micros;
+        let was_in_same_list = was_seen_listed && own.seen_micros >= self.list_created_micros;
         if was_in_same_list { Step::Delete(own.listing.id) } else { Step::MoveAside }
     }
 }
@@ -169,9 +169,9 @@ mod tests {
         Facts {
             own,
             listed,
-            written_micros: 50,
+            entry_written_micros: 50,
             is_legacy: false,
-            created_micros: 10,
+            list_created_micros: 10,
             fingerprints: &NONE,
             is_deleted,
         }

@@ -49,7 +49,7 @@ pub(super) struct Listing {
 
 /// A rotated file that a [search](Selector::search) has found.
 #[derive(Debug)]
-pub(super) struct Find {
+pub(super) struct RotatedFile {
     pub(super) entry: Entry,
     pub(super) archive: Archive,
     /// Whether the name and location alone prove that the file belongs to the input.
@@ -188,7 +188,7 @@ impl Selector {
         known: &[Archive],
         origins: &HashSet<&str>,
         foreign: &mut BTreeSet<PathBuf>,
-    ) -> Vec<Find> {
+    ) -> Vec<RotatedFile> {
         let mut found = Vec::new();
         let mut seen = HashSet::new();
         for directory in self.searched_directories() {
@@ -206,7 +206,7 @@ impl Selector {
                 let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
                 let is_obvious = self.is_near(&directory) && self.is_rotation_of_existing_file(&entry.name);
                 let archive = Archive { directory: directory.clone(), naming, since: entry.version.modified };
-                found.push(Find { entry, archive, is_obvious });
+                found.push(RotatedFile { entry, archive, is_obvious });
             }
         }
         found

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::entry::{Cache, Entry, FileId, Time, Version};
 use super::known::{AllKnown, Known};
-use super::listing::{Archive, Find, Listing, Selector, Unreadable, naming, without_suffix};
+use super::listing::{Archive, Listing, RotatedFile, Selector, Unreadable, naming, without_suffix};
 use super::matching::{Matches, Rules, SETTLE_TIME, match_files};
 
 /// How often to search for archives while no file is missing.
@@ -182,7 +182,7 @@ impl Scanner {
         let earlier_count = before.archives.len();
         let origins = before.files.iter().map(|known| known.origin.as_str()).collect();
         let finds = selector.search(&before.archives, &origins, &mut before.foreign);
-        for Find { entry, mut archive, is_obvious } in finds {
+        for RotatedFile { entry, mut archive, is_obvious } in finds {
             let mut is_proven = is_obvious && entry.version.modified > before.since;
             for lost in &mut missing {
                 if lost.is_in(&entry, &archive.directory, before.since) {
