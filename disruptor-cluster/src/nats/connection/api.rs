@@ -60,7 +60,13 @@ pub(crate) fn explain(action: &'static str, error: &jetstream::Error) -> Error {
         // A NATS cluster returns the same error code for servers that are out of storage and for servers that
         // are down, so check the message too.
         ErrorCode::CLUSTER_NO_PEERS if reason.contains("insufficient") => Error::NoRoom { action, reason },
-        ErrorCode::CLUSTER_NO_PEERS | ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED | ErrorCode::NO_LIMITS => {
+        // After lost writes, JetStream may lack peers although all its servers run. Only this error says what
+        // to do then.
+        ErrorCode::CLUSTER_NO_PEERS => {
+            let remedy = "start all NATS servers, or lower `server.cluster.replicas`";
+            Error::nats(action, format!("{reason}; {remedy}"))
+        }
+        ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED | ErrorCode::NO_LIMITS => {
             let remedy =
                 "start all NATS servers, or set `server.cluster.replicas` to a number that NATS allows";
             Error::Refused { action, reason, remedy }
