@@ -15,6 +15,9 @@ const ROUTE_PORT: u16 = 6_222;
 /// A pipeline with at least so many voters drops a silent one only if as many remain.
 const QUORUM_VOTERS: usize = 3;
 
+/// What a server advises if JetStream doesn't work.
+const EMPTYING_ADVICE: &str = "empty the stores of all NATS servers";
+
 fn url(nats: &Server, port: u16) -> String {
     format!("nats://{}:{port}", nats.host.address.get())
 }
@@ -87,19 +90,25 @@ impl Cluster {
         Ok(())
     }
 
-    /// Empties all stores, if JetStream has lost writes and an alert says to do that. Returns whether it has.
-    pub(super) async fn mend_jetstream(&self) -> bool {
+    /// Whether JetStream has lost writes, and the text of a `failure` or an alert says to empty its stores.
+    pub(super) async fn is_jetstream_broken(&self, failure: &str) -> bool {
         if !self.unsettled.get().nats_data || self.nats_servers().len() < 2 {
             return false;
         }
+        let mut text = failure.to_owned();
         for server in self.members() {
-            let alerts = self.get(server, "/api/v1/alerts").await.text();
-            if alerts.contains("empty the stores of all NATS servers") {
-                self.tell(&format!("  {server} says to empty the stores of NATS, so the operator does"));
-                return self.wipe_nats(&self.nats_servers()).is_ok();
-            }
+            text += &self.get(server, "/api/v1/alerts").await.text();
         }
-        false
+        text.contains(EMPTYING_ADVICE)
+    }
+
+    /// Empties all stores, if JetStream is [broken](Self::is_jetstream_broken). Returns whether it has.
+    pub(super) async fn mend_jetstream(&self, failure: &str) -> bool {
+        if !self.is_jetstream_broken(failure).await {
+            return false;
+        }
+        self.tell("  a server says to empty the stores of NATS, so the operator does");
+        self.wipe_nats(&self.nats_servers()).is_ok()
     }
 
     pub(super) async fn migrate(&'static self, server: &Server) -> Result<(), Skipped> {

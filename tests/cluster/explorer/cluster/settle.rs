@@ -71,7 +71,9 @@ impl Cluster {
         // Damage that no scrub has met yet takes effect only at a later start.
         let has_damage = self.members().iter().any(|server| server.is_impaired());
         let identity = self.unsettled.get().identity && has_damage;
-        self.unsettled.set(Unsettled { identity, ..Unsettled::default() });
+        // JetStream may serve the logs that it has, and yet be unable to create one.
+        let nats_data = self.unsettled.get().nats_data;
+        self.unsettled.set(Unsettled { identity, nats_data, ..Unsettled::default() });
         self.is_whole.set(true);
         self.load.is_resting.set(false);
         announce();
@@ -129,17 +131,17 @@ impl Cluster {
             if waited > HEALING_TIME && self.resume_channels().await {
                 return Err(Mended);
             }
-            if waited > RECOVERY_TIME && (self.mend_jetstream().await || self.mend_votes().await) {
-                return Err(Mended);
-            }
             if waited > RECOVERY_TIME {
+                if self.mend_jetstream(&finding.text).await || self.mend_votes().await {
+                    return Err(Mended);
+                }
                 return self.fail(finding).await;
             }
             sleep((waited / 4).clamp(MIN_POLL_TIME, MAX_POLL_TIME)).await;
         }
     }
 
-    /// Has no result if a fault begins meanwhile.
+    /// Has no result if a fault begins meanwhile, or if JetStream needs an operator.
     pub(super) async fn check_majority_works(&self, when: &str) {
         let start = now();
         let faults = self.disturbances();
@@ -148,7 +150,8 @@ impl Cluster {
                 return;
             }
             if now() > start + FAILOVER_TIME {
-                return self.note(check!(false, MajorityStalls, "{when}, no event is taken: {response}"));
+                let has_cause = self.is_jetstream_broken(&response).await;
+                return self.note(check!(has_cause, MajorityStalls, "{when}, no event is taken: {response}"));
             }
             sleep(MIN_POLL_TIME).await;
         }

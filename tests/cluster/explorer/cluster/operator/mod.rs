@@ -169,8 +169,11 @@ impl Cluster {
                 self.end_faults();
                 self.members().into_iter().for_each(|server| self.start(server));
             } else if number == 2 * ATTEMPTS {
-                let text = format!("`{line}` keeps failing, with {ran}");
-                return self.fail(Finding { check: Check::Unavailable, text }).await;
+                if !self.mend_jetstream(&ran.output).await {
+                    let text = format!("`{line}` keeps failing, with {ran}");
+                    return self.fail(Finding { check: Check::Unavailable, text }).await;
+                }
+                number = 0;
             }
             sleep(RETRY_PAUSE).await;
         }
