@@ -40,6 +40,7 @@ impl Cluster {
     /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas. Returns
     /// the names of the pipelines that didn't finish in time.
     pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
+        self.ensure_replicas_started()?;
         self.backend().begin_leave()?;
         self.show_as_leaving();
         let mut busy = self.end(limit, Replication::leave);
@@ -49,6 +50,18 @@ impl Cluster {
         self.membership.leave();
         self.show_as_left();
         Ok(busy)
+    }
+
+    /// On NATS, reconciles with the list if no round has yet, and fails if the list can't be read. Only a
+    /// replica can give up a vote, and a server with an emptied disk has none before then.
+    fn ensure_replicas_started(&self) -> Result<(), Refusal> {
+        let has_read_list = || lock(&self.state).unsettled.is_some();
+        if self.is_raft() || has_read_list() {
+            return Ok(());
+        }
+        let reconciled = self.reconcile();
+        // An error in one pipeline must not keep this server from leaving.
+        if has_read_list() { Ok(()) } else { reconciled }
     }
 
     /// Makes this server unhealthy. Its disk is no longer probed from here on, and a fault can hold up the

@@ -273,7 +273,9 @@ impl Standby<'_> {
     fn is_done(&self) -> Result<Option<Next>, Error> {
         if let Some(until) = self.node.leaves_until {
             let voters = self.copy.checkpoint.voters();
-            let is_needed = voters.len() > 1 && voters.has_name(self.node.own_name());
+            // A new replica doesn't know yet whether a former disk of this node has a vote.
+            let is_new = self.copy.checkpoint.leader.is_none();
+            let is_needed = is_new || voters.len() > 1 && voters.has_name(self.node.own_name());
             return Ok((!is_needed || Instant::now() >= until).then_some(Next::Stop));
         }
         match self.node.host.problem() {
