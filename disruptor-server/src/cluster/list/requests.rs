@@ -189,7 +189,15 @@ impl Cluster {
         // Check with a read that the list responds. A deletion that is sent to an unresponsive list could
         // take effect later, after the client was told that it failed.
         self.ensure_running()?;
-        self.backend().list(Some(name))?;
+        let list = self.backend().list(Some(name))?;
+        let was_deleted = list.tombstones.contains(&(name.to_owned(), own.listing.id));
+        let listed = list.slots.get(name).and_then(Slot::listing);
+        if was_deleted && listed.is_some_and(|listed| listed.id != own.listing.id) {
+            // This server is behind. A success would say that the name is free, although the new pipeline
+            // stays.
+            self.settle(name)?;
+            return Err(Refusal::Later(Problem::new("the pipeline has just been recreated")));
+        }
         self.erase(name, own.listing.id)?;
         drop(one_at_a_time);
         self.announce(name);
