@@ -117,6 +117,8 @@ struct Cluster {
 struct Unsettled {
     members: bool,
     definitions: bool,
+    /// A new pipeline may have fewer than three voters, and then can't do without any of them.
+    voters: bool,
     /// A change has got no clear response, and may still take effect.
     request: bool,
     stopped_stages: bool,

@@ -150,6 +150,11 @@ impl Cluster {
             } else {
                 self.model.borrow_mut().log(pipeline).existence = Existence::Unknown;
             }
+            if self.is_replicated.get() {
+                let replica = self.replica(server, pipeline).await;
+                let voters = replica["voters"].as_array().map_or(0, Vec::len);
+                self.update_unsettled(|it| it.voters |= voters < 3);
+            }
         }
         if deleted.is_empty() { Err("no pipeline is deleted") } else { Ok(()) }
     }

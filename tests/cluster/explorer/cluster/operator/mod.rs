@@ -37,7 +37,7 @@ impl Cluster {
             Action::Damage(Damage { server, .. })
             | Action::Wipe { server }
             | Action::MoveOut { server, .. }
-            | Action::Copy { to: server, .. } => is_too_much(server) || unsettled.members,
+            | Action::Copy { to: server, .. } => is_too_much(server) || unsettled.members || unsettled.voters,
             Action::Leave { .. } | Action::Rename { .. } | Action::Move { .. } => unsettled.members,
             Action::Recover { .. } => {
                 unsettled.members || unsettled.definitions || self.members().iter().any(|it| it.is_impaired())
