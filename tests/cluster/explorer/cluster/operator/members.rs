@@ -66,6 +66,8 @@ impl Cluster {
         if !self.is_replicated.get() {
             return;
         }
+        // Each pipeline gets its voters one by one, and survives the loss of a server only with the third.
+        self.update_unsettled(|it| it.definitions = true);
         sleep(START_TIME).await;
         let streams = self.model.borrow().streams();
         for pipeline in streams {
