@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::finding::{Checked, check, ensure};
 use super::model::{Existence, Kind};
@@ -43,6 +43,13 @@ impl View {
         } else {
             disturbed_at
         }
+    }
+
+    /// Whether the server is the only voter of each of its replicas.
+    fn votes_alone(&self) -> bool {
+        let alone = json!([self.server.to_string()]);
+        let mut replicas = self.cluster["pipelines"].as_array().into_iter().flatten();
+        replicas.all(|replica| replica["voters"] == alone)
     }
 }
 
@@ -128,6 +135,10 @@ impl Cluster {
         ensure!(!is_hung, FalseHealth, "{server} is healthy, although its disk hangs");
         if self.is_on_nats() {
             // Its replicas need no link to each other.
+            return Ok(());
+        }
+        if self.unsettled.get().definitions && view.votes_alone() {
+            // A restored or converted pipeline begins with one voter, which takes events by itself.
             return Ok(());
         }
         check!(self.has_peer(server), FalseHealth, "{server} is healthy, although it reaches no other server")
