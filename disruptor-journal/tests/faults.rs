@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use common::{append, events, read, segments, small};
-use disruptor_journal::tools::{self, Truncation};
+use disruptor_journal::tools::{self, Patch, Salvage, Truncation};
 use disruptor_journal::{Check, Error, Journal, Reader, Retention, SyncPolicy, faults};
 
 const EIO: i32 = 5;
@@ -316,4 +316,31 @@ fn a_journal_that_never_got_its_first_mark_is_not_damaged() {
     small().first_sequence(7).open(scratch.path()).expect_err("the mark can't be written");
     faults::mend(scratch.path());
     assert_eq!(small().first_sequence(7).open(scratch.path()).expect("opened").next_sequence(), 7);
+}
+
+#[test]
+fn an_interrupted_patch_leaves_the_intact_events_readable() {
+    for step in ["patch.directory.after", "patch.rename.before", "patch.rename.after"] {
+        let scratch = common::scratch();
+        let mut journal = small().open(scratch.path()).expect("opened");
+        append(&mut journal, 0..10).expect("appended");
+        drop(journal);
+        let segment = segments(scratch.path()).remove(0);
+        let mut bytes = fs::read(&segment).expect("readable");
+        // This damages the segment's head, and no event.
+        bytes[0] ^= 1;
+        fs::write(&segment, bytes).expect("written");
+
+        let salvage = Salvage::open(scratch.path()).expect("opened");
+        let gap = salvage.find_gap(&segment).expect("searched").expect("there is a gap");
+        let patch = Patch::begin(salvage, gap).expect("begun");
+        faults::fail(scratch.path(), step, 0, EIO);
+        patch.finish().expect_err(step);
+        faults::mend(scratch.path());
+
+        let mut intact = Vec::new();
+        let salvage = Salvage::open(scratch.path()).expect("opened");
+        salvage.read_all(|_, event| intact.push(event.to_vec())).expect("read");
+        assert_eq!(intact, events(0..10), "{step}");
+    }
 }

@@ -90,7 +90,7 @@ impl Draft {
         self.write(&bytes)
     }
 
-    /// Replaces the segment. A crash between the two renamings leaves another gap, and erases nothing.
+    /// Replaces the segment, and keeps the old file.
     fn finish(&mut self) -> Result<(), Error> {
         let size = self.at.next_multiple_of(BLOCK as u64).max(Options::SMALLEST_SEGMENT);
         self.write(&vec![0; (size - self.at) as usize])?;
@@ -102,7 +102,8 @@ impl Draft {
             storage::open_to_read(&segment).ok().and_then(|it| it.metadata().ok()?.modified().ok());
         let _ = modified.map(|time| self.file.set_modified(time));
         storage::sync(&self.file, &self.path, "patch")?;
-        set_aside(&segment, head.id)?;
+        remove_index(&segment, head.id)?;
+        keep_as_cut(&segment)?;
         storage::rename(&self.path, &segment, "patch")
     }
 }
@@ -114,11 +115,22 @@ impl Drop for Draft {
     }
 }
 
-fn set_aside(segment: &Entry, id: u64) -> Result<(), Error> {
+fn remove_index(segment: &Entry, id: u64) -> Result<(), Error> {
     let index = Name::Index(id).within(segment.directory());
-    if index.exists() {
-        storage::remove(&index, "patch")?;
+    if index.exists() { storage::remove(&index, "patch") } else { Ok(()) }
+}
+
+/// Gives a segment a second name that ends with `.cut`. It keeps its own name until it is replaced, because
+/// its intact frames may be the only copy of events that another damaged journal needs.
+fn keep_as_cut(segment: &Entry) -> Result<(), Error> {
+    match segment.link(&free_name(segment)) {
+        Ok(()) => storage::sync_directory(segment.directory(), "patch"),
+        // Without hard links, a crash before the replacement leaves another gap, but erases nothing.
+        Err(_) => set_aside(segment),
     }
+}
+
+fn set_aside(segment: &Entry) -> Result<(), Error> {
     if segment.exists() { storage::rename(segment, &free_name(segment), "patch") } else { Ok(()) }
 }
 
@@ -197,7 +209,9 @@ impl Patch {
         let oldest = recover::find_oldest(directory, *journal)?;
         // Start with the last file, so that an interruption leaves no further gap.
         for id in segments.iter().rev().take_while(|id| **id > self.gap.start.segment) {
-            set_aside(&Name::Segment(*id).within(directory), *id)?;
+            let segment = Name::Segment(*id).within(directory);
+            remove_index(&segment, *id)?;
+            set_aside(&segment)?;
         }
         self.draft.finish()?;
         end_followers(directory, *journal, self.next)?;
