@@ -13,6 +13,7 @@ use super::content::Fingerprint;
 use super::entry::{Entry, FileId, Time, Version, time};
 use super::listing::{Archive, without_suffix};
 use crate::auth::digest;
+use crate::inputs::reading::checksum;
 
 /// How many files are remembered after they are gone.
 const MAX_GONE_FILES: usize = 1_000;
@@ -193,6 +194,16 @@ impl Known {
         self.is_gone = false;
         self.missing_since = None;
         self.is_elsewhere = false;
+    }
+
+    /// Records that the stream has the file's event with this index. The checksum follows the count, because
+    /// the file may have been corrected meanwhile, and is then recognized only by its published events.
+    pub(super) fn note_recovered(&mut self, index: u64, payload: &[u8]) {
+        self.published = self.published.max(index + 1);
+        let (count, before) = self.published_checksum.unwrap_or_default();
+        if count == index {
+            self.published_checksum = Some((index + 1, checksum(before, std::iter::once(payload))));
+        }
     }
 
     /// Resets the position, so that the file is read again from its start. `published` stays, so the events

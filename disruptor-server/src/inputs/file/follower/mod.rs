@@ -204,7 +204,7 @@ impl Follower {
             if let Some(Origin { file, index }) = Origin::of(&event, &self.id)
                 && let Some(known) = self.known.get(file)
             {
-                known.published = known.published.max(index + 1);
+                known.note_recovered(index, event.payload());
                 self.known.sequence = event.sequence + 1;
             }
         }

@@ -348,7 +348,7 @@ impl Matcher<'_> {
         // A corrected file may also have been rotated before the next scan.
         let has_name = without_compression(&known.name) == without_compression(&entry.name)
             || known.origin == entry.name
-            || known.is_invalid && known.id.is_same(&entry.id);
+            || !known.is_read() && known.id.is_same(&entry.id);
         if known.is_left_out || known.is_replaced || !has_name {
             return Ok(false);
         }
@@ -363,9 +363,14 @@ impl Matcher<'_> {
         }
     }
 
-    /// Matches those of the `unmatched` entries that correct a file whose reading stopped at an error.
+    /// Matches those of the `unmatched` entries that correct a file whose reading stopped at an error. A
+    /// crash may have come before the error was stored, so a missing file that isn't fully read counts too.
     fn match_corrections(&mut self, unmatched: &[usize]) -> io::Result<()> {
-        let invalid: Vec<_> = (0..self.entry_of.len()).filter(|at| self.all.files[*at].is_invalid).collect();
+        let may_be_invalid = |at: &usize| {
+            let known = &self.all.files[*at];
+            known.is_invalid || !known.is_read() && !known.is_gone && self.entry_of[*at].is_none()
+        };
+        let invalid: Vec<_> = (0..self.entry_of.len()).filter(may_be_invalid).collect();
         for index in unmatched {
             self.attempt(*index, |matcher, index| matcher.match_correction(index, &invalid))?;
         }
@@ -384,7 +389,11 @@ impl Matcher<'_> {
             if known.published == 0 || backup.is_some_and(is_rotated) {
                 continue;
             }
-            if self.is_rewritten(known, &self.entries[index])? {
+            // Without a stored error, a file that has kept its name may also have been truncated after a
+            // copy. `match_by_content` decides that.
+            let entry = &self.entries[index];
+            let is_renamed = known.name != entry.name && known.id.is_same(&entry.id);
+            if (known.is_invalid || is_renamed) && self.is_rewritten(known, entry)? {
                 self.restart(at, index)?;
                 if let Some(backup) = backup {
                     self.leave_out(backup, None)?;
