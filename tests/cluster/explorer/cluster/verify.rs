@@ -166,8 +166,11 @@ impl Cluster {
                 let event: Value = line.parse().unwrap_or_default();
                 let sequence = event["sequence"].as_u64();
                 ensure!(sequence.is_some(), Changed, "the archive has a line that is no event");
-                let earlier = names.insert(sequence.unwrap_or_default(), name_of(&event["data"]));
-                ensure!(earlier.is_none(), Doubled, "the archive has two lines for {}", event["sequence"]);
+                let name = name_of(&event["data"]);
+                let earlier = names.insert(sequence.unwrap_or_default(), name.clone());
+                // On NATS, a stage doesn't check that its server still leads, so it may repeat an event.
+                let is_allowed = earlier.is_none_or(|earlier| self.setup.nats.is_some() && earlier == name);
+                ensure!(is_allowed, Doubled, "the archive has two lines for {}", event["sequence"]);
             }
         }
         for (sequence, name) in &self.model.borrow().logs[ORDERS].events {
