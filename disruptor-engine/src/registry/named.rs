@@ -411,7 +411,8 @@ impl Named {
     }
 }
 
-/// Returns the first event that a consumer's saved state doesn't include, if there is a state.
+/// Returns the first event that a consumer's saved state doesn't include, if there is a state. If that state
+/// is in the file `snapshot`, this also makes the file's name durable.
 fn read_snapshot_sequence(directory: &Path, slots: Option<&Slots>) -> Result<Option<Sequence>, Error> {
     // Damage is reported when the group is loaded, so that it doesn't keep the stream from opening.
     if let Some(slots) = slots
@@ -424,6 +425,9 @@ fn read_snapshot_sequence(directory: &Path, slots: Option<&Slots>) -> Result<Opt
     let path = directory.join(SNAPSHOT);
     let next = files::read_sequence(&path)?;
     if next.is_some() {
+        // The last save may have ended before it had synced the file's name. A power failure would then take
+        // back a state on which this process has acted.
+        files::sync_parent(&path).map_err(Error::io("sync", directory))?;
         files::add_witness(&path);
     }
     Ok(next)
