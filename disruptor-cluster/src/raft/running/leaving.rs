@@ -10,7 +10,7 @@ use std::sync::Arc;
 use disruptor_engine::lock;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::node::Node;
 use super::recovery::POLL_INTERVAL;
@@ -91,7 +91,21 @@ impl Node {
     /// Fails if this node is still joining, or if a group would have no majority without it.
     pub(crate) async fn check_leave(&self) -> io::Result<()> {
         timeout(LEADER_TIMEOUT, self.wait_until_joined()).await.map_err(|_| io::Error::other(NOT_JOINED))?;
-        let leaving = &self.find_leaving().await;
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        loop {
+            let leaving = self.find_leaving().await;
+            let checked = self.check_groups(&leaving).await;
+            // A voter is absent for a moment while it reopens its replica, as after each handover. Waiting
+            // for another leave to end would instead let both servers go.
+            if checked.is_ok() || !leaving.is_empty() || Instant::now() >= deadline {
+                return checked;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Fails if a group would have no majority without this node and those that are `leaving`.
+    async fn check_groups(&self, leaving: &BTreeSet<DiskId>) -> io::Result<()> {
         let replicas = self.replicas.all();
         let check = |replica: Arc<Replica>| async move { replica.check_leave(leaving).await };
         futures_util::stream::iter(replicas).map(Ok).try_for_each_concurrent(MAX_SURVEYS, check).await
