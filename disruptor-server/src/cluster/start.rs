@@ -60,6 +60,7 @@ impl Cluster {
             replicas: Mutex::default(),
             tombstones: Mutex::new(tombstones),
             origins: Mutex::default(),
+            leave_outcome: Mutex::default(),
             state: Mutex::new(state),
         });
         cluster.connect_pipelines();

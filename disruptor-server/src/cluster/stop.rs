@@ -38,8 +38,13 @@ impl Cluster {
     }
 
     /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas. Returns
-    /// the names of the pipelines that didn't finish in time.
+    /// the names of the pipelines that didn't finish in time. Their replicas have stopped and may still be
+    /// voters, so a later call returns the same names.
     pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
+        let mut outcome = lock(&self.leave_outcome);
+        if let Some(busy) = &*outcome {
+            return Ok(busy.clone());
+        }
         self.ensure_replicas_started()?;
         self.backend().begin_leave()?;
         self.show_as_leaving();
@@ -49,6 +54,7 @@ impl Cluster {
         }
         self.membership.leave();
         self.show_as_left();
+        *outcome = Some(busy.clone());
         Ok(busy)
     }
 

@@ -256,7 +256,8 @@ pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<R
     let shared = Arc::clone(&cluster);
     let busy = blocking(move || shared.leave(HANDOVER_TIMEOUT)).await??;
     if !busy.is_empty() {
-        return Err(ApiError::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
+        let detail = format!("these pipelines aren't handed over yet: {}", busy.join(", "));
+        return Err(ApiError::later(detail).help("this server may still vote; restart it, and repeat this"));
     }
     Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
 }
