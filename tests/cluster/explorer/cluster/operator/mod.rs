@@ -17,6 +17,7 @@ use super::model::ORDERS;
 use super::server::{Build, READ_TIMEOUT, Ran, Server};
 use super::{Check, Cluster, Finding, Skipped};
 use crate::scenario::{Action, Damage};
+use crate::tracer::DiskState;
 use crate::tracer::tasks::{sleep, timeout};
 pub(super) use backups::Backup;
 use members::Recovery;
@@ -207,8 +208,8 @@ impl Cluster {
 
     async fn stall(&self, server: &Server) -> Result<(), Skipped> {
         let started_at = server.disturbed_at.get();
-        // A server listens before it has opened its data, and reads no request until then.
-        let has_started = self.get(server, "/health").await.status != 0;
+        // A server reads no body until it has opened the pipeline, which needs its disk.
+        let is_hung = server.host.disk.state() == DiskState::Hung;
         let mut connection = self.connect(server).await.map_err(|_| "the server is down")?;
         let line = format!("POST {API}/{ORDERS}/events");
         connection.send(&line, "Content-Length: 2\r\n", "{").await.map_err(|_| "the server is down")?;
@@ -216,7 +217,7 @@ impl Cluster {
         let has_ended = timeout(limit, connection.receive_more()).await.is_some();
         let is_disturbed = !server.is_up() || server.disturbed_at.get() != started_at;
         // The last release has this fault.
-        let has_cause = !has_started || is_disturbed || server.build.get() == Build::Release;
+        let has_cause = is_hung || is_disturbed || server.build.get() == Build::Release;
         self.note(check!(
             has_ended || has_cause,
             Connection,
