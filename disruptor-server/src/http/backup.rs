@@ -464,14 +464,28 @@ async fn add_record(
     record: Vec<u8>,
     is_local: bool,
 ) -> Result<Unpacker, ApiError> {
-    let pipelines = Arc::clone(&app.pipelines);
+    let app = Arc::clone(app);
     let add = move || {
         let had_definition = unpacker.definition().is_some();
         unpacker.add(&record)?;
         if !had_definition && let Some(definition) = unpacker.definition() {
-            pipelines.check_restore(definition, is_local)?;
+            catch_up_for_restore(&app, definition, is_local)?;
+            app.pipelines.check_restore(definition, is_local)?;
         }
         Ok::<_, ApiError>(unpacker)
     };
     blocking(add).await?
+}
+
+/// Learns from the cluster whether the pipeline exists. A client that skips existing pipelines relies on a
+/// 409, so a replica counts only if the list confirms it. Without a replica, a restore needs no list.
+fn catch_up_for_restore(app: &Shared, definition: &Definition, is_local: bool) -> Result<(), ApiError> {
+    const ACTION: &str = "restore the pipeline";
+    let Some(cluster) = &app.cluster else { return Ok(()) };
+    if cluster.has(&definition.name) {
+        cluster.catch_up(&definition.name, ACTION)?;
+    } else if definition.is_replicated() && !is_local {
+        let _ = cluster.catch_up(&definition.name, ACTION);
+    }
+    Ok(())
 }

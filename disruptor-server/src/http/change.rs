@@ -67,6 +67,9 @@ pub(super) async fn change(
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
     let changed = blocking(move || {
+        if let Some(cluster) = &app.cluster {
+            cluster.catch_up(&pipeline, "change the pipeline")?;
+        }
         let _one_at_a_time = lock(&app.editing);
         let original = original(&app, &pipeline, query.revision.as_deref())?;
         let definition =

@@ -216,6 +216,11 @@ pub(super) async fn delete(
     if is_deleted {
         return Ok(StatusCode::NO_CONTENT);
     }
+    if let Some(cluster) = app.cluster.clone() {
+        // A 404 would say that the name is free, although this server may have missed a creation.
+        let name = pipeline.clone();
+        blocking(move || cluster.catch_up(&name, "delete the pipeline")).await??;
+    }
     // Nothing was deleted, and the look-up says why.
     find(&app, &pipeline)?;
     Err(ApiError::later("the pipeline has just been recreated"))

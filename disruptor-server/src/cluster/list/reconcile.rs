@@ -38,9 +38,18 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 impl Cluster {
     /// Reads the list, and returns the cluster's pipelines by name, each with its definition if this version
     /// can read it. The second result has warnings that say why pipelines may be missing. If this server
-    /// lacks a replica of a listed pipeline, it first tries to open one.
+    /// has missed a change of the list, it first tries to catch up.
     pub(crate) fn all_pipelines(&self) -> (BTreeMap<String, Option<Definition>>, Vec<String>) {
         let list = self.wait_for_list();
+        if let Ok(list) = &list {
+            // Without a replica, the requests for a pipeline would get a 404. An outdated replica would name
+            // the wrong targets.
+            let is_missing =
+                list.slots.iter().any(|(name, slot)| slot.listing().is_some() && !self.has(name));
+            if is_missing || self.replica_names().iter().any(|name| self.is_behind(name, list)) {
+                drop(self.reconcile());
+            }
+        }
         // A replica that the list lacks is about to restore its entry.
         let own = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.clone());
         let mut listings: BTreeMap<_, _> = lock(&self.replicas).iter().map(own).collect();
@@ -49,10 +58,6 @@ impl Cluster {
             Ok(list) => {
                 let listed = |(name, slot): (String, Slot)| Some((name, slot.listing()?.clone()));
                 listings.extend(list.slots.into_iter().filter_map(listed));
-                // Without a replica, the requests for these pipelines would get a 404.
-                if listings.keys().any(|name| !self.has(name)) {
-                    drop(self.reconcile());
-                }
             }
             Err(refusal) => warnings.push(format!(
                 "the cluster may have further pipelines, because `{}` can't read their list: {}",
@@ -63,6 +68,42 @@ impl Cluster {
         warnings.extend(lock(&self.state).findings.unfollowed.iter().map(Warning::to_string));
         let definitions = listings.into_iter().map(|(name, it)| (name, definition_of(&it).ok())).collect();
         (definitions, warnings)
+    }
+
+    /// Applies any creation, change or deletion of this pipeline that this server has missed, so that a
+    /// request to change the pipeline isn't judged by an outdated replica. A local pipeline needs no list.
+    /// The caller must not hold the change lock.
+    pub(crate) fn catch_up(&self, name: &str, action: &'static str) -> Result<(), Refusal> {
+        let is_known = self.pipelines.get(name).is_some() || self.pipelines.failure(name).is_some();
+        if is_known && !self.has(name) {
+            return Ok(());
+        }
+        self.backend().wait_for_connection(action)?;
+        self.ensure_running()?;
+        let list = self.read_list(Some(name))?;
+        if !self.is_behind(name, &list) {
+            return Ok(());
+        }
+        let one_at_a_time = self.pipelines.lock_changes();
+        self.settle(name)?;
+        drop(one_at_a_time);
+        if self.has(name) {
+            // If the replica doesn't open, the request's own look-up reports why.
+            let _ = self.wait_for(name, |_| true);
+        }
+        Ok(())
+    }
+
+    /// Whether the list has a creation, a change or a deletion that this server hasn't applied.
+    fn is_behind(&self, name: &str, list: &List) -> bool {
+        let slot = list.slots.get(name).cloned().unwrap_or_default();
+        match self.step(name, &slot, list) {
+            Step::Follow(listing) | Step::Restore(listing) => {
+                self.record(name).is_none_or(|own| own.listing.definition != listing.definition)
+            }
+            Step::Delete(_) | Step::MoveAside => true,
+            Step::Nothing | Step::Resume(_) | Step::Foreign => false,
+        }
     }
 
     /// Reads the whole list, and retries after errors for up to `LIST_TIMEOUT`.
