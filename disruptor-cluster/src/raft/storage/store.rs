@@ -26,7 +26,7 @@ use crate::raft::formats::types::{
     Applied, Ballot, DiskId, History, Id, Member, Members, ReplicaId, next_index,
 };
 use crate::replication::checkpoint::{NatsCheckpoint, RAFT_DIRECTORY};
-use crate::replication::{REPLICATE, is_blank, move_aside};
+use crate::replication::{REPLICATE, is_blank, move_aside, moved_aside};
 
 /// Where a restart prepares the empty replica, inside the old one's directory of Raft.
 const NEXT_DIRECTORY: &str = "next";
@@ -101,6 +101,7 @@ impl Site {
     /// Carries out `repair`, and opens the replica's files. A directory that belongs to another pipeline with
     /// the same name is first moved aside. `report` gets the lines for the application's log.
     pub(crate) fn open(&self, repair: Repair, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
+        self.resume_restart()?;
         self.repair_replica_file(&mut |repair| report(Line::Repair(repair)))?;
         let replica_file = NatsCheckpoint::stored(&self.directory).map_err(io::Error::other)?;
         if replica_file.as_ref().is_some_and(|file| file.id != self.key.id) {
@@ -241,7 +242,7 @@ impl Site {
 
     /// Replaces the stream with an empty one that begins at `first`. The old stream is moved aside, or
     /// removed if it is blank. The replica keeps its id and its log, because a majority may need its vote. If
-    /// the process crashes midway, the replica starts with a new id instead.
+    /// this is interrupted after the old stream has moved, the next opening finishes it.
     fn restart(&self, first: Sequence, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let stored = self.checkpoint()?;
         let old = self.open_stream()?;
@@ -250,28 +251,65 @@ impl Site {
         // Whatever needs space comes before the old stream moves, so that a full disk doesn't cost the vote.
         let next = self.raft().join(NEXT_DIRECTORY);
         if let Err(error) = self.create_empty(&next, first, &stored) {
-            // If this fails too, the next attempt removes the files.
+            // If this fails too, the next opening removes the files.
             let _ = fs::remove_dir_all(&next);
             return Err(error);
         }
         let reason = "the leader's events don't follow on from this replica's events";
         let aside = if was_blank { move_aside(&self.directory)? } else { self.set_aside(reason, report)? };
-        let old_raft = aside.join(RAFT_DIRECTORY);
-        let next = old_raft.join(NEXT_DIRECTORY);
-        let log = log_name(stored.replica);
-        files::rename(&old_raft.join(&log), &next.join(RAFT_DIRECTORY).join(log))?;
-        files::rename(&next, &self.directory)?;
+        self.move_next_into_place(&aside, stored.replica)?;
         if was_blank { fs::remove_dir_all(aside) } else { Ok(()) }
     }
 
-    /// Creates all files of an empty replica that begins at `first`, apart from its log. It has the id and
-    /// the vote of `stored`. What an interrupted attempt has left in `directory` is removed first.
-    fn create_empty(&self, directory: &Path, first: Sequence, stored: &Checkpoint) -> io::Result<()> {
-        if directory.exists() {
-            fs::remove_dir_all(directory)?;
+    /// Finishes an interrupted [`restart`](Self::restart) if the old stream has moved, and otherwise removes
+    /// what it has prepared, whose vote would become stale.
+    fn resume_restart(&self) -> io::Result<()> {
+        // The application may have created the directory again.
+        let is_vacant = match fs::read_dir(&self.directory) {
+            Err(error) if error.kind() == ErrorKind::NotFound => true,
+            entries => entries?.next().is_none(),
+        };
+        if !is_vacant {
+            let unused = self.raft().join(NEXT_DIRECTORY);
+            return if unused.exists() { fs::remove_dir_all(unused) } else { Ok(()) };
         }
-        let storage = Arc::clone(&self.storage);
-        let empty = Self::new(storage, self.key.clone(), directory.to_owned(), self.options.clone());
+        let Some(aside) = moved_aside(&self.directory).pop() else { return Ok(()) };
+        let next = self.at(aside.join(RAFT_DIRECTORY).join(NEXT_DIRECTORY));
+        let stored = match next.checkpoint() {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
+                return Ok(());
+            }
+            read => read?,
+        };
+        // The old stream must not come back without its log.
+        files::sync_parent(&aside)?;
+        self.move_next_into_place(&aside, stored.replica)
+    }
+
+    /// Gives the log of the stream in `aside` to the empty replica that was prepared there, unless that has
+    /// happened already, and makes that replica this site's.
+    fn move_next_into_place(&self, aside: &Path, replica: ReplicaId) -> io::Result<()> {
+        let old_raft = aside.join(RAFT_DIRECTORY);
+        let next = old_raft.join(NEXT_DIRECTORY);
+        let old_log = old_raft.join(log_name(replica));
+        let new_log = next.join(RAFT_DIRECTORY).join(log_name(replica));
+        if old_log.try_exists()? && !new_log.try_exists()? {
+            files::rename(&old_log, &new_log)?;
+        } else {
+            files::sync_parent(&new_log)?;
+        }
+        files::rename(&next, &self.directory)
+    }
+
+    /// Returns a site for the same replica in another directory.
+    fn at(&self, directory: PathBuf) -> Self {
+        Self::new(Arc::clone(&self.storage), self.key.clone(), directory, self.options.clone())
+    }
+
+    /// Creates all files of an empty replica that begins at `first`, apart from its log. It has the id and
+    /// the vote of `stored`.
+    fn create_empty(&self, directory: &Path, first: Sequence, stored: &Checkpoint) -> io::Result<()> {
+        let empty = self.at(directory.to_owned());
         // Create `replica.json` and the empty stream.
         NatsCheckpoint::read(directory, self.key.id).map_err(io::Error::other)?;
         drop(self.options.clone().first_sequence(first).open(directory).map_err(io::Error::other)?);

@@ -1,5 +1,6 @@
 //! Runs openraft's test suite on our log and state machine.
 
+use std::fs;
 use std::sync::Arc;
 
 use openraft::StorageError;
@@ -14,8 +15,9 @@ use crate::raft::formats::types::{History, Types};
 use crate::raft::running::node::Node;
 use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::Machine;
-use crate::raft::storage::site::Site;
+use crate::raft::storage::site::{Site, log_name};
 use crate::raft::storage::store::{Repair, Store};
+use crate::replication::move_aside;
 
 struct Builder(Arc<Node>);
 
@@ -59,4 +61,39 @@ async fn a_founder_that_stops_before_its_first_entry_has_no_history() {
     assert_eq!(store.machine.log.state().history, None);
     assert_eq!(store.past, Past::Nothing);
     store.close(|| ());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interrupted_restart_keeps_the_replicas_id() {
+    let directory = tempfile::tempdir().expect("created");
+    let machine = Arc::<Network>::default().boot("a", 0);
+    let (node, _list) =
+        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
+    let storage = Arc::clone(&node.storage);
+    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let replica = store.replica;
+    store.close(|| ());
+    site.open(Repair::Restart(7), &mut drop).expect("restarted").close(|| ());
+
+    for has_log_moved in [false, true] {
+        // Take back the last steps of the restart.
+        let old = directory.path().join("old");
+        let next = old.join("raft/next");
+        fs::create_dir_all(old.join("raft")).expect("created");
+        fs::rename(&site.directory, &next).expect("moved");
+        if !has_log_moved {
+            let log = log_name(replica);
+            fs::rename(next.join("raft").join(&log), old.join("raft").join(&log)).expect("moved");
+        }
+        fs::rename(&old, &site.directory).expect("moved");
+        move_aside(&site.directory).expect("moved");
+        // A server creates the directory before it opens the replica.
+        fs::create_dir(&site.directory).expect("created");
+
+        let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+        assert_eq!(store.replica, replica);
+        assert_eq!(store.stream.committed(), 7);
+        store.close(|| ());
+    }
 }
