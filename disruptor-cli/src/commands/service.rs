@@ -10,9 +10,12 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
-use crate::client;
+use crate::client::{self, Client};
 use crate::failure::{Code, CommandError};
 use crate::output::{confirm, duration, plain, show, write_data};
+
+/// How long `snapshot` waits for a service that has no leader.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 const FIELDS: &[&str] = &[
     "name",
@@ -189,7 +192,7 @@ impl Service {
                 (client.service(&name).accept_divergence(sequence)?, name)
             }
             Self::Restart { name } => (client.service(&name).restart()?, name),
-            Self::Snapshot { name } => (client.service(&name).snapshot()?, name),
+            Self::Snapshot { name } => (take_snapshot(&client, shared, &name)?, name),
             Self::Upgrade { name, to } => (client.service(&name).upgrade(to)?, name),
             Self::ResumeChannel { name, target, yes } => {
                 confirm(
@@ -229,6 +232,17 @@ impl Service {
             Some(it) => Err(CommandError::new(Code::Failed, plain(&it.reason)).help(plain(&it.help))),
             None => Ok(()),
         }
+    }
+}
+
+/// Takes a snapshot. The balancer may move the leadership at any time, so this waits for a handover.
+fn take_snapshot(client: &Client, shared: &Shared, name: &str) -> Result<ServiceStatus, CommandError> {
+    match client.service(name).snapshot() {
+        Err(error) if error.status() == Some(503) => {
+            let retrying = client::connect_with_retries(shared, HANDOVER_TIMEOUT)?;
+            Ok(retrying.service(name).snapshot()?)
+        }
+        taken => Ok(taken?),
     }
 }
 

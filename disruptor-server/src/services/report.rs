@@ -33,15 +33,18 @@ impl ServiceHost {
         }
     }
 
+    /// Whether the service has stopped only because a handover has closed its log, which soon opens again.
+    pub(crate) fn is_in_handover(&self, status: &Status) -> bool {
+        self.replica.is_clustered() && status.failure.as_ref().is_some_and(Failure::is_log_closed)
+    }
+
     /// Adds the service and its declared stages to the status of the service's log.
     pub(crate) fn complete(&self, pipeline: &mut PipelineStatus, log: &Stream) {
         let status = self.backend.status();
         let service = self.describe(&status);
         // Don't log the failure that a handover causes by closing the service's log. The handover has its own
         // line in the server's log.
-        let is_handover =
-            self.replica.is_clustered() && status.failure.as_ref().is_some_and(Failure::is_log_closed);
-        if !is_handover {
+        if !self.is_in_handover(&status) {
             self.log_failure(&service);
         }
         if let Some(reason) = self.outage_in(&service) {
@@ -137,7 +140,7 @@ impl ServiceHost {
         stages
     }
 
-    fn describe(&self, status: &Status) -> ServiceStatus {
+    pub(crate) fn describe(&self, status: &Status) -> ServiceStatus {
         build!(ServiceStatus {
             phase: match status.phase {
                 Phase::Recovering => ServicePhase::Recovering,

@@ -181,6 +181,7 @@ async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, 
     let host = Arc::clone(&service);
     let cluster = app.cluster.clone();
     let done = action.to_string();
+    let is_snapshot = matches!(action, Action::Snapshot);
     let run = move || match (action, cluster) {
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
         (action, _) => host.backend.operate(action),
@@ -193,10 +194,17 @@ async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, 
     log(format_args!("service `{}`: an operator {done}", service.name));
     // Wait briefly for the recovery, so that the response can show whether the action has worked.
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    let mut changed = service.backend.changed();
-    while service.status().phase == ServicePhase::Recovering && wait_for_change(app, changed, deadline).await
-    {
-        changed = service.backend.changed();
+    loop {
+        let changed = service.backend.changed();
+        let status = service.backend.status();
+        let shown = service.describe(&status);
+        // The log that a handover has closed would make a stored snapshot look like a failure.
+        let hides_success = is_snapshot && service.is_in_handover(&status);
+        if shown.phase != ServicePhase::Recovering && !hides_success {
+            return Ok(json(StatusCode::OK, &shown));
+        }
+        if !wait_for_change(app, changed, deadline).await {
+            return Ok(json(StatusCode::OK, &service.status()));
+        }
     }
-    Ok(json(StatusCode::OK, &service.status()))
 }
