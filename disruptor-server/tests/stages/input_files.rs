@@ -183,6 +183,21 @@ fn copy_that_lacks_the_last_lines_is_not_read_again() {
 }
 
 #[test]
+fn truncated_and_renamed_file_hides_no_line_of_its_copy() {
+    within("a truncated and renamed file hides no line of its copy", || {
+        let mut rig = Rig::new();
+        rig.append("a.log", "1\n");
+        rig.start("a.log", "");
+        rig.expect(&["1"]);
+        // The last line has no line break, so the file stays partly read.
+        rig.while_down(|rig| rig.shell(r"printf '2\n3' >> a.log; gzip < a.log > a.log.2.gz"));
+        rig.expect(&["1", "2"]);
+        rig.while_down(|rig| rig.shell(r"printf '1\n2\n4\n' > a.log; mv a.log a.log.1; echo 5 > a.log"));
+        rig.expect(&["1", "2", "3", "1", "2", "4", "5"]);
+    });
+}
+
+#[test]
 fn table_keeps_its_header_through_rotation() {
     within("a table keeps its header through rotation", || {
         let mut rig = Rig::new();

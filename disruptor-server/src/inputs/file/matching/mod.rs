@@ -363,13 +363,20 @@ impl Matcher<'_> {
         }
     }
 
-    /// Matches those of the `unmatched` entries that correct a file whose reading stopped at an error. A
-    /// crash may have come before the error was stored, so a missing file that isn't fully read counts too.
+    /// Whether reading the known file at `at` may have stopped at an error that a crash has kept from being
+    /// stored. A file with a copy doesn't count: it may have been truncated, and then only the copy has its
+    /// unread lines.
+    fn may_have_unstored_error(&self, at: usize) -> bool {
+        let known = &self.all.files[at];
+        let is_missing = self.entry_of[at].is_none() && !known.is_gone;
+        let is_partly_read = known.published > 0 && !known.is_read();
+        let has_copy = || self.all.files.iter().any(|it| it.copy_of == Some(known.number));
+        is_missing && is_partly_read && !has_copy()
+    }
+
+    /// Matches those of the `unmatched` entries that correct a file whose reading stopped at an error.
     fn match_corrections(&mut self, unmatched: &[usize]) -> io::Result<()> {
-        let may_be_invalid = |at: &usize| {
-            let known = &self.all.files[*at];
-            known.is_invalid || !known.is_read() && !known.is_gone && self.entry_of[*at].is_none()
-        };
+        let may_be_invalid = |at: &usize| self.all.files[*at].is_invalid || self.may_have_unstored_error(*at);
         let invalid: Vec<_> = (0..self.entry_of.len()).filter(may_be_invalid).collect();
         for index in unmatched {
             self.attempt(*index, |matcher, index| matcher.match_correction(index, &invalid))?;
