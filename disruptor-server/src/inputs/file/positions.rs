@@ -95,8 +95,12 @@ impl Positions {
         if let Some(text) = self.read_note().map_err(|error| failed(error.to_string()))? {
             return serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.to_string()));
         }
-        let text = self.read_file().map_err(|error| error.to_string())?;
-        text.map(|text| serde_json::from_slice(&text)).transpose().map_err(|error| self.unreadable(&error))
+        let Some(text) = self.read_file().map_err(|error| error.to_string())? else { return Ok(None) };
+        // The last store may have ended before it had synced the file's name. A power failure would then take
+        // back the numbers of files whose events this run has published.
+        files::sync_parent(&self.file)
+            .map_err(|error| format!("cannot sync {}: {error}", self.file.display()))?;
+        serde_json::from_slice(&text).map(Some).map_err(|error| self.unreadable(&error))
     }
 
     fn unreadable(&self, reason: &dyn std::fmt::Display) -> String {
