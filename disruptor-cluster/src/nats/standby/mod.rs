@@ -273,8 +273,10 @@ impl Standby<'_> {
     fn is_done(&self) -> Result<Option<Next>, Error> {
         if let Some(until) = self.node.leaves_until {
             let voters = self.copy.checkpoint.voters();
-            // A new replica doesn't know yet whether a former disk of this node has a vote.
-            let is_new = self.copy.checkpoint.leader.is_none();
+            // A new replica doesn't know whether a former disk of this node has a vote, until it has read the
+            // whole log or has the leader's snapshot. The log's first records name earlier voters.
+            let reads_old_records = !self.node.is_restored && !self.is_detached;
+            let is_new = self.copy.checkpoint.leader.is_none() || reads_old_records;
             let is_needed = is_new || voters.len() > 1 && voters.has_name(self.node.own_name());
             return Ok((!is_needed || Instant::now() >= until).then_some(Next::Stop));
         }
