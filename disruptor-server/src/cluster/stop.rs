@@ -58,16 +58,21 @@ impl Cluster {
         Ok(busy)
     }
 
-    /// On NATS, reconciles with the list if no round has yet, and fails if the list can't be read. Only a
-    /// replica can give up a vote, and a server with an emptied disk has none before then.
+    /// On NATS, reconciles with the list if this server may lack a replica, and fails if it still may. Only a
+    /// replica can give up a vote, and a server with an emptied disk has none until it has read the entry.
     fn ensure_replicas_started(&self) -> Result<(), Refusal> {
-        let has_read_list = || lock(&self.state).unsettled.is_some();
-        if self.is_raft() || has_read_list() {
+        if self.is_raft() || !self.may_lack_replica() {
             return Ok(());
         }
         let reconciled = self.reconcile();
-        // An error in one pipeline must not keep this server from leaving.
-        if has_read_list() { Ok(()) } else { reconciled }
+        // An error in a pipeline that has its replica must not keep this server from leaving.
+        if self.may_lack_replica() { reconciled } else { Ok(()) }
+    }
+
+    /// Whether no round has read the list yet, or the last one has failed for a name that has no replica.
+    fn may_lack_replica(&self) -> bool {
+        let unsettled = lock(&self.state).unsettled.clone();
+        unsettled.is_none_or(|names| names.iter().any(|name| !self.has(name)))
     }
 
     /// Makes this server unhealthy. Its disk is no longer probed from here on, and a fault can hold up the
