@@ -5,6 +5,7 @@ use std::fs;
 use serde_json::json;
 use testkit::{until, within};
 
+use crate::common::errors;
 use crate::rig::{Nats, Node, eventually};
 
 const KEY: &str = "$KV.disruptor-disruptor.trades";
@@ -194,5 +195,28 @@ fn a_list_with_too_few_replicas_is_repaired_or_reported() {
         });
         nats[2].kill();
         second.wait_for_alert("2 of 3 replicas");
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn a_leave_fails_if_a_replica_cannot_start_and_so_keeps_its_vote() {
+    within("a leave fails if a replica can't start", || {
+        let nats = Nats::start();
+        let mut a = Node::start("a", &nats);
+        a.create("trades", "1");
+        a.saved_id("trades");
+        a.kill();
+        let stream = a.path("trades/stream");
+        fs::remove_dir_all(&stream).expect("removed");
+        fs::write(&stream, b"").expect("written");
+        a.resume();
+        // Until the server has read the list, it refuses for that reason.
+        eventually(|| {
+            let output = a.command(&["cluster", "leave"]).output().expect("the program");
+            let error = errors(&output);
+            assert!(!output.status.success(), "it has left");
+            if error.contains("handed over yet: trades") { Ok(()) } else { Err(error) }
+        });
     });
 }

@@ -88,7 +88,7 @@ pub(crate) struct Cluster {
     tombstones: Mutex<Tombstones>,
     /// Held while a log's id is recorded as the origin of a service's outputs, and while a log loses its id.
     origins: Mutex<()>,
-    /// Held during a leave. Afterwards, it has the pipelines that didn't finish in time.
+    /// Held during a leave. Afterwards, it has the pipelines whose replicas may still be voters.
     leave_outcome: Mutex<Option<Vec<String>>>,
     /// No other lock is taken while this one is held.
     state: Mutex<State>,

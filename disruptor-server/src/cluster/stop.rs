@@ -14,6 +14,15 @@ const LEFT: &str = "this server has left the cluster";
 const LEAVING: &str = "this server is leaving the cluster";
 const LEFT_HELP: &str = "ask another one, or restart this one to join again";
 
+/// The pipelines whose replicas haven't ended as they were told to.
+#[derive(Default)]
+struct Unfinished {
+    /// These didn't finish in time.
+    late: Vec<String>,
+    /// These had no running replication to tell.
+    stopped: Vec<String>,
+}
+
 impl Cluster {
     /// Whether this server has left the cluster, or has begun to and can't turn back.
     pub(crate) fn has_left(&self) -> bool {
@@ -32,14 +41,14 @@ impl Cluster {
     /// Hands over all pipelines that this server leads, and stops replicating the remaining pipelines.
     /// Returns the names of the pipelines that didn't finish in time.
     pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
-        let busy = self.end(limit, Replication::stop);
+        let unfinished = self.end(limit, Replication::stop);
         self.membership.leave();
-        busy
+        unfinished.late
     }
 
     /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas. Returns
-    /// the names of the pipelines that didn't finish in time. Their replicas have stopped and may still be
-    /// voters, so a later call returns the same names.
+    /// the names of the pipelines whose replicas may still be voters. Those replicas have stopped, so a later
+    /// call returns the same names.
     pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
         let mut outcome = lock(&self.leave_outcome);
         if let Some(busy) = &*outcome {
@@ -48,7 +57,13 @@ impl Cluster {
         self.ensure_replicas_started()?;
         self.backend().begin_leave()?;
         self.show_as_leaving();
-        let mut busy = self.end(limit, Replication::leave);
+        let unfinished = self.end(limit, Replication::leave);
+        let mut busy = unfinished.late;
+        // On NATS, only a running replica can give up its vote. On Raft, the pipelines drop an absent voter
+        // once the list has.
+        if !self.is_raft() {
+            busy.extend(unfinished.stopped);
+        }
         if !self.backend().leave(limit) {
             busy.push("the pipeline list".to_owned());
         }
@@ -95,24 +110,26 @@ impl Cluster {
         lock(&self.state).problem = Some(format!("{LEFT}; {LEFT_HELP}"));
     }
 
-    /// Ends all replications at the same time, and returns the pipelines that didn't finish in time.
-    fn end(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Vec<String> {
+    /// Ends all replications at the same time.
+    fn end(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Unfinished {
         lock(&self.state).is_stopping = true;
         self.save_records();
+        let mut unfinished = Unfinished::default();
         let mut threads = Vec::new();
         for (name, replica) in lock(&self.replicas).iter_mut() {
             if let Some(replication) = replica.replication.take() {
                 threads.push((name.clone(), thread::spawn(move || end(replication, limit))));
+            } else {
+                unfinished.stopped.push(name.clone());
             }
         }
-        let mut busy = Vec::new();
         for (name, thread) in threads {
             // A thread that panicked has already printed its message.
             let has_ended = thread.join().unwrap_or(true);
             if !has_ended {
-                busy.push(name);
+                unfinished.late.push(name);
             }
         }
-        busy
+        unfinished
     }
 }
