@@ -62,6 +62,9 @@ struct Standby<'a> {
     join_failed: Option<Instant>,
     /// Whether the replica has caught up from the leader since it last checked the log.
     has_just_joined: bool,
+    /// Whether the checkpoint's voters come from the log's end or from the leader's snapshot. The stored ones
+    /// and those of earlier records may be outdated.
+    knows_voters: bool,
     diverged: Option<Diverged>,
     /// How many records to request at once. After an error, this restarts at one, because the link may be
     /// slow.
@@ -145,6 +148,7 @@ impl Node {
             joins: true,
             join_failed: None,
             has_just_joined: false,
+            knows_voters: false,
             diverged: None,
             read_ahead: READ_AHEAD,
             announced: Mark::default(),
@@ -273,11 +277,9 @@ impl Standby<'_> {
     fn is_done(&self) -> Result<Option<Next>, Error> {
         if let Some(until) = self.node.leaves_until {
             let voters = self.copy.checkpoint.voters();
-            // A new replica doesn't know whether a former disk of this node has a vote, until it has read the
-            // whole log or has the leader's snapshot. The log's first records name earlier voters.
-            let reads_old_records = !self.node.is_restored && !self.is_detached;
-            let is_new = self.copy.checkpoint.leader.is_none() || reads_old_records;
-            let is_needed = is_new || voters.len() > 1 && voters.has_name(self.node.own_name());
+            let is_one_of_several = voters.len() > 1 && voters.has_name(self.node.own_name());
+            // Outdated voters may lack a vote of this replica, or of a former disk of this node.
+            let is_needed = is_one_of_several || !self.knows_voters;
             return Ok((!is_needed || Instant::now() >= until).then_some(Next::Stop));
         }
         match self.node.host.problem() {
@@ -348,6 +350,7 @@ impl Standby<'_> {
     fn detach(&mut self) {
         tracing::debug!(pipeline = self.node.name, "the log doesn't continue this replica's history");
         self.is_detached = true;
+        self.knows_voters = false;
         self.must_check_log = false;
         self.recent = None;
         self.joins = self.diverged.is_none();
@@ -376,6 +379,7 @@ impl Standby<'_> {
             self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !self.is_detached);
         self.confirm()?;
         if !self.is_detached && !self.is_behind() && self.copy.checkpoint.leader.is_some() {
+            self.knows_voters = true;
             self.node.set_restored();
         }
         self.acknowledge(standing.can_lead).await;

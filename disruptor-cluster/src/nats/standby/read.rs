@@ -154,7 +154,11 @@ impl Standby<'_> {
     async fn join(&mut self) -> Result<Option<Next>, Error> {
         self.is_unsaved = true;
         match self.copy.join(&self.node.rpc, self.node.own_name()).await {
-            Ok(Step::More) => self.problem = None,
+            Ok(Step::More) => {
+                // Each join begins with this step, in which the replica accepts the leader's term.
+                self.knows_voters = true;
+                self.problem = None;
+            }
             Ok(Step::Joined) => {
                 self.is_detached = false;
                 self.must_check_log = true;
