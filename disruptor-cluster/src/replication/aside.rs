@@ -2,7 +2,7 @@
 //! events.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -17,12 +17,12 @@ const INFIX: &str = ".aside-";
 /// Renames a directory to `NAME.aside-SECONDS`, with the seconds since 1970, and returns the new path.
 ///
 /// # Errors
-/// Returns the OS error if the directory can't be renamed.
+/// Returns the OS error if the directory can't be renamed, or its parent can't be listed.
 pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     let (parent, prefix) = parent_and_prefix(directory)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     // The names must sort in the order of the moves, even if the clock was set back.
-    let newest = moved_aside(directory).iter().filter_map(|path| seconds_in(path)).max();
+    let newest = try_moved_aside(directory)?.iter().filter_map(|path| seconds_in(path)).max();
     let first_seconds = now.max(newest.unwrap_or(0));
     let mut paths = (first_seconds..).map(|seconds| parent.join(format!("{prefix}{seconds}")));
     let aside = paths.find(|path| !path.exists()).expect("the numbers don't end");
@@ -32,14 +32,35 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
 }
 
 /// Returns the directories that were [moved aside](move_aside) from this path and still exist, oldest first.
+/// The result is empty if they can't be listed.
 #[must_use]
 pub fn moved_aside(directory: &Path) -> Vec<PathBuf> {
-    let Ok((parent, prefix)) = parent_and_prefix(directory) else { return Vec::new() };
-    let entries = fs::read_dir(parent).into_iter().flatten().flatten();
-    let is_aside = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&prefix);
-    let mut paths: Vec<_> = entries.filter(is_aside).map(|entry| entry.path()).collect();
+    try_moved_aside(directory).unwrap_or_default()
+}
+
+/// Like [`moved_aside`], for a caller that decides about data by the result.
+///
+/// # Errors
+/// Returns the OS error if the directory's parent exists, and can't be listed.
+#[doc(hidden)]
+pub fn try_moved_aside(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let (parent, prefix) = parent_and_prefix(directory)?;
+    let entries = match fs::read_dir(parent) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut paths = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // An operator's archive or copy may have a name that begins in the same way.
+        let is_aside = name.strip_prefix(&prefix).is_some_and(|seconds| seconds.parse::<u64>().is_ok());
+        if is_aside && !entry.file_type()?.is_file() {
+            paths.push(entry.path());
+        }
+    }
     paths.sort();
-    paths
+    Ok(paths)
 }
 
 /// Whether a stream has nothing that is worth moving aside. Timers, dead letters and consumers outlive its
@@ -67,7 +88,7 @@ fn seconds_in(aside: &Path) -> Option<u64> {
 /// Returns a directory's parent, and how the names of its copies that were moved aside begin.
 fn parent_and_prefix(directory: &Path) -> io::Result<(PathBuf, String)> {
     let directory = std::path::absolute(directory)?;
-    let (parent, name) = directory.parent().zip(directory.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+    let (parent, name) = directory.parent().zip(directory.file_name()).ok_or(ErrorKind::InvalidInput)?;
     Ok((parent.to_owned(), format!("{}{INFIX}", name.to_string_lossy())))
 }
 
@@ -86,6 +107,26 @@ mod tests {
         fs::create_dir(&earlier).expect("created");
         let later = move_aside(&stream).expect("moved");
         assert_eq!(moved_aside(&stream), [earlier, later]);
+    }
+
+    #[test]
+    fn archives_and_copies_of_a_moved_directory_are_not_listed() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let aside = scratch.path().join("stream.aside-1");
+        fs::create_dir(&aside).expect("created");
+        fs::create_dir(scratch.path().join("stream.aside-1.copy")).expect("created");
+        fs::write(scratch.path().join("stream.aside-1.tar.gz"), b"").expect("written");
+        fs::write(scratch.path().join("stream.aside-2"), b"").expect("written");
+        assert_eq!(moved_aside(&scratch.path().join("stream")), [aside]);
+    }
+
+    #[test]
+    fn a_failed_listing_is_an_error_unless_the_parent_is_missing() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let parent = scratch.path().join("parent");
+        assert!(try_moved_aside(&parent.join("stream")).expect("listed").is_empty());
+        fs::write(&parent, b"").expect("written");
+        try_moved_aside(&parent.join("stream")).expect_err("a file can't be listed");
     }
 
     #[test]

@@ -25,7 +25,7 @@ mod task;
 use std::path::Path;
 
 pub(crate) use aside::is_blank;
-pub use aside::{move_aside, moved_aside};
+pub use aside::{move_aside, moved_aside, try_moved_aside};
 pub use handle::Replication;
 pub(crate) use handle::{Command, StatusLease};
 pub use host::{Host, Readiness};

@@ -26,7 +26,7 @@ use crate::raft::formats::types::{
     Applied, Ballot, DiskId, History, Id, Member, Members, ReplicaId, next_index,
 };
 use crate::replication::checkpoint::{NatsCheckpoint, RAFT_DIRECTORY};
-use crate::replication::{REPLICATE, is_blank, move_aside, moved_aside};
+use crate::replication::{REPLICATE, is_blank, move_aside, try_moved_aside};
 
 /// Where a restart prepares the empty replica, inside the old one's directory of Raft.
 const NEXT_DIRECTORY: &str = "next";
@@ -101,7 +101,7 @@ impl Site {
     /// Carries out `repair`, and opens the replica's files. A directory that belongs to another pipeline with
     /// the same name is first moved aside. `report` gets the lines for the application's log.
     pub(crate) fn open(&self, repair: Repair, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
-        self.resume_restart()?;
+        self.resume_restart(report)?;
         self.repair_replica_file(&mut |repair| report(Line::Repair(repair)))?;
         let replica_file = NatsCheckpoint::stored(&self.directory).map_err(io::Error::other)?;
         if replica_file.as_ref().is_some_and(|file| file.id != self.key.id) {
@@ -263,7 +263,7 @@ impl Site {
 
     /// Finishes an interrupted [`restart`](Self::restart) if the old stream has moved, and otherwise removes
     /// what it has prepared, whose vote would become stale.
-    fn resume_restart(&self) -> io::Result<()> {
+    fn resume_restart(&self, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         // The application may have created the directory again.
         let is_vacant = match fs::read_dir(&self.directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => true,
@@ -273,7 +273,7 @@ impl Site {
             let unused = self.raft().join(NEXT_DIRECTORY);
             return if unused.exists() { fs::remove_dir_all(unused) } else { Ok(()) };
         }
-        let Some(aside) = moved_aside(&self.directory).pop() else { return Ok(()) };
+        let Some(aside) = try_moved_aside(&self.directory)?.pop() else { return Ok(()) };
         let next = self.at(aside.join(RAFT_DIRECTORY).join(NEXT_DIRECTORY));
         let stored = match next.checkpoint() {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
@@ -283,7 +283,16 @@ impl Site {
         };
         // The old stream must not come back without its log.
         files::sync_parent(&aside)?;
-        self.move_next_into_place(&aside, stored.replica)
+        self.move_next_into_place(&aside, stored.replica)?;
+        let finished = "finished an interrupted replacement of this server's replica";
+        // A stream that doesn't open may have events.
+        let was_blank = self.at(aside.clone()).open_stream().is_ok_and(|old| is_blank(&old));
+        if was_blank {
+            report(Line::Change(finished.to_owned()));
+            return fs::remove_dir_all(aside);
+        }
+        report(Line::Change(format!("{finished}; the old one is in {}", aside.display())));
+        Ok(())
     }
 
     /// Gives the log of the stream in `aside` to the empty replica that was prepared there, unless that has

@@ -17,7 +17,7 @@ use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::Machine;
 use crate::raft::storage::site::{Site, log_name};
 use crate::raft::storage::store::{Repair, Store};
-use crate::replication::move_aside;
+use crate::replication::{move_aside, moved_aside};
 
 struct Builder(Arc<Node>);
 
@@ -76,6 +76,7 @@ async fn an_interrupted_restart_keeps_the_replicas_id() {
     store.close(|| ());
     site.open(Repair::Restart(7), &mut drop).expect("restarted").close(|| ());
 
+    fs::write(directory.path().join("stream.aside-9000000000.tar.gz"), b"").expect("written");
     for has_log_moved in [false, true] {
         // Take back the last steps of the restart.
         let old = directory.path().join("old");
@@ -91,7 +92,10 @@ async fn an_interrupted_restart_keeps_the_replicas_id() {
         // A server creates the directory before it opens the replica.
         fs::create_dir(&site.directory).expect("created");
 
-        let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+        let mut lines = Vec::new();
+        let store = site.open(Repair::Nothing, &mut |line| lines.push(line)).expect("opened");
+        assert!(format!("{lines:?}").contains("finished an interrupted replacement"), "{lines:?}");
+        assert!(moved_aside(&site.directory).is_empty(), "the old stream was blank");
         assert_eq!(store.replica, replica);
         assert_eq!(store.stream.committed(), 7);
         store.close(|| ());

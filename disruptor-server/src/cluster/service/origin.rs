@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use disruptor_cluster::replication::{copy_id, moved_aside};
+use disruptor_cluster::replication::{copy_id, try_moved_aside};
 use disruptor_engine::{BoxError, Stream, files};
 
 use super::acceptance;
@@ -22,7 +22,7 @@ const ORIGIN: &str = "origin";
 /// id, a space, and the name of the last directory to which a replica of the log was moved aside, if any.
 fn origin_of(log: &Path) -> Result<String, BoxError> {
     let id = copy_id(log).ok_or("the id of the replicated log can't be read")?;
-    let aside = moved_aside(log).pop().unwrap_or_default();
+    let aside = try_moved_aside(log)?.pop().unwrap_or_default();
     Ok(format!("{id} {}", aside.file_name().unwrap_or_default().to_string_lossy()))
 }
 
