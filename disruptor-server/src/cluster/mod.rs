@@ -47,7 +47,7 @@ use disruptor_cluster::replication::{Details, Replication, Role, Status};
 pub(crate) use compare::{Comparison, Verdict};
 pub(crate) use service::export_groups;
 
-use crate::pipelines::{Created, Hosted, Pipelines, Refusal, Replicated};
+use crate::pipelines::{Created, Hosted, Original, Pipelines, Refusal, Replicated};
 use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::lock;
 use balance::Steadiness;
@@ -252,7 +252,7 @@ impl Replicated for Cluster {
     fn change(
         &self,
         definition: &Definition,
-        original: Option<&Definition>,
+        original: Option<&Original>,
         limit: Duration,
     ) -> Result<Arc<Hosted>, Refusal> {
         self.change(definition, original, limit)

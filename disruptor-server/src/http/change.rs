@@ -14,7 +14,7 @@ use super::extract::{Path, Payload, Query};
 use super::lookup::find;
 use super::manage::{STOP_TIMEOUT, details, read_definition, revision};
 use super::problem::{ApiError, OtherResponses, json};
-use crate::pipelines::Refusal;
+use crate::pipelines::{Original, Refusal};
 use crate::util::lock;
 
 /// The condition of a change.
@@ -72,8 +72,8 @@ pub(super) async fn change(
         }
         let _one_at_a_time = lock(&app.editing);
         let original = original(&app, &pipeline, query.revision.as_deref())?;
-        let definition =
-            read_definition(&app, &access, &body, original.as_ref()).map_err(ApiError::definition)?;
+        let edited = original.as_ref().map(|original| &original.definition);
+        let definition = read_definition(&app, &access, &body, edited).map_err(ApiError::definition)?;
         if definition.name != pipeline {
             let text = format!("the pipeline's name is `{pipeline}`, and can't be changed");
             return Err(ApiError::definition(vec![
@@ -88,13 +88,13 @@ pub(super) async fn change(
     Ok(json(StatusCode::OK, &changed.await??))
 }
 
-/// Returns the current definition if it has the `expected` revision, and fails if it has another. Returns
+/// Returns the current pipeline if it has the `expected` revision, and fails if it has another. Returns
 /// `None` if the request names no revision.
-fn original(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Definition>, ApiError> {
+fn original(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Original>, ApiError> {
     let hosted = find(app, pipeline)?;
     let Some(expected) = expected else { return Ok(None) };
     if expected != revision(&hosted) {
         return Err(Refusal::Outdated.into());
     }
-    Ok(Some(hosted.pipeline.spec().clone()))
+    Ok(Some(Original { definition: hosted.pipeline.spec().clone(), instance: hosted.instance }))
 }

@@ -12,7 +12,7 @@ use disruptor_engine::files;
 
 use super::refusal::{Refusal, has_damage, lacks_room, may_pass, needs_cluster};
 use super::replicas::{RECORD, is_replica};
-use super::{Created, Hosted, Instance, Pipelines};
+use super::{Created, Hosted, Instance, Original, Pipelines};
 use crate::pipeline::{
     DEFINITION, Pipeline, STREAM, file_failed, read_definition, remove_directory, targets,
 };
@@ -123,12 +123,12 @@ impl Pipelines {
         }
     }
 
-    /// Changes a pipeline's definition. With `original`, it fails if the pipeline has another definition by
-    /// now. The stages have up to `limit` to finish their current event.
+    /// Changes a pipeline's definition. With `original`, it fails if the pipeline has been changed or
+    /// recreated since. The stages have up to `limit` to finish their current event.
     pub(crate) fn change(
         &self,
         definition: Definition,
-        original: Option<&Definition>,
+        original: Option<&Original>,
         limit: Duration,
     ) -> Result<Arc<Hosted>, Refusal> {
         let definition = self.adopt(definition)?;
@@ -143,10 +143,13 @@ impl Pipelines {
             let help = "keep its `consistency`, or publish the events to a pipeline with another name";
             return Err(vec![Problem::new(text).at("/consistency").help(help)].into());
         }
+        if original.is_some_and(|original| original.is_replaced_by(known.instance)) {
+            return Err(Refusal::Outdated);
+        }
         if old == definition {
             return Ok(known);
         }
-        if original.is_some_and(|original| *original != old) {
+        if original.is_some_and(|original| original.definition != old) {
             return Err(Refusal::Outdated);
         }
         Pipeline::validate(&definition, &self.kinds())?;

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::{fmt, fs, io};
 
+use disruptor_api::Definition;
 use disruptor_engine::files;
 
 /// The file in a local pipeline's directory that stores the instance id as text.
@@ -45,6 +46,20 @@ impl Instance {
     /// may be the same pipeline, because a local pipeline can be converted and keep its events.
     pub(crate) fn contradicts(self, other: Self) -> bool {
         self != other && std::mem::discriminant(&self) == std::mem::discriminant(&other)
+    }
+}
+
+/// The pipeline that the caller of a change has read and edited.
+#[derive(Debug)]
+pub(crate) struct Original {
+    pub(crate) definition: Definition,
+    pub(crate) instance: Option<Instance>,
+}
+
+impl Original {
+    /// Whether the pipeline was deleted and created again, given the instance that has its name now.
+    pub(crate) fn is_replaced_by(&self, current: Option<Instance>) -> bool {
+        self.instance.zip(current).is_some_and(|(read, current)| read.contradicts(current))
     }
 }
 

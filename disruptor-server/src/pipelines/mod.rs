@@ -38,7 +38,7 @@ use crate::stages::crashes::CrashWatch;
 use crate::util::lock;
 pub(crate) use directory_lock::DirectoryLock;
 pub(crate) use hosted::{Claim, Deletion, Hosted};
-pub(crate) use instance::Instance;
+pub(crate) use instance::{Instance, Original};
 pub(crate) use opening::Opener;
 pub(crate) use refusal::{OUTDATED, Refusal, has_damage};
 pub(crate) use replicas::{RECORD, Replicated, is_replica, moved_aside_from};

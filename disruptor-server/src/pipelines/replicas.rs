@@ -8,7 +8,7 @@ use std::time::Duration;
 use disruptor_api::{Definition, Problem};
 use disruptor_engine::{Options, Stream};
 
-use super::{Created, Hosted, Instance, Pipelines, Refusal};
+use super::{Created, Hosted, Instance, Original, Pipelines, Refusal};
 use crate::pipeline::{Pipeline, read_definition};
 
 /// How long stages have to finish their current event when another server takes over.
@@ -37,7 +37,7 @@ pub(crate) trait Replicated: Send + Sync {
     fn change(
         &self,
         definition: &Definition,
-        original: Option<&Definition>,
+        original: Option<&Original>,
         limit: Duration,
     ) -> Result<Arc<Hosted>, Refusal>;
     /// Keeps trying to replicate a restored pipeline that is still local.

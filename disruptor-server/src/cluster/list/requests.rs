@@ -13,7 +13,7 @@ use super::bootstrap::Creator;
 use crate::cluster::listing::{definition_of, stored};
 use crate::cluster::{Cluster, POLL_INTERVAL, describe};
 use crate::pipeline::Pipeline;
-use crate::pipelines::{Created, Hosted, Refusal};
+use crate::pipelines::{Created, Hosted, Instance, Original, Refusal};
 use crate::util::lock;
 
 /// How long to wait for a new pipeline to get a leader.
@@ -133,15 +133,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// Changes a pipeline's definition on all servers, and waits for its leader. `original` is the definition
-    /// that the caller has edited, if known: the change fails if the list has a different one by now.
+    /// Changes a pipeline's definition on all servers, and waits for its leader. `original` is the pipeline
+    /// that the caller has edited, if known: the change fails if that has been changed or recreated since.
     ///
     /// A local pipeline is converted to a replicated one, and its stages have up to `limit` to finish their
     /// current event.
     pub(crate) fn change(
         &self,
         definition: &Definition,
-        original: Option<&Definition>,
+        original: Option<&Original>,
         limit: Duration,
     ) -> Result<Arc<Hosted>, Refusal> {
         let name = &definition.name;
@@ -150,6 +150,10 @@ impl Cluster {
         self.backend().wait_for_connection("change the pipeline")?;
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
+            let instance = self.pipelines.get(name).and_then(|local| local.instance);
+            if original.is_some_and(|original| original.is_replaced_by(instance)) {
+                return Err(Refusal::Outdated);
+            }
             self.convert(name, &text, limit)?;
         } else {
             self.change_listing(name, &text, original)?;
@@ -161,16 +165,21 @@ impl Cluster {
     }
 
     /// Writes a new definition to the pipeline's entry. The caller holds the change lock.
-    fn change_listing(&self, name: &str, text: &str, original: Option<&Definition>) -> Result<(), Refusal> {
+    fn change_listing(&self, name: &str, text: &str, original: Option<&Original>) -> Result<(), Refusal> {
         loop {
             let slot = self.settle(name)?;
             let known = slot.listing().ok_or_else(Refusal::deleted_meanwhile)?;
+            // The list takes the change only if the slot is as it was read, so these checks hold at the
+            // commit.
+            let instance = Some(Instance::Replicated(known.id));
+            if original.is_some_and(|original| original.is_replaced_by(instance)) {
+                return Err(Refusal::Outdated);
+            }
             if known.definition == text {
                 return Ok(());
             }
-            // The list takes the change only if the slot is as it was read, so this check holds at the
-            // commit.
-            if original.is_some_and(|original| definition_of(known).ok().as_ref() != Some(original)) {
+            let listed = definition_of(known).ok();
+            if original.is_some_and(|original| listed.as_ref() != Some(&original.definition)) {
                 return Err(Refusal::Outdated);
             }
             if self.backend().put_listing(name, &known.changed_to(text), &slot)? {
