@@ -37,23 +37,24 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Cluster {
     /// Reads the list, and returns the cluster's pipelines by name, each with its definition if this version
-    /// can read it. The second result has warnings that say why pipelines may be missing. If this server
-    /// has missed a change of the list, it first tries to catch up.
+    /// can read it. The second result has warnings that say why pipelines may be missing or outdated. If
+    /// this server has missed a change of the list, it first tries to catch up.
     pub(crate) fn all_pipelines(&self) -> (BTreeMap<String, Option<Definition>>, Vec<String>) {
         let list = self.wait_for_list();
-        if let Ok(list) = &list {
-            // Without a replica, the requests for a pipeline would get a 404. An outdated replica would name
-            // the wrong targets.
-            let is_missing =
-                list.slots.iter().any(|(name, slot)| slot.listing().is_some() && !self.has(name));
-            if is_missing || self.replica_names().iter().any(|name| self.is_behind(name, list)) {
-                drop(self.reconcile());
-            }
+        let mut warnings = Vec::new();
+        if let Ok(list) = &list
+            && let Err(refusal) = self.catch_up_with(list)
+        {
+            warnings.push(format!(
+                "pipelines may be missing or have outdated targets, because `{}` can't catch up with their \
+                 list: {}",
+                self.node(),
+                describe(&refusal.problems())
+            ));
         }
         // A replica that the list lacks is about to restore its entry.
         let own = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.clone());
         let mut listings: BTreeMap<_, _> = lock(&self.replicas).iter().map(own).collect();
-        let mut warnings = Vec::new();
         match list {
             Ok(list) => {
                 let listed = |(name, slot): (String, Slot)| Some((name, slot.listing()?.clone()));
@@ -68,6 +69,22 @@ impl Cluster {
         warnings.extend(lock(&self.state).findings.unfollowed.iter().map(Warning::to_string));
         let definitions = listings.into_iter().map(|(name, it)| (name, definition_of(&it).ok())).collect();
         (definitions, warnings)
+    }
+
+    /// Applies the creations, changes and deletions in `list` that this server has missed. Without a replica,
+    /// the requests for a pipeline would get a 404. An outdated replica would name the wrong targets.
+    fn catch_up_with(&self, list: &List) -> Result<(), Refusal> {
+        if !self.has_missed_changes(list) {
+            return Ok(());
+        }
+        let reconciled = self.reconcile();
+        // An error that leaves no replica missing or outdated doesn't concern the caller.
+        if self.has_missed_changes(list) { reconciled } else { Ok(()) }
+    }
+
+    fn has_missed_changes(&self, list: &List) -> bool {
+        let is_missing = list.slots.iter().any(|(name, slot)| slot.listing().is_some() && !self.has(name));
+        is_missing || self.replica_names().iter().any(|name| self.is_behind(name, list))
     }
 
     /// Applies any creation, change or deletion of this pipeline that this server has missed, so that a
