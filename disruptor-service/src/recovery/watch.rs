@@ -60,7 +60,9 @@ impl Watch {
     /// Returns true if the run may go on under these decisions. They may lack one with which it has started,
     /// because a new leader undoes what a former one hasn't replicated.
     fn fits(&self, decisions: &Decisions) -> bool {
-        decisions.skips == self.skips && decisions.accepted_below >= self.accepted_below
+        !decisions.is_tentative
+            && decisions.skips == self.skips
+            && decisions.accepted_below >= self.accepted_below
     }
 
     /// Returns true if the run needs a new plan before it can go live with a log that ends at `end`. A change

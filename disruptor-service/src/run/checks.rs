@@ -53,7 +53,7 @@ pub(super) fn is_handled<D: Declaration>(
     sequence: Sequence,
 ) -> Result<bool, Failure> {
     let has_output = matches!(Written::find(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
-    // A run with a skip that was later undone has written later outputs without handling the entry.
+    // A run with a forced skip that was undone has written later outputs without handling the entry.
     let was_skipped = lock(&shared.current).followed_skips.contains(&sequence);
     let is_shown_by_outputs = has_output && !was_skipped;
     Ok(is_shown_by_outputs || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)

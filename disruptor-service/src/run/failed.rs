@@ -15,7 +15,7 @@ use crate::base::failure::{Failure, FailureKind};
 use crate::base::status::Phase;
 use crate::base::sync::lock;
 use crate::snapshot::NOTES;
-use crate::stored::decisions::Decisions;
+use crate::stored::decisions::{self, Decisions};
 use crate::stored::manifest;
 
 /// How often a failed replica checks whether the leader has recorded a decision.
@@ -196,6 +196,14 @@ fn decide<D: Declaration>(
     {
         let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
         return Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() });
+    }
+    // A new leader undoes a decision by sending its own note, and on NATS it removes no note that it lacks.
+    // So the standbys get the note before it has its first decision.
+    if streams.log.has_quorum() && streams.log.note(decisions::NOTE).map_err(Failure::storage)?.is_none() {
+        decisions.save(&streams.log)?;
+        if !shared.wait_for_standbys(&streams.log) {
+            return Ok(());
+        }
     }
     let planned = lock(&shared.current).manifest.clone();
     decisions.allow(failure, planned.as_ref(), streams.log.next_sequence());

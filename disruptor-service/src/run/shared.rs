@@ -64,7 +64,8 @@ pub(crate) struct Current {
     pub(crate) has_unreplicated_notes: bool,
     /// The number of the last recovery for whose failure this replica has recorded and replicated a decision.
     pub(crate) decided_recovery: u64,
-    /// The inputs that any run of this process has skipped, even if a new leader has undone the skip.
+    /// The inputs that any run of this process has skipped. A standby follows its forced skips at once, so a
+    /// leader that lacks them may have undone them since.
     pub(crate) followed_skips: BTreeSet<Sequence>,
 }
 

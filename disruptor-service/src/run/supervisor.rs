@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use disruptor_engine::Stream;
 use disruptor_engine::supervise::Backoff;
 
 use super::failed::{self, Attempt, Judged, Next};
@@ -16,6 +17,9 @@ use crate::base::sync::lock;
 use crate::stored::decisions::Decisions;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+
+/// How often a standby checks whether the leader has confirmed or undone a tentative skip.
+const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The supervisor's thread. It returns once the service is told to stop.
 pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
@@ -36,8 +40,13 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
             shared.gate.interrupt(&"the service stopped", None);
             return;
         }
-        let ended = match decisions.and_then(|decisions| recover::start(shared, streams, decisions, None)) {
-            Ok(run) => run_to_end(shared, streams, run, &mut backoff),
+        let ended = match decisions {
+            // A stop has ended the wait for the skip, or another skip has just arrived.
+            Ok(decisions) if decisions.is_tentative => Err(RunError::Replan),
+            Ok(decisions) => match recover::start(shared, streams, decisions, None) {
+                Ok(run) => run_to_end(shared, streams, run, &mut backoff),
+                Err(failure) => Err(failure.into()),
+            },
             Err(failure) => Err(failure.into()),
         };
         shared.signals.with_isolation(|it| it.end_recovery());
@@ -59,22 +68,60 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
     }
 }
 
-/// Stores the forced skips, and returns the decisions for the next run. The `Attempt` records what that run
-/// starts with, so that after a failure, `failed::wait` notices what has changed.
+/// Settles a tentative skip, stores the forced skips, and returns the decisions for the next run. The
+/// `Attempt` records what that run starts with, so that after a failure, `failed::wait` notices what has
+/// changed.
 fn begin_attempt<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
 ) -> (Attempt, Result<Decisions, Failure>) {
-    let judged = Judged::now(shared, streams);
     begin_recovery(shared);
+    let settled = settle_skip(shared, &streams.log);
+    let judged = Judged::now(shared, streams);
     let stored = match Decisions::load(&streams.log) {
         Ok(stored) => stored,
         Err(failure) => return (Attempt { judged, decisions: Err(failure.clone()) }, Err(failure)),
     };
-    match checks::force_skips(shared, streams, stored.clone()) {
+    match settled.and_then(|()| checks::force_skips(shared, streams, stored.clone())) {
         Ok(decisions) => (Attempt { judged, decisions: Ok(decisions.clone()) }, Ok(decisions)),
         Err(failure) => (Attempt { judged, decisions: Ok(stored) }, Err(failure)),
     }
+}
+
+/// Returns once no skip is [tentative](Decisions::is_tentative), or the service is told to stop. A leader
+/// confirms the skip. A standby waits until its leader has confirmed or undone it.
+fn settle_skip<D: Declaration>(shared: &Shared<D>, log: &Stream) -> Result<(), Failure> {
+    loop {
+        // Read this first, because replication may change the note until this replica leads.
+        let leads = shared.signals.leads.get();
+        let decisions = Decisions::load(log)?;
+        if !decisions.is_tentative {
+            return Ok(());
+        }
+        if leads {
+            return confirm_skip(shared, log, decisions);
+        }
+        if shared.is_stopping() {
+            return Ok(());
+        }
+        shared.signals.supervisor.wait(SKIP_POLL_INTERVAL);
+    }
+}
+
+/// Waits until the standbys have a tentative skip, and then stores that it stands. If a failover loses that
+/// last write, the next leader has the tentative skip, and confirms it again.
+fn confirm_skip<D: Declaration>(
+    shared: &Shared<D>,
+    log: &Stream,
+    mut decisions: Decisions,
+) -> Result<(), Failure> {
+    // The wait covers only the notes that were saved since the log was opened.
+    decisions.save(log)?;
+    if !shared.wait_for_standbys(log) {
+        return Ok(());
+    }
+    decisions.is_tentative = false;
+    decisions.save(log)
 }
 
 /// On a leader, waits until the standbys have its decisions, because its replay already runs effects and

@@ -19,6 +19,10 @@ const FORMAT: u32 = 1;
 pub(crate) struct Decisions {
     format: u32,
     pub(crate) skips: Vec<Skip>,
+    /// True until a leader knows that the last skip is replicated. A new leader may undo such a skip, and
+    /// outputs that were written without the skipped call's would then stay. So no run starts meanwhile.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_tentative: bool,
     /// Hashes that were written to the log before this sequence aren't compared.
     pub(crate) accepted_below: Sequence,
     /// Whether that acceptance makes all replicas copy the outputs of one. Those of earlier releases don't.
@@ -41,7 +45,10 @@ pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
 
 impl Decisions {
     pub(crate) fn load(log: &impl Source) -> Result<Self, Failure> {
-        let Some(note) = log.note(NOTE).map_err(Failure::storage)? else { return Ok(Self::default()) };
+        let Some(note) = log.note(NOTE).map_err(Failure::storage)? else {
+            // This equals a note without decisions, so that saving one doesn't count as a new decision.
+            return Ok(Self { format: FORMAT, ..Self::default() });
+        };
         let decisions = serde_json::from_slice::<Self>(&note).ok().filter(|it| it.format == FORMAT);
         decisions
             .ok_or_else(|| Failure::new(FailureKind::Version, "the recorded skips have an unknown format"))
@@ -62,7 +69,8 @@ impl Decisions {
 
     /// Records the decision, by the operator or by the service itself, to continue after a failure. If that
     /// is a divergence, or has no sequence, the hashes that were logged before `end`, the end of the log, are
-    /// no longer compared. Otherwise the input, timer or effect that has failed is skipped.
+    /// no longer compared. Otherwise the input, timer or effect that has failed is skipped,
+    /// tentatively.
     pub(crate) fn allow(&mut self, failure: &Failure, manifest: Option<&Manifest>, end: Sequence) {
         if let Some(sequence) = failure.sequence
             && failure.kind != FailureKind::Diverged
@@ -70,6 +78,7 @@ impl Decisions {
             // A skip names its stage by the id, which a rename doesn't change.
             let stage = failure.stage.as_deref().map(|name| stage_id(manifest, name));
             self.skips.push(Skip { sequence, kind: failure.kind, stage, reason: failure.reason.clone() });
+            self.is_tentative = true;
         } else {
             self.accepted_below = end;
             self.unifies_outputs = true;

@@ -4,7 +4,7 @@ use std::thread;
 
 use disruptor_engine::replica::Source;
 use disruptor_service::{CallError, Error, Failure, FailureKind, Phase};
-use testkit::until;
+use testkit::{LONG, until};
 
 use crate::bank::Command::{Add, Emit, Nothing, Poison, Remind};
 use crate::bank::*;
@@ -161,11 +161,57 @@ fn a_skip_that_a_new_leader_has_undone_can_be_repeated() {
     let bank = bank().start(&scratch).expect("started");
     drop(bank.send_batch(&[Poison, Add(1, 5)]).expect("sent"));
     skip_while_deposed(&bank).expect_err("it isn't replicated");
-    let outputs = bank.outputs().expect("attached");
-    until("the later call has its output", || outputs.next_sequence() > 0);
     bank.log().expect("attached").remove_consumer("_note-decisions").expect("removed");
-    let failure = failure_of(&bank);
-    assert!(failure.can_be_skipped(), "{failure}");
+    until("the call can be skipped", || bank.status().failure.is_some_and(|it| it.can_be_skipped()));
+}
+
+#[test]
+fn a_deposed_leader_gets_the_outputs_of_a_call_whose_skip_was_undone() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    drop(bank.send_batch(&[Poison, Add(1, 5)]).expect("sent"));
+    skip_while_deposed(&bank).expect_err("it isn't replicated");
+    let log = bank.log().expect("attached");
+    let stored_outputs = bank.outputs().expect("attached");
+    bank.detach();
+    assert!(bank.status().skips.is_empty(), "a run has started with the skip");
+
+    log.remove_consumer("_note-decisions").expect("removed");
+    let fixed = bank_of(Build { is_fixed: true, ..Build::default() }).detached();
+    fixed.attach(log, stored_outputs).expect("attached");
+    fixed.wait_until_recovered(LONG).expect("recovered");
+    assert_eq!(outputs(&fixed), ["poison", "1=5"]);
+}
+
+#[test]
+fn a_deposed_leader_that_leads_again_replicates_its_skip_and_follows_it() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    drop(bank.send_batch(&[Poison, Add(1, 5)]).expect("sent"));
+    skip_while_deposed(&bank).expect_err("it isn't replicated");
+    let log = bank.log().expect("attached");
+    let notes = Source::new(&log, "notes").expect("a source").watch_notes();
+    bank.lead();
+    until("the service is live", || {
+        notes.confirm(notes.saved());
+        bank.status().phase == Phase::Live
+    });
+    assert_eq!(outputs(&bank), ["1=5"]);
+    // A graceful stop would save a snapshot, which nothing confirms.
+    crash(bank);
+}
+
+#[test]
+fn a_standby_forces_its_skip_again_after_a_leader_has_undone_it() {
+    let scratch = poisoned();
+    let [log, stored_outputs] =
+        ["log", "outputs"].map(|name| options().open(scratch.path().join(name)).expect("opened"));
+    let bank = bank().force_skip(1).detached();
+    bank.attach(log.clone(), stored_outputs).expect("attached");
+    bank.wait_until_recovered(LONG).expect("recovered");
+    assert_eq!(outputs(&bank), ["1=5", "1=11"]);
+    log.remove_consumer("_note-decisions").expect("removed");
+    until("the skip is saved again", || log.note("decisions").is_ok_and(|note| note.is_some()));
 }
 
 #[test]

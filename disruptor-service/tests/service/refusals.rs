@@ -200,10 +200,18 @@ fn a_new_leader_never_refuses_a_call_that_the_former_one_may_have_answered() {
 fn a_caller_hears_of_no_refusal_that_the_standbys_may_lack() {
     let pair = Pair::start([false; 2]);
     let Node { service, log, .. } = &pair.leader;
-    // From now on, no note is confirmed.
-    let _notes = Source::new(log, "notes").expect("a source").watch_notes();
+    let notes = Source::new(log, "notes").expect("a source").watch_notes();
     let pending = service.send(&UNREADABLE).expect("sent");
-    until("the skip is saved", || log.note_version("decisions") > 0);
+    // Only the notes that precede the skip are confirmed.
+    until("the skip is saved", || {
+        let saved = notes.saved();
+        let note = log.note("decisions").expect("readable").unwrap_or_default();
+        let has_skip = String::from_utf8_lossy(&note).contains("sequence");
+        if !has_skip {
+            notes.confirm(saved);
+        }
+        has_skip
+    });
     service.detach();
     let error = pending.wait().expect_err("it has no reply");
     assert!(error.may_be_applied(), "{error}");
