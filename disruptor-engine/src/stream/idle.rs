@@ -67,8 +67,8 @@ impl fmt::Debug for Idleness {
 /// Tracks how long an active stream has been without an event.
 pub(super) struct Activity {
     permit: Permit,
-    /// Whether a publisher has woken the stream, and its event hasn't arrived yet.
-    awaits_event: bool,
+    /// Whether a publisher has woken the stream, and not an alarm.
+    is_for_publisher: bool,
     /// The stream's next sequence at the time when the stream woke.
     first: Sequence,
     /// The stream's next sequence at the last check.
@@ -88,16 +88,17 @@ impl Activity {
 
     /// Returns how long the stream must be without an event before it goes idle.
     fn timeout(&self) -> Duration {
-        let timeout = self.permit.timeout();
-        let has_had_event = self.next != self.first;
-        if has_had_event {
-            timeout
-        } else if self.awaits_event {
-            timeout.max(FIRST_EVENT_TIMEOUT)
-        } else {
-            // An alarm has woken the stream, so no publisher is about to use it.
-            timeout.min(CROWDED_TIMEOUT)
+        let usual = self.permit.timeout();
+        let has_had_event_since_waking = self.next != self.first;
+        if has_had_event_since_waking {
+            return usual;
         }
+        if self.is_for_publisher {
+            // That publisher's event is still to come, so the stream waits for it even if `usual` is short.
+            return usual.max(FIRST_EVENT_TIMEOUT);
+        }
+        // An alarm has woken the stream, and no event is expected, so it goes idle again soon.
+        usual.min(CROWDED_TIMEOUT)
     }
 
     /// Returns when to check again whether the stream can go idle. That is no later than the time at which
@@ -273,7 +274,7 @@ impl StreamCore {
             let now = Instant::now();
             let activity = Activity {
                 permit,
-                awaits_event: is_for_publisher,
+                is_for_publisher,
                 first,
                 next: first,
                 quiet_since: now,

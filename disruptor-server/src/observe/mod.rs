@@ -20,6 +20,8 @@ mod scrub;
 mod source;
 mod watch;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Instant, SystemTime};
 
@@ -31,6 +33,7 @@ use disruptor_engine::system::LimitUse;
 use disruptor_runtime::Monitor;
 
 use crate::cluster::Cluster;
+use crate::letters::OpenLetters;
 use crate::pipelines::Pipelines;
 use crate::services::outputs_name;
 use crate::util::lock;
@@ -64,6 +67,23 @@ pub(crate) struct Observer {
     disk: Mutex<DiskUse>,
     /// The last measurement of how close the process is to the limits of the OS.
     limits: Mutex<Vec<LimitUse>>,
+}
+
+/// The part of [`Observed`] about dead letters, by pipeline.
+#[derive(Default)]
+struct ObservedLetters {
+    open: BTreeMap<String, OpenLetters>,
+    unreadable: BTreeMap<String, String>,
+}
+
+/// The part of [`Observed`] that the cluster knows. It is empty on a single server.
+#[derive(Default)]
+struct ObservedCluster {
+    standbys: BTreeSet<String>,
+    warnings: Vec<(Option<String>, String)>,
+    moved_aside: Vec<(String, PathBuf)>,
+    down: Vec<(String, SystemTime)>,
+    problem: Option<String>,
 }
 
 impl Observer {
@@ -171,35 +191,46 @@ impl Observer {
         let outages = self.outages();
         let samples = self.samples(&outages, |_| true);
         let space = disk::space(self.pipelines.directory());
-        let mut observed = Observed { samples, outages, space, ..Observed::default() };
-        observed.limits.clone_from(&lock(&self.limits));
-        self.observe_letters(&mut observed);
-        if let Some(cluster) = &self.cluster {
-            observe_cluster(cluster, &mut observed);
-        }
+        let limits = lock(&self.limits).clone();
+        let letters = self.observe_letters();
+        let cluster = self.cluster.as_deref().map(observe_cluster).unwrap_or_default();
         self.collect_damage();
-        observed.scrubs = self.scrubs.records();
-        observed
+        Observed {
+            samples,
+            outages,
+            letters: letters.open,
+            unreadable_letters: letters.unreadable,
+            space,
+            limits,
+            standbys: cluster.standbys,
+            warnings: cluster.warnings,
+            moved_aside: cluster.moved_aside,
+            down: cluster.down,
+            cluster: cluster.problem,
+            scrubs: self.scrubs.records(),
+        }
     }
 
-    /// Adds each pipeline's open dead letters to an observation, or why they can't be read.
-    fn observe_letters(&self, observed: &mut Observed) {
+    /// Returns each pipeline's open dead letters, or why they can't be read.
+    fn observe_letters(&self) -> ObservedLetters {
+        let mut observed = ObservedLetters::default();
         for hosted in self.pipelines.list() {
             let name = hosted.pipeline.spec().name.clone();
             match hosted.settled.open_letters() {
                 Ok(Some(letters)) => {
-                    observed.letters.insert(name, letters);
+                    observed.open.insert(name, letters);
                 }
                 Ok(None) => {}
                 Err(error) => {
                     // Reading may also fail because the pipeline has just been closed, which is no problem.
                     let is_open = self.pipelines.get(&name).is_some_and(|it| Arc::ptr_eq(&it, &hosted));
                     if is_open {
-                        observed.unreadable_letters.insert(name, error.to_string());
+                        observed.unreadable.insert(name, error.to_string());
                     }
                 }
             }
         }
+        observed
     }
 
     /// Combines an observation and its alerts with the last measurement of the disk.
@@ -228,14 +259,17 @@ impl Observer {
     }
 }
 
-/// Adds what the cluster knows to an observation: its problems, and which pipelines other servers lead.
-fn observe_cluster(cluster: &Cluster, observed: &mut Observed) {
+/// Returns what the cluster knows: its problems, and which pipelines other servers lead.
+fn observe_cluster(cluster: &Cluster) -> ObservedCluster {
     let members = cluster.membership.members();
     let down = members.iter().filter(|member| member.state == membership::State::Down);
-    observed.down = down.map(|member| (member.name.clone(), member.since)).collect();
-    observed.cluster = cluster.problem().or_else(|| Some(cluster.membership.problem()?.to_string()));
-    observed.warnings = cluster.warnings().into_iter().map(|text| (None, text)).collect();
-    observed.moved_aside = cluster.moved_aside();
+    let mut observed = ObservedCluster {
+        down: down.map(|member| (member.name.clone(), member.since)).collect(),
+        problem: cluster.problem().or_else(|| Some(cluster.membership.problem()?.to_string())),
+        warnings: cluster.warnings().into_iter().map(|text| (None, text)).collect(),
+        moved_aside: cluster.moved_aside(),
+        standbys: BTreeSet::new(),
+    };
     for (name, status) in cluster.statuses() {
         if let Some(text) = cluster.details(&name).and_then(|details| details.warning) {
             observed.warnings.push((Some(name.clone()), text));
@@ -247,4 +281,5 @@ fn observe_cluster(cluster: &Cluster, observed: &mut Observed) {
             observed.standbys.insert(name);
         }
     }
+    observed
 }

@@ -21,32 +21,22 @@ pub(crate) fn judge(
     mut survey: Survey,
     leads: bool,
 ) -> Result<Plan, Failure> {
-    let chosen = choose_snapshot(&survey, config)?.map(|index| survey.snapshots.swap_remove(index));
-    if let Some(chosen) = &chosen {
-        check_version(chosen.snapshot.cursor.version, config.version)?;
-    }
-    let old = &survey.manifest;
-    let is_empty = leads && survey.log.end == 0;
-    let declared: Vec<_> = stages.iter().filter(|info| info.kind != StageKind::Plain).collect();
-    let Matches { continued, vanished } = match_stages(&declared, old, config, is_empty)?;
+    let chosen = take_snapshot(&mut survey, config)?;
     let mut draft = Draft {
         config,
         survey: &survey,
         chosen: chosen.as_ref(),
-        is_empty,
-        manifest: Manifest { stages: Vec::new(), ..old.clone() },
+        is_empty: leads && survey.log.end == 0,
+        manifest: Manifest { stages: Vec::new(), ..survey.manifest.clone() },
         resharded: Vec::new(),
         rebuilds: config.ignores_snapshots,
     };
-    draft.retire(&vanished);
-    check_messages(&draft.manifest, draft.chosen)?;
-    for (info, stored) in declared.iter().zip(continued) {
-        draft.add_stage(info, stored)?;
-    }
-    judge_types(&mut draft.manifest, config, is_empty)?;
+    draft.replace_stages(stages)?;
+    judge_types(&mut draft.manifest, config, draft.is_empty)?;
     draft.outdate_snapshots();
+    // Only a leader knows how far the effects have got, and where the log ends.
     if leads {
-        pending_effect(old, &draft.manifest, &survey.pending_effects, config)?;
+        pending_effect(&survey.manifest, &draft.manifest, &survey.pending_effects, config)?;
         draft.manifest = draft.manifest.recorded_at(survey.log.end);
     }
     draft.count_generation();
@@ -73,6 +63,21 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
+    /// Fills the manifest with this build's stateful stages and effects, and retires the stored stages that
+    /// none of them continues.
+    fn replace_stages(&mut self, stages: &[StageInfo]) -> Result<(), Failure> {
+        let survey = self.survey;
+        let declared: Vec<_> = stages.iter().filter(|info| info.kind != StageKind::Plain).collect();
+        let Matches { continued, vanished } =
+            match_stages(&declared, &survey.manifest, self.config, self.is_empty)?;
+        self.retire(&vanished);
+        check_messages(&self.manifest, self.chosen)?;
+        for (info, stored) in declared.iter().zip(continued) {
+            self.add_stage(info, stored)?;
+        }
+        Ok(())
+    }
+
     /// Records that this build lacks the `vanished` stages. The ids of the stateful ones are never used
     /// again, and the results of earlier entries can't be reproduced without those stages. `UNRECORDED`
     /// stands for the end of the log, until a leader fills in that sequence.
@@ -223,6 +228,15 @@ fn judge_types(
     };
     let admitted = schemas.admit(&config.contract, key_of, Rollback::JudgedByData);
     admitted.map_err(|reason| Failure::new(FailureKind::Settings, reason))
+}
+
+/// Takes the snapshot from which the run starts out of the survey. Returns `None` if the run replays the
+/// whole log. Fails if the snapshot has a later version than this build.
+fn take_snapshot(survey: &mut Survey, config: &Config) -> Result<Option<Candidate>, Failure> {
+    let Some(index) = choose_snapshot(survey, config)? else { return Ok(None) };
+    let chosen = survey.snapshots.swap_remove(index);
+    check_version(chosen.snapshot.cursor.version, config.version)?;
+    Ok(Some(chosen))
 }
 
 /// Returns the index of the newest snapshot from which the log and the outputs can continue, or `None` if the

@@ -30,21 +30,33 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Adopts a manifest that the leader has recorded since the run began, or fails with [`RunError::Replan`]
-    /// if that manifest or a new skip needs another run. A manifest reaches a standby before the entries to
-    /// which it applies. `next` is the first entry that the run hasn't read.
+    /// Takes in what the leader has recorded since the run began, or fails with [`RunError::Replan`] if that
+    /// needs another run. `next` is the first entry that the run hasn't read.
     pub(crate) fn follow(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), RunError> {
-        // A new skip needs a new plan at once, because this replica's build may not fail at the skipped call.
+        self.check_decisions(log)?;
+        self.adopt_manifest(log, ports, next)
+    }
+
+    /// Fails if the run no longer fits the decisions. A new skip needs a new plan at once, because this
+    /// replica's build may not fail at the skipped call.
+    fn check_decisions(&mut self, log: &Stream) -> Result<(), RunError> {
         let version = Some(log.note_version(decisions::NOTE));
-        let has_new_decisions = std::mem::replace(&mut self.skips_version, version) != version;
-        if has_new_decisions && !self.fits(&Decisions::load(log)?) {
-            return Err(RunError::Replan);
-        }
-        let version = log.note_version(manifest::NOTE);
-        let has_new_manifest = std::mem::replace(&mut self.note_version, version) != version;
-        if !has_new_manifest {
+        if version == self.skips_version {
             return Ok(());
         }
+        self.skips_version = version;
+        let decisions = Decisions::load(log)?;
+        if self.fits(&decisions) { Ok(()) } else { Err(RunError::Replan) }
+    }
+
+    /// Adopts a new manifest, or fails if the run can't go on under it. A manifest reaches a standby before
+    /// the entries to which it applies.
+    fn adopt_manifest(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), RunError> {
+        let version = log.note_version(manifest::NOTE);
+        if version == self.note_version {
+            return Ok(());
+        }
+        self.note_version = version;
         let Some(stored) = Manifest::load(log)?.filter(|it| *it != self.stored) else { return Ok(()) };
         // The manifest comes too late if it has other rules for an entry that the run has read.
         let is_late = stored.strict_from.min(next) != self.planned.strict_from.min(next);

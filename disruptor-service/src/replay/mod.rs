@@ -115,23 +115,27 @@ impl<D: Declaration> Replay<D> {
     /// decision is added to `stored`, in memory only, and the replay then begins again.
     fn recover(&self, stored: &mut Stored, manifest: &Manifest) -> Result<Verification, Failure> {
         let end = stored.survey.log.end;
-        let mut skips = self.shared.config.skips.clone();
-        let mut accepted = self.shared.config.accepted_divergences.clone();
+        let mut unused_skips = self.shared.config.skips.clone();
+        let mut unused_acceptances = self.shared.config.accepted_divergences.clone();
         loop {
-            match self.check(stored, &stored.survey, manifest) {
-                Ok(Verification { difference: Some(it), .. }) if use_up(&mut accepted, it.sequence) => {
-                    stored.decisions.accepted_below = end;
-                }
-                Ok(verified) => {
-                    return Ok(Verification { starts: verified.difference.is_none(), ..verified });
-                }
+            let verified = match self.check(stored, &stored.survey, manifest) {
+                Ok(verified) => verified,
                 Err(failure) => {
-                    if !self.would_skip(stored, &failure, &mut skips)? {
+                    if !self.would_skip(stored, &failure, &mut unused_skips)? {
                         return Err(failure);
                     }
                     stored.decisions.allow(&failure, Some(manifest), end);
+                    continue;
                 }
+            };
+            let Some(difference) = &verified.difference else {
+                return Ok(Verification { starts: true, ..verified });
+            };
+            let is_accepted = use_up(&mut unused_acceptances, difference.sequence);
+            if !is_accepted {
+                return Ok(Verification { starts: false, ..verified });
             }
+            stored.decisions.accepted_below = end;
         }
     }
 

@@ -257,7 +257,20 @@ impl<'a> Entry<'a> {
     }
 
     pub(crate) fn concerns_channel(&self) -> bool {
-        matches!(self, Self::Channel(_) | Self::Call { origin: Origin::Message(_), .. })
+        match self {
+            Self::Channel(_) | Self::Call { origin: Origin::Message(_), .. } => true,
+            Self::Call {
+                origin: Origin::Client | Origin::Connection(_) | Origin::Timer { .. } | Origin::Effect(..),
+                ..
+            }
+            | Self::Tick
+            | Self::Hashes(_)
+            | Self::Snapshot
+            | Self::SnapshotHash(_)
+            | Self::Version(_)
+            | Self::Session(..)
+            | Self::Received(_) => false,
+        }
     }
 
     #[inline]

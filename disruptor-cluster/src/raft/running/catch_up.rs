@@ -19,22 +19,31 @@ impl Replica {
     pub(crate) async fn finish_catch_up(self: Arc<Self>) {
         while self.machine.state().is_partial {
             tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
+            // Whatever fails here, the next turn tries again.
             let Ok(leader) = self.leader() else { continue };
             let Ok(origin) = self.origin(leader.member.disk, self.history()).await else { continue };
-            if self.machine.state().installing.is_some() || !self.machine.state().is_partial {
+            if self.has_got_snapshot() {
                 continue;
             }
             tracing::debug!(group = self.key.name, "finishing a catch-up without a snapshot");
             self.machine.state().installing = Some(self.machine.stream.committed());
-            if origin.copy_to(&self.machine).await.is_ok() {
-                // After a failure, the next turn copies again.
+            let is_copied = origin.copy_to(&self.machine).await.is_ok();
+            if is_copied {
                 let _ = self.machine.unblock(Shared::end_catch_up).await;
             }
             let mut state = self.machine.state();
             state.installing = None;
+            // The copy sets this if the leader's events begin after the end of this stream.
             if let Some(first) = state.restart_at {
-                return self.order(Order::Reopen(Repair::Restart(first)));
+                self.order(Order::Reopen(Repair::Restart(first)));
+                return;
             }
         }
+    }
+
+    /// Whether a snapshot from the leader is being installed, or has completed the replica.
+    fn has_got_snapshot(&self) -> bool {
+        let state = self.machine.state();
+        state.installing.is_some() || !state.is_partial
     }
 }

@@ -309,32 +309,45 @@ impl Follower {
         Ok(())
     }
 
-    /// Drops the tail and the error of the known file at `at`, which this scan has recorded as gone.
-    /// Publishes its last line if the tail has reached the end, and reports what may be lost.
+    /// Stops following the known file at `at`, which this scan has recorded as gone.
     fn close_gone_file(&mut self, at: usize, name: &str) -> Result<(), Stop> {
-        let known = &mut self.known.files[at];
-        if let Some(mut tail) = self.tails.remove(&known.number)
-            && tail.offset == known.length()
-        {
-            // Nothing more can follow, so an unterminated last line is complete.
-            tail.reading.decoder.flush();
-            match tail.publish(known, &mut self.feed) {
-                Err(Stop::Asked) => return Err(Stop::Asked),
-                Err(Stop::Error(reason)) => self.feed.progress.warn(reason),
-                Ok(()) => self.has_advanced = true,
-            }
+        let number = self.known.files[at].number;
+        if let Some(tail) = self.tails.remove(&number) {
+            self.publish_last_line(at, tail)?;
         }
-        self.blocked.remove(&known.number);
+        self.blocked.remove(&number);
+        self.report_lost_lines(&self.known.files[at], name);
+        Ok(())
+    }
+
+    /// Publishes an unterminated last line of the gone file at `at`, if its tail has reached the end. Nothing
+    /// more can follow, so that line is complete. An error only causes a warning, since no retry is possible.
+    fn publish_last_line(&mut self, at: usize, mut tail: Tail) -> Result<(), Stop> {
+        let known = &mut self.known.files[at];
+        if tail.offset != known.length() {
+            return Ok(());
+        }
+        tail.reading.decoder.flush();
+        match tail.publish(known, &mut self.feed) {
+            Err(Stop::Asked) => return Err(Stop::Asked),
+            Err(Stop::Error(reason)) => self.feed.progress.warn(reason),
+            Ok(()) => self.has_advanced = true,
+        }
+        Ok(())
+    }
+
+    /// Reports the lines of a gone file that weren't read, or that may have been added unnoticed.
+    fn report_lost_lines(&self, known: &Known, name: &str) {
         let progress = &self.feed.progress;
         let was_live = self.selector.single_file().is_some_and(|path| path.ends_with(name));
+        let may_have_grown_unseen = was_live && self.unseen.contains(&known.number);
         if !known.is_read() {
             progress.skip(format!("{name} disappeared before it was read to its end"));
-        } else if was_live && self.unseen.contains(&known.number) {
+        } else if may_have_grown_unseen {
             progress.skip(format!(
                 "{name} was removed while the input wasn't reading it: its last lines may be missing"
             ));
         }
-        Ok(())
     }
 
     /// Keeps in `unseen` only the files that may still reappear, and in `inherited` only those that the scan
