@@ -101,6 +101,39 @@ fn pipelines_with_dead_letters_and_file_stages_can_wake_at_the_limit_and_reopen(
     publish_to_all(&server);
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "a stress run"]
+fn a_creation_that_lacks_files_is_refused_only_if_it_has_made_nothing() {
+    use std::thread;
+    use std::time::Duration;
+
+    use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
+    let server = start(256, 256);
+    let pid = Pid::from_child(&server.process);
+    let limit_to = |files: u64| {
+        prlimit(Some(pid), Resource::Nofile, Rlimit { current: Some(files), maximum: Some(256) })
+            .expect("the limit is set");
+    };
+    // The limit falls at another moment of each creation.
+    for round in 0..100 {
+        let definition = format!(r#"{{"name":"p{round}"}}"#);
+        let connection = connect(&server);
+        let created = thread::scope(|scope| {
+            let creation = scope.spawn(|| send(connection, "POST", "", &definition));
+            thread::sleep(Duration::from_micros(round * round * 5));
+            limit_to(3);
+            thread::sleep(Duration::from_millis(20));
+            limit_to(256);
+            creation.join().expect("no panic")
+        });
+        let was_created = created.is_ok_and(|response| response.status == 201);
+        let deleted = send(connect(&server), "DELETE", &format!("/p{round}"), "").expect("a response");
+        deleted.expect(if was_created { 204 } else { 404 });
+    }
+}
+
 #[test]
 fn connections_leave_enough_files_to_wake_a_pipeline() {
     let server = start(96, 96);

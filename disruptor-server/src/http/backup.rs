@@ -25,7 +25,7 @@ use super::commits::{confirm_lead, wait_for_commit};
 use super::extract::{Count, Path, Query};
 use super::forward::Leader;
 use super::lookup::{find, find_led};
-use super::manage::details;
+use super::manage::details_after_change;
 use super::problem::{ApiError, OtherResponses, json};
 use crate::backup::export::{self, Hold, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
@@ -406,7 +406,7 @@ pub(super) async fn restore_pipeline(
         let definition = unpacker.finish(Options { is_stopped: query.stopped })?;
         pipelines.adopt_restored(unpacker.directory(), definition, query.local)
     });
-    let details = details(&*hosted.await??)?;
+    let details = details_after_change(&*hosted.await??);
     log(format_args!("pipeline `{pipeline}`: restored from a backup; its next sequence is {}", details.next));
     Ok(json(StatusCode::CREATED, &details))
 }

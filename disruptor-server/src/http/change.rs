@@ -12,7 +12,7 @@ use super::access::Access;
 use super::blocking::blocking;
 use super::extract::{Path, Payload, Query};
 use super::lookup::find;
-use super::manage::{STOP_TIMEOUT, details, read_definition, revision};
+use super::manage::{STOP_TIMEOUT, details_after_change, read_definition, revision};
 use super::problem::{ApiError, OtherResponses, json};
 use crate::pipelines::{Original, Refusal};
 use crate::util::lock;
@@ -83,7 +83,7 @@ pub(super) async fn change(
         let before = find(&app, &pipeline)?.pipeline.spec().clone();
         let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
         let is_changed = *hosted.pipeline.spec() != before;
-        Ok(build!(PipelineDetails { changed: Some(is_changed), ..details(&hosted)? }))
+        Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))
     });
     Ok(json(StatusCode::OK, &changed.await??))
 }

@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use disruptor_api::{
     Code, Defaults, Definition, PipelineDetails, PipelineStatus, Problem, Topology, Validity, build,
 };
+use disruptor_engine::Sequence;
 use disruptor_engine::config::{ConfigError, Document};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -29,15 +30,28 @@ use crate::pipelines::{Created, Hosted};
 /// How long a request waits for stages to finish their current events.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
-    let stream = hosted.pipeline.stream();
-    Ok(build!(PipelineDetails {
+fn details(hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
+    let first = hosted.pipeline.stream().first_sequence()?;
+    Ok(details_from(hosted, first))
+}
+
+/// Describes a pipeline that the request has created, changed or restored. This never fails, because the
+/// client would take an error for a refusal. Finding the first event needs a file descriptor, which may be
+/// lacking.
+pub(super) fn details_after_change(hosted: &Hosted) -> PipelineDetails {
+    let pipeline = &hosted.pipeline;
+    let first = pipeline.stream().first_sequence().unwrap_or(pipeline.first_at_opening);
+    details_from(hosted, first)
+}
+
+fn details_from(hosted: &Hosted, first: Sequence) -> PipelineDetails {
+    build!(PipelineDetails {
         definition: shown_definition(hosted),
         revision: revision(hosted),
         status: hosted.pipeline.report(),
-        first: stream.first_sequence()?,
-        next: stream.committed(),
-    }))
+        first,
+        next: hosted.pipeline.stream().committed(),
+    })
 }
 
 fn shown_definition(hosted: &Hosted) -> serde_json::Value {
@@ -144,7 +158,7 @@ pub(super) async fn create(
             return Err(ApiError::new(StatusCode::CONFLICT, detail).code(Code::PipelineExists).help(help));
         }
     };
-    let mut response = json(status, &details(&hosted)?);
+    let mut response = json(status, &details_after_change(&hosted));
     if status == StatusCode::CREATED {
         let address = format!("/api/v1/disruptor/{}", hosted.pipeline.spec().name);
         response.headers_mut().insert(LOCATION, HeaderValue::try_from(address).expect("names are ASCII"));

@@ -94,6 +94,8 @@ pub struct Pipeline {
     stream: Stream,
     /// The number of events when the pipeline was opened.
     begin: Sequence,
+    /// The oldest retained event when the pipeline was opened.
+    pub(crate) first_at_opening: Sequence,
     plan: Plan,
     stages: Stages,
     crashes: PipelineCrashes,
@@ -171,6 +173,7 @@ impl Pipeline {
         kinds: &StageKinds,
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
+        let first_at_opening = stream.first_sequence().map_err(|error| vec![problems::unopened(&error)])?;
         replace_definition(directory, before.as_ref(), &definition).map_err(|error| {
             let context = format!("cannot write {}", directory.join(DEFINITION).display());
             vec![problems::file_failed(&context, &error)]
@@ -208,6 +211,7 @@ impl Pipeline {
             released: OnceLock::new(),
             stream,
             begin,
+            first_at_opening,
             plan,
             stages,
             crashes,
