@@ -85,8 +85,8 @@ impl Site {
         Ok(())
     }
 
-    /// Rewrites an open replica's checkpoint and `replica.json` if they are damaged. Returns whether the log
-    /// is damaged, which only opening the replica again can repair.
+    /// Rewrites an open replica's checkpoint and `replica.json` if they are damaged or missing. Returns
+    /// whether the log is damaged, which only opening the replica again can repair.
     pub(crate) fn scrub(&self, machine: &Shared, report: &mut dyn FnMut(String)) -> io::Result<bool> {
         let stored = lock(&machine.stored);
         let Some(checkpoint) = &*stored else { return Ok(false) };
@@ -95,6 +95,10 @@ impl Site {
             report(format!("{} was damaged, and is rewritten", machine.checkpoint_path.display()));
         }
         self.repair_replica_file(report)?;
+        if matches!(NatsCheckpoint::stored(&self.directory), Ok(None)) {
+            NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
+            report(format!("`replica.json` was missing from {}, and is rewritten", self.directory.display()));
+        }
         Ok(machine.log.wal().is_damaged(&self.raft().join(log_name(checkpoint.replica))))
     }
 

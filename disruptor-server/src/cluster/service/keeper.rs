@@ -394,7 +394,8 @@ impl Keeper {
         let outputs = turn.outputs.stream();
         if state == LogState::Restored {
             let _origins = lock(&cluster.origins);
-            if !has_origin(log, outputs)? {
+            let id = cluster.log_id(&self.host.name).ok_or("the id of the replicated log can't be read")?;
+            if !has_origin(log, id, outputs)? {
                 return Ok(Some("it was computed from a log that has been replaced"));
             }
         }

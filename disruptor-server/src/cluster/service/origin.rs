@@ -8,6 +8,8 @@ use disruptor_cluster::replication::{copy_id, try_moved_aside};
 use disruptor_engine::{BoxError, Stream, files};
 
 use super::acceptance;
+use crate::cluster::Cluster;
+use crate::util::lock;
 
 /// A marker file in the outputs stream's directory. It exists if the replica diverged after it had written
 /// outputs.
@@ -18,19 +20,31 @@ pub(super) const DIVERGED: &str = "diverged";
 /// aside.
 const ORIGIN: &str = "origin";
 
+impl Cluster {
+    /// Returns the id of a service's replicated log. A running replica still knows it if its file has been
+    /// lost. A halted one isn't asked, because its log may be becoming local again.
+    pub(super) fn log_id(&self, service: &str) -> Option<u64> {
+        if let Some(id) = copy_id(&self.pipelines.stream_directory(service)) {
+            return Some(id);
+        }
+        let replicas = lock(&self.replicas);
+        let replica = replicas.get(service)?;
+        replica.replication.is_some().then_some(replica.record.listing.id)
+    }
+}
+
 /// Returns the text that the file [`ORIGIN`] must have for outputs that are computed from this log: the log's
 /// id, a space, and the name of the last directory to which a replica of the log was moved aside, if any.
-fn origin_of(log: &Path) -> Result<String, BoxError> {
-    let id = copy_id(log).ok_or("the id of the replicated log can't be read")?;
+fn origin_of(log: &Path, id: u64) -> io::Result<String> {
     let aside = try_moved_aside(log)?.pop().unwrap_or_default();
     Ok(format!("{id} {}", aside.file_name().unwrap_or_default().to_string_lossy()))
 }
 
 /// Returns whether the outputs were computed from this replica of the log. Outputs without a recorded origin
 /// are new, or come from the local log that was converted, so this replica is recorded as their origin.
-/// The caller holds the cluster's lock `origins`.
-pub(super) fn has_origin(log: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
-    let expected = origin_of(log.directory())?;
+/// The caller has held the cluster's lock `origins` since it read the log's `id`.
+pub(super) fn has_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool, BoxError> {
+    let expected = origin_of(log.directory(), id)?;
     let path = outputs.directory().join(ORIGIN);
     if !path.exists() {
         acceptance::mark_current(log, outputs.directory())?;
@@ -67,9 +81,10 @@ fn is_same_origin(recorded: &[u8], expected: &str) -> bool {
 
 /// Whether the files of these outputs belong to the log with this id, and aren't known to be wrong.
 pub(super) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
-    let (Ok(recorded), Ok(expected)) = (fs::read(outputs.join(ORIGIN)), origin_of(log)) else { return false };
+    let Ok(recorded) = fs::read(outputs.join(ORIGIN)) else { return false };
+    let Ok(expected) = origin_of(log, id) else { return false };
     let is_wrong = outputs.join(DIVERGED).exists() || acceptance::is_outdated(log, outputs).unwrap_or(true);
-    copy_id(log) == Some(id) && is_same_origin(&recorded, &expected) && !is_wrong
+    is_same_origin(&recorded, &expected) && !is_wrong
 }
 
 #[cfg(test)]

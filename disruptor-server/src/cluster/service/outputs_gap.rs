@@ -14,7 +14,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use disruptor_cluster::replication::copy_id;
 use disruptor_engine::{BoxError, Sequence};
 use disruptor_journal::tools::{Gap, Patch, Salvage};
 use serde::{Deserialize, Serialize};
@@ -88,7 +87,7 @@ impl Cluster {
 
     /// Returns some outputs from `from` on, from the first server that has any.
     fn salvage_outputs(&self, service: &str, from: Sequence) -> Vec<Vec<u8>> {
-        let Some(log) = copy_id(&self.pipelines.stream_directory(service)) else { return Vec::new() };
+        let Some(log) = self.log_id(service) else { return Vec::new() };
         let request = Request { service, log, from };
         let voters = self.details(service).map(|it| it.voters).unwrap_or_default();
         for node in voters.iter().filter(|node| *node != self.node()) {
@@ -114,7 +113,7 @@ impl Cluster {
     /// copied.
     fn read_stored_outputs(&self, Request { service, log, from }: &Request<'_>) -> Option<Vec<Vec<u8>>> {
         // The name comes from another server, so it must be known before it becomes a path.
-        if !self.has_service(service) {
+        if !self.has_service(service) || self.log_id(service) != Some(*log) {
             return None;
         }
         let stream = |name: &str| self.pipelines.stream_directory(name);
