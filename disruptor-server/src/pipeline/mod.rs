@@ -94,7 +94,7 @@ pub struct Pipeline {
     stream: Stream,
     /// The number of events when the pipeline was opened.
     begin: Sequence,
-    /// The oldest retained event when the pipeline was opened.
+    /// The oldest retained event when the pipeline was opened, or 0 if it couldn't be read.
     pub(crate) first_at_opening: Sequence,
     plan: Plan,
     stages: Stages,
@@ -173,7 +173,8 @@ impl Pipeline {
         kinds: &StageKinds,
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
-        let first_at_opening = stream.first_sequence().map_err(|error| vec![problems::unopened(&error)])?;
+        // Only a response needs this, so an unreadable oldest segment must not keep the pipeline closed.
+        let first_at_opening = stream.first_sequence().unwrap_or(0);
         replace_definition(directory, before.as_ref(), &definition).map_err(|error| {
             let context = format!("cannot write {}", directory.join(DEFINITION).display());
             vec![problems::file_failed(&context, &error)]
