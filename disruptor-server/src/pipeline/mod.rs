@@ -60,6 +60,7 @@ pub(crate) use problems::file_failed;
 pub use released::try_examples;
 pub(crate) use removal::{is_deleted, remove_directory, remove_leftovers};
 use running::Stages;
+use stored::read_usable_definition;
 pub(crate) use stored::{check_definition_exists, defined_micros, read_definition, write_definition};
 
 pub use crate::inlet::Turn;
@@ -122,7 +123,7 @@ impl Pipeline {
         definition: api::Definition,
         kinds: &StageKinds,
     ) -> Result<Self, Vec<api::Problem>> {
-        Self::open_with(directory, definition, read_definition(directory).ok(), kinds)
+        Self::open_with(directory, definition, read_usable_definition(directory)?, kinds)
     }
 
     /// Like [`new`](Self::new), for a caller that has already read the `stored` definition.

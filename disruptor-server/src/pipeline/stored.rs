@@ -40,6 +40,17 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
     })
 }
 
+/// Returns the stored definition, or `None` if it is missing or unusable, so that the caller may replace it.
+/// A limit of the OS says nothing about the file, and is an error.
+pub(super) fn read_usable_definition(directory: &Path) -> Result<Option<api::Definition>, Vec<api::Problem>> {
+    let lacks_room = |problem: &api::Problem| problem.cause == api::ProblemCause::NoRoom;
+    match read_definition(directory) {
+        Ok(definition) => Ok(Some(definition)),
+        Err(problems) if problems.iter().any(lacks_room) => Err(problems),
+        Err(_) => Ok(None),
+    }
+}
+
 /// Returns when the stored definition last changed, in microseconds since 1970.
 pub(crate) fn defined_micros(directory: &Path) -> Option<u64> {
     let modified = fs::metadata(directory.join(DEFINITION)).and_then(|it| it.modified()).ok()?;
@@ -110,7 +121,8 @@ pub(crate) fn check_definition_exists(directory: &Path) -> Result<(), api::Probl
 impl Pipeline {
     /// Checks the files beside the stream, and rewrites a damaged definition. Returns what was repaired.
     pub(crate) fn scrub(&self) -> io::Result<Option<String>> {
-        let is_damaged = read_definition(&self.directory).is_err();
+        // A definition that can't be opened for lack of a file descriptor is left to the next pass.
+        let is_damaged = matches!(read_usable_definition(&self.directory), Ok(None));
         if is_damaged {
             write_definition(&self.directory, &self.definition)?;
         }
