@@ -82,12 +82,11 @@ impl Builder {
         self.run_with(|_| ())
     }
 
-    /// Like [`run`](Self::run), but calls `started` once the server has started, before it waits for signals.
-    pub(crate) fn run_with(self, started: impl FnOnce(&Server)) -> Result<(), Error> {
+    /// Like [`run`](Self::run), but calls `started` once no step of the start can fail any more.
+    pub(crate) fn run_with(self, started: impl FnOnce(&Server) + Send) -> Result<(), Error> {
         let hang_ups = HangUps::catch().map_err(Error::Start)?;
         let server = self.start()?;
-        started(&server);
-        outside_runtime(|| server.run_until_signal(hang_ups))
+        outside_runtime(|| server.run_until_signal(hang_ups, started))
     }
 }
 
@@ -177,12 +176,14 @@ impl Server {
     /// [`stop`](Self::stop) does.
     pub fn run(self) -> Result<(), Error> {
         let hang_ups = HangUps::catch().map_err(Error::Start)?;
-        outside_runtime(|| self.run_until_signal(hang_ups))
+        outside_runtime(|| self.run_until_signal(hang_ups, |_| ()))
     }
 
-    fn run_until_signal(self, hang_ups: HangUps) -> Result<(), Error> {
+    fn run_until_signal(self, hang_ups: HangUps, started: impl FnOnce(&Self)) -> Result<(), Error> {
         let limit = self.running().builder.stop_within;
         let signals = Signals::listen(limit, hang_ups).map_err(Error::Start)?;
+        // Listening for signals needs file descriptors, so it must not compete with the first clients.
+        started(&self);
         notify(NotifyState::Ready);
         while signals.wait() == Request::Reload {
             self.reload_and_log();
