@@ -274,20 +274,14 @@ impl Site {
             entries => entries?.next().is_none(),
         };
         if !is_vacant {
-            let unused = self.raft().join(NEXT_DIRECTORY);
-            return if unused.exists() { fs::remove_dir_all(unused) } else { Ok(()) };
+            return self.discard_next();
         }
         let Some(aside) = try_moved_aside(&self.directory)?.pop() else { return Ok(()) };
         let next = self.at(aside.join(RAFT_DIRECTORY).join(NEXT_DIRECTORY));
-        let stored = match next.checkpoint() {
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
-                return Ok(());
-            }
-            read => read?,
-        };
+        let Some(replica) = next.stored_replica()? else { return Ok(()) };
         // The old stream must not come back without its log.
         files::sync_parent(&aside)?;
-        self.move_next_into_place(&aside, stored.replica)?;
+        self.move_next_into_place(&aside, replica)?;
         let finished = "finished an interrupted replacement of this server's replica";
         // A stream that doesn't open may have events.
         let was_blank = self.at(aside.clone()).open_stream().is_ok_and(|old| is_blank(&old));
@@ -297,6 +291,31 @@ impl Site {
         }
         report(Line::Change(format!("{finished}; the old one is in {}", aside.display())));
         Ok(())
+    }
+
+    /// Removes the empty replica that an interrupted restart has prepared. That replica may have the log, if
+    /// an operator has moved the old stream back, so the log first returns to this replica.
+    fn discard_next(&self) -> io::Result<()> {
+        let next = self.at(self.raft().join(NEXT_DIRECTORY));
+        if !next.directory.exists() {
+            return Ok(());
+        }
+        if let Some(replica) = next.stored_replica()? {
+            let moved_log = next.raft().join(log_name(replica));
+            let own_log = self.raft().join(log_name(replica));
+            if moved_log.try_exists()? && !own_log.try_exists()? {
+                files::rename(&moved_log, &own_log)?;
+            }
+        }
+        fs::remove_dir_all(&next.directory)
+    }
+
+    /// Returns the replica's id, or `None` if its checkpoint is missing or damaged.
+    fn stored_replica(&self) -> io::Result<Option<ReplicaId>> {
+        match self.checkpoint() {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => Ok(None),
+            read => Ok(Some(read?.replica)),
+        }
     }
 
     /// Gives the log of the stream in `aside` to the empty replica that was prepared there, unless that has

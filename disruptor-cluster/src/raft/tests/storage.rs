@@ -101,3 +101,32 @@ async fn an_interrupted_restart_keeps_the_replicas_id() {
         store.close(|| ());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_half_restarted_replica_that_is_moved_back_keeps_its_log() {
+    let directory = tempfile::tempdir().expect("created");
+    let machine = Arc::<Network>::default().boot("a", 0);
+    let (node, _list) =
+        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
+    let storage = Arc::clone(&node.storage);
+    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let replica = store.replica;
+    store.close(|| ());
+
+    // The marker tells this log from a new one with the same name.
+    let log = site.raft().join(log_name(replica));
+    fs::write(log.join("marker"), b"").expect("written");
+    let next = site.raft().join("next");
+    let checkpoint = site.checkpoint_path();
+    let next_checkpoint = next.join(checkpoint.strip_prefix(&site.directory).expect("it is inside"));
+    fs::create_dir_all(next.join("raft")).expect("created");
+    fs::copy(&checkpoint, next_checkpoint).expect("copied");
+    fs::rename(&log, next.join("raft").join(log_name(replica))).expect("moved");
+
+    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    assert_eq!(store.replica, replica);
+    assert!(log.join("marker").exists());
+    assert!(!next.exists());
+    store.close(|| ());
+}
