@@ -24,6 +24,20 @@ impl Cluster {
 
     /// Logs a call and its hash, from which another build diverges.
     async fn log_result(&'static self, service: &Service, server: &'static Server) {
+        let earlier_snapshot = self.leaders_snapshot().await;
+        self.call_and_await_hash(service, server).await;
+        // The first call after a long idle time makes a snapshot due, and no start replays that call.
+        if self.leaders_snapshot().await != earlier_snapshot {
+            self.call_and_await_hash(service, server).await;
+        }
+    }
+
+    /// Returns the sequence of the leader's newest snapshot.
+    async fn leaders_snapshot(&self) -> Option<u64> {
+        self.leaders_service_status().await["snapshot"]["sequence"].as_u64()
+    }
+
+    async fn call_and_await_hash(&'static self, service: &Service, server: &'static Server) {
         self.await_that(async || {
             let result = self.call(service, Some(server)).await;
             check!(result.is_ok(), Unavailable, "{server} takes no call: {}", result.unwrap_err())
