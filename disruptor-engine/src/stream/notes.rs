@@ -11,7 +11,7 @@ use event_listener::Event;
 
 use crate::registry::NOTE_PREFIX;
 use crate::stream::{StreamCore, wait};
-use crate::{Error, Stream};
+use crate::{Error, Stream, files};
 
 /// How many notes were saved since the stream was opened, and how many of those are replicated.
 #[derive(Debug, Default)]
@@ -112,10 +112,18 @@ impl Stream {
     /// Returns the value that was last [saved](Self::save_note) under this name.
     ///
     /// # Errors
-    /// Returns [`Error::Damaged`] or [`Error::Io`] if the note can't be read.
+    /// Returns [`Error::Damaged`] or [`Error::Io`] if the note can't be read, and on a replica
+    /// [`Error::Lost`] if its file has vanished.
     pub fn note(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         let Some(note) = self.core().consumers.get(&format!("{NOTE_PREFIX}{name}")) else { return Ok(None) };
-        Ok(note.load_snapshot()?.map(|(_, value)| value))
+        if let Some((_, value)) = note.load_snapshot()? {
+            return Ok(Some(value));
+        }
+        // A replica gets a lost note back from the others, and must not act as if there had been none.
+        if self.core().options.is_standby {
+            files::check_not_lost(&note.snapshot_path())?;
+        }
+        Ok(None)
     }
 
     /// Returns a number that changes whenever the note is saved, replicated to this stream, or removed. The

@@ -402,3 +402,13 @@ fn a_removal_hides_no_save_from_a_mirror() {
     stream.save_note("kept", b"new").expect("saved");
     assert!(mirror.saves() > exported);
 }
+
+#[test]
+fn a_replica_does_not_take_a_lost_note_for_one_that_was_never_saved() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let stream = Options::new().standby().open(scratch.path()).expect("opened");
+    stream.save_note("color", b"red").expect("saved");
+    std::fs::remove_file(scratch.path().join("consumers/_note-color/snapshot")).expect("removed");
+    assert!(matches!(stream.note("color"), Err(disruptor_engine::Error::Lost { .. })));
+    assert_eq!(stream.note("size").expect("readable"), None);
+}
