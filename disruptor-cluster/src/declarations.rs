@@ -28,6 +28,7 @@ impl Cluster {
                 return Ok(known.into());
             }
             let new = Listing::new(definition);
+            // `put_listing` returns false if the slot has changed meanwhile. Then read the slot again.
             if self.put_listing(name, &new, &slot)? {
                 return Ok((&new).into());
             }
@@ -46,6 +47,7 @@ impl Cluster {
                 reason: "it isn't declared".to_owned(),
             })?;
             let new = known.changed_to(definition);
+            // `put_listing` returns false if the slot has changed meanwhile. Then read the slot again.
             if self.put_listing(name, &new, &slot)? {
                 return Ok((&new).into());
             }
@@ -58,7 +60,9 @@ impl Cluster {
     /// Fails like [`list`](Self::list).
     pub fn withdraw(&self, name: &str) -> Result<bool, Error> {
         let slot = self.slot_of(name)?;
-        slot.listing().map_or(Ok(false), |known| self.put_tombstone(name, known.id).map(|()| true))
+        let Some(known) = slot.listing() else { return Ok(false) };
+        self.put_tombstone(name, known.id)?;
+        Ok(true)
     }
 
     /// Returns all declared pipelines.
@@ -67,7 +71,8 @@ impl Cluster {
     /// Fails like [`list`](Self::list).
     pub fn declarations(&self) -> Result<BTreeMap<String, Declaration>, Error> {
         let declared = |(name, slot): (String, Slot)| Some((name, slot.listing()?.into()));
-        Ok(self.list(None)?.slots.into_iter().filter_map(declared).collect())
+        let only_name = None;
+        Ok(self.list(only_name)?.slots.into_iter().filter_map(declared).collect())
     }
 
     /// Whether a pipeline was declared and then deleted. Returns false if NATS has lost its data since the

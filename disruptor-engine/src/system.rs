@@ -98,7 +98,7 @@ impl LimitUse {
 /// here. The advice is for people, so no decision may depend on it.
 #[must_use]
 pub fn advice_for(message: &str) -> Option<String> {
-    let has = |number| message.contains(&io::Error::from_raw_os_error(number).to_string());
+    let has = |errno| message.contains(&io::Error::from_raw_os_error(errno).to_string());
     let threads = Limit::Threads.advice();
     let mappings = Limit::Mappings.advice();
     if has(EMFILE) {
@@ -139,6 +139,7 @@ fn thread_limit() -> Option<usize> {
     cgroup_limits.chain([user_limit, machine_limit]).flatten().min()
 }
 
+/// Reads a soft limit from `/proc/self/limits`, where it is the first column after the name.
 fn soft_limit(name: &str) -> Option<usize> {
     let limits = fs::read_to_string("/proc/self/limits").ok()?;
     limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()

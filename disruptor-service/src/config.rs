@@ -93,7 +93,7 @@ pub(crate) struct Config {
 
 impl Config {
     pub(crate) fn session_handlers_of(&self, stage: usize) -> Vec<SessionHandler> {
-        let own = self.session_handlers.iter().filter(|(of, _)| *of == stage);
+        let own = self.session_handlers.iter().filter(|(handler_stage, _)| *handler_stage == stage);
         own.map(|(_, handler)| handler.clone()).collect()
     }
 

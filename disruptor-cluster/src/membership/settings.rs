@@ -118,16 +118,16 @@ impl Settings {
             return Err(Error::Name { name: self.name.clone() });
         }
         let wrong = |setting, value: String, remedy| Err(Error::Setting { setting, value, remedy });
-        let shown = self.advertise.unwrap_or(self.bind);
-        if shown.ip().is_unspecified() {
+        let advertised = self.advertise.unwrap_or(self.bind);
+        if advertised.ip().is_unspecified() {
             let hint = "set the address at which other nodes can reach this node";
-            return wrong("advertise", shown.to_string(), hint);
+            return wrong("advertise", advertised.to_string(), hint);
         }
-        if let IpAddr::V6(ip) = shown.ip()
+        if let IpAddr::V6(ip) = advertised.ip()
             && ip.is_unicast_link_local()
         {
             let hint = "use an address that is valid on all networks";
-            return wrong("advertise", shown.to_string(), hint);
+            return wrong("advertise", advertised.to_string(), hint);
         }
         if let Some(address) = self.advertise.filter(|address| address.port() == 0) {
             return wrong(
@@ -137,7 +137,8 @@ impl Settings {
             );
         }
         if self.secrets.is_empty()
-            && let Some(address) = [self.bind, shown].into_iter().find(|address| !address.ip().is_loopback())
+            && let Some(address) =
+                [self.bind, advertised].into_iter().find(|address| !address.ip().is_loopback())
         {
             return Err(Error::Unprotected { address });
         }

@@ -47,10 +47,11 @@ impl State {
     /// # Errors
     /// Fails like [`Stream::first_sequence`].
     pub fn of(stream: &Stream) -> Result<Self, Error> {
-        // Read this before any position. Retention has then kept every event that the positions need.
+        // Read `first` before any position, so that retention can't have moved it past those positions.
         let first = stream.first_sequence()?;
         let core = Arc::clone(stream.core());
         let mut states = core.consumers.all();
+        // The confirmer's position and the retention note belong to this stream's replication, not to a copy.
         states.retain(|named| !core.is_confirmer(named) && named.name != RETENTION_NOTE);
         let positions = upstream_first(states.clone());
         Ok(Self { timers: core.timers.before(first), core, first, states, positions, groups: HashMap::new() })
@@ -80,9 +81,10 @@ impl State {
             let Some((next, bytes)) = group::saved::load(&self.core.consumers, &named)? else { continue };
             let committed = self.core.signal.committed();
             if named.is_group() {
-                let needed = group::stored_position(next.min(committed), &bytes).unwrap_or(self.first);
-                self.groups.insert(named.name.clone(), needed);
+                let first_needed = group::stored_position(next.min(committed), &bytes).unwrap_or(self.first);
+                self.groups.insert(named.name.clone(), first_needed);
             } else if next > committed && named.position().is_some() {
+                // A note never gets here, because it has no position. Its `next` is just capped below.
                 let reason = "it includes events that the stream hasn't committed";
                 return Err(Error::Damaged { path: named.snapshot_path(), reason });
             }
@@ -100,17 +102,19 @@ impl State {
             if !self.core.consumers.has(&named) {
                 continue;
             }
-            // The positions of groups and holds only keep retention from removing events, and may have
-            // advanced since the states were read. So they are limited to the first event that those states
-            // may need.
-            let limit = match self.groups.get(&named.name) {
-                Some(needed) => *needed,
+            // The position of a group or a hold (see `HOLD_PREFIX`) only protects events from retention. It
+            // may have advanced since the states were read, so cap it: the copied states still need their
+            // events.
+            let max_position = match self.groups.get(&named.name) {
+                Some(first_needed) => *first_needed,
                 // The copy has no state for this group.
                 None if named.is_group() => continue,
                 None if named.name.starts_with(HOLD_PREFIX) => self.first,
                 None => Sequence::MAX,
             };
-            let Some((outcomes, position)) = named.export(self.first, limit, usize::MAX) else { continue };
+            let Some((outcomes, position)) = named.export(self.first, max_position, usize::MAX) else {
+                continue;
+            };
             let consumer = named.name.clone();
             let position = position.min(self.core.signal.committed());
             return Some(Progress { consumer, from: self.first, position, outcomes });
@@ -127,17 +131,18 @@ impl Iterator for State {
     }
 }
 
-/// Sorts consumers so that each consumer comes after its upstream consumers. If the positions are read in the
-/// reverse order, no consumer is ahead of its upstream consumers.
+/// Sorts consumers so that each comes after its upstream consumers. `State` reads the positions from the end
+/// of this list, so that no copied position is ahead of an upstream one.
 fn upstream_first(mut remaining: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
-    // A position without a reader may follow any running consumer, so it counts as furthest downstream.
+    // A consumer that isn't running may be downstream of any running one, so it goes to the front of
+    // `downstream_first`.
     remaining.sort_by_cached_key(|named| named.is_read());
     let mut downstream_first = Vec::new();
     while !remaining.is_empty() {
-        let followed: HashSet<_> =
+        let upstream: HashSet<_> =
             remaining.iter().flat_map(|named| &named.before).map(Arc::as_ptr).collect();
-        // Each round takes the consumers that no remaining consumer follows.
-        downstream_first.extend(remaining.extract_if(.., |named| !followed.contains(&Arc::as_ptr(named))));
+        // Each round takes the consumers that aren't upstream of any remaining one.
+        downstream_first.extend(remaining.extract_if(.., |named| !upstream.contains(&Arc::as_ptr(named))));
     }
     downstream_first.reverse();
     downstream_first
@@ -170,8 +175,8 @@ impl Events {
         Ok(letters.map_or(Self { consumer: None, end: 0 }, |letters| Self::of(&letters.stream, range)))
     }
 
-    /// Reads the next events, until the batch has at least `min_bytes` or the range ends. Returns false if
-    /// no event is left.
+    /// Reads the next events, until the batch has at least `min_bytes` or the range ends. Returns whether
+    /// any event was read.
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
@@ -194,7 +199,9 @@ impl Stream {
     /// # Errors
     /// Fails like [`first_sequence`](Self::first_sequence).
     pub fn expired_sequence(&self) -> Result<Sequence, Error> {
-        Ok(self.core().tail().expired_sequence()?.max(self.core().first_visible()))
+        let expired_in_journal = self.core().tail().expired_sequence()?;
+        // With shared retention, the journal may still have events that the leader has let expire.
+        Ok(expired_in_journal.max(self.core().first_visible()))
     }
 
     /// Returns the number of dead letters. Unlike [`dead_letters`](Self::dead_letters), this never creates

@@ -31,23 +31,23 @@ struct Unfinished(PathBuf);
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        // After a successful restore, the directory has another name.
+        // After a successful restore, this finds nothing to remove: `finish` has renamed the directory.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-fn create_journal(stream: &Path, first: Sequence) -> Result<Journal, Error> {
-    files::create_directories(stream).map_err(Error::io("create", stream))?;
+fn create_journal(stream_directory: &Path, first: Sequence) -> Result<Journal, Error> {
+    files::create_directories(stream_directory).map_err(Error::io("create", stream_directory))?;
     let options = disruptor_journal::Options::new().start_small(true).first_sequence(first);
-    Ok(options.open(stream.join("journal"))?)
+    Ok(options.open(stream_directory.join("journal"))?)
 }
 
 /// Appends stored events, and syncs them after the last one.
 fn append(journal: &mut Journal, events: &[&[u8]]) -> Result<(), Error> {
-    let is_joined = false;
+    let is_joined_to_next = false;
     for (index, event) in events.iter().enumerate() {
         let is_last = index + 1 == events.len();
-        append_event(journal, event, is_joined, is_last)?;
+        append_event(journal, event, is_joined_to_next, is_last)?;
     }
     Ok(())
 }
@@ -63,10 +63,16 @@ impl Restore {
             return Err(Error::io("create", &directory)(io::ErrorKind::AlreadyExists.into()));
         }
         let unfinished = Unfinished(directory.with_extension(format!("unfinished-{:x}", fastrand::u64(..))));
+        let consumer_order = None;
         Ok(Self {
             journal: create_journal(&unfinished.0, first)?,
             dead: None,
-            consumers: Consumers::open(&unfinished.0, None, Account::default(), Default::default())?,
+            consumers: Consumers::open(
+                &unfinished.0,
+                consumer_order,
+                Account::default(),
+                Default::default(),
+            )?,
             timers: Timers::open(&unfinished.0)?,
             directory,
             unfinished,
@@ -81,10 +87,11 @@ impl Restore {
         match part {
             Part::State(state) => {
                 let named = self.consumers.get_or_add(&state.consumer)?;
-                // A group's state that can't be decoded is kept, and the group reports it when it is loaded.
-                let renewed =
+                // A group's leases end, because the restored stream reuses sequences. If the group's state
+                // can't be decoded, it is saved unchanged, and loading the group reports the error.
+                let group_state =
                     if named.is_group() { group::stored::restored(&state.bytes, state.next) } else { None };
-                named.save_snapshot(state.next, renewed.as_ref().unwrap_or(&state.bytes))?;
+                named.save_snapshot(state.next, group_state.as_ref().unwrap_or(&state.bytes))?;
                 named.close_files();
                 Ok(())
             }
@@ -144,7 +151,7 @@ impl Restore {
     /// # Errors
     /// Returns an [`Error`] if the stream can't be written, or if its directory was created meanwhile.
     pub fn finish(self) -> Result<(), Error> {
-        // With this file, opening the stream doesn't have to search all events for timers.
+        // Save the timers, so that opening the stream doesn't have to search all events for them.
         self.timers.commit(self.journal.next_sequence());
         self.timers.save()?;
         self.journal.close()?;

@@ -230,9 +230,10 @@ impl Source {
     /// Returns [`Error::Io`] if the position can't be stored. The position is stored once a second.
     pub fn confirm(&mut self, next: Sequence) -> Result<(), Error> {
         let named = self.consumer.named.as_ref().expect("a source has a name");
+        // If this source is the stream's confirmer, `has_moved` commits the events below `next`.
         let is_confirmer = self.consumer.core.is_confirmer(named);
-        // The position may be at `next` while the commit is still behind. A new source begins at the oldest
-        // retained event, and hasn't committed the events before it.
+        // That may be needed even if the position is already `next`: a new source begins at the oldest
+        // retained event, without having committed the events before it.
         let is_commit_behind = is_confirmer && self.consumer.core.signal.committed() < next;
         if is_commit_behind || named.position() != Some(next) {
             if is_confirmer {
@@ -254,16 +255,16 @@ impl Source {
     #[must_use]
     pub fn all_progress(&self, limit: Sequence) -> Vec<Progress> {
         let own = self.consumer.named.as_ref().expect("a source has a name");
-        let others = self.consumer.core.consumers.all();
+        let consumers = self.consumer.core.consumers.all();
         let progress = |named: &Arc<Named>| {
             let (outcomes, position) = named.export(0, limit, usize::MAX)?;
             Some(Progress { consumer: named.name.clone(), from: 0, position, outcomes })
         };
-        others.iter().filter(|named| named.name != own.name).filter_map(progress).collect()
+        consumers.iter().filter(|named| named.name != own.name).filter_map(progress).collect()
     }
 
-    /// Returns the progress of the other named consumers since the last call, up to the event `limit`. Each
-    /// call returns up to about `most` bytes; call again until the result is empty.
+    /// Returns the progress of the other named consumers since the last call, up to the event `limit`. A call
+    /// returns up to about `most` bytes for each consumer; call again until the result is empty.
     #[must_use]
     pub fn progress(&mut self, limit: Sequence, most: usize) -> Vec<Progress> {
         let own = self.consumer.named.as_ref().expect("a source has a name");
@@ -274,13 +275,13 @@ impl Source {
             }
             let Some(position) = named.position() else { continue };
             let reportable = position.min(limit);
-            let told = self.told.get(&named.name).copied();
-            let is_rewound = told.is_some_and(|told| position < told);
-            let has_advanced = told.is_none_or(|told| reportable > told);
+            let last_reported = self.told.get(&named.name).copied();
+            let is_rewound = last_reported.is_some_and(|last| position < last);
+            let has_advanced = last_reported.is_none_or(|last| reportable > last);
             if !is_rewound && !has_advanced {
                 continue;
             }
-            let from = told.unwrap_or(0).min(reportable);
+            let from = last_reported.unwrap_or(0).min(reportable);
             self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
             let Some((outcomes, end)) = named.export(from, limit, most) else { continue };
             self.told.insert(named.name.clone(), end);
@@ -320,12 +321,14 @@ impl Source {
         for name in &removed {
             self.told.remove(name);
             self.told_states.remove(name);
-            // A replica removes the changes with their group, even those of a new group with this name.
-            if let Some(changes) = consumers.get(name).and_then(|new| consumers.changes_of(&new)) {
+            // When a replica removes a group, it also removes the note with the group's changes. If the group
+            // has been recreated, that note must therefore be sent again.
+            if let Some(changes) = consumers.get(name).and_then(|recreated| consumers.changes_of(&recreated))
+            {
                 self.told_states.remove(&changes.name);
             }
         }
-        // Notes aren't among the known consumers, so the entry of a removed note is dropped here.
+        // Forget the removed notes too. The loop above misses them, because `known` has no notes.
         self.told_states.retain(|_, save| save.named.strong_count() > 0);
         removed
     }
@@ -361,8 +364,9 @@ impl Source {
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
         let mut states = Vec::new();
         let mut told = Vec::new();
-        // A group's changes sort after its state. Read them before that state, and return them after it, so
-        // that a replica never gets the changes of a state that it lacks.
+        // A group saves a full state, and its later changes in a note whose name sorts after the group's. A
+        // replica must never get changes without the state that they build on. So read backwards (changes
+        // first), and reverse the result (state first).
         for named in self.consumer.core.consumers.all().into_iter().rev() {
             let save = SaveId::latest(&named);
             let has_new_state =
@@ -372,7 +376,7 @@ impl Source {
             }
             states.extend(saved_state(&named)?);
             told.push((named.name.clone(), save));
-            // The consumer may be removed before its progress is reported.
+            // The replicas now learn of this consumer, so `removed_consumers` must report its removal.
             if !named.is_note() {
                 self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
             }
@@ -401,6 +405,7 @@ fn saved_state(named: &Named) -> Result<Option<SavedState>, Error> {
 pub(super) fn reader(core: &Arc<StreamCore>, from: Sequence) -> Result<Consumer, Error> {
     let first = from.max(core.first_sequence()?);
     let mut consumer = Consumer::new(Arc::clone(core), Start::At(first));
+    // `read_units` loads batches directly, and so skips the step in which a consumer applies its `Start`.
     consumer.next = first;
     Ok(consumer)
 }
@@ -412,7 +417,8 @@ pub(super) fn read(
     into: &mut Batch,
     most: usize,
 ) -> Result<(), ConsumeError> {
-    read_units(consumer, end, into, most, |_, _| false)
+    let never_joined = |_: &Batch, _: Sequence| false;
+    read_units(consumer, end, into, most, never_joined)
 }
 
 /// Reads the available events below `end` into `into`, up to `most` bytes. `is_joined` says whether an event

@@ -46,11 +46,13 @@ impl Snapshots {
         self.taken = 0;
     }
 
-    /// Whether the task has taken `interval_events` events since the last snapshot, or the consumer, now at
-    /// `next`, has moved `MAX_SKIPPED_INTERVALS` times that far. The second condition is for a task that
-    /// skips most events, whose old snapshot would hold up retention.
+    /// Whether a snapshot is due, now that the consumer is at `next`.
     pub(super) fn is_due(&self, next: Sequence) -> bool {
-        self.taken.max(next.abs_diff(self.next) / MAX_SKIPPED_INTERVALS) >= self.interval_events
+        let has_taken_enough = self.taken >= self.interval_events;
+        // A task that skips most events needs snapshots too, because an old one holds up retention.
+        let events_since_snapshot = next.abs_diff(self.next);
+        let has_moved_far = events_since_snapshot / MAX_SKIPPED_INTERVALS >= self.interval_events;
+        has_taken_enough || has_moved_far
     }
 }
 

@@ -32,11 +32,10 @@ pub(crate) fn replace_definition(
     write_definition(directory, new)
 }
 
-/// Removes the consumers of the stages that `new` no longer has. It compares `new` with `before`, and with
-/// the stored copy of an older definition if an earlier change was interrupted.
+/// Removes the consumers of the stages that `new` no longer has.
 ///
-/// A failure is only logged, and the next opening tries again. It doesn't undo the change, because some
-/// stages of the old definition may have lost their positions already.
+/// A failure is only logged, and the next opening of the pipeline tries again. The new definition stays,
+/// because some stages of the old one may have lost their positions already.
 pub(super) fn finish(
     directory: &Path,
     stream: &Stream,
@@ -44,9 +43,10 @@ pub(super) fn finish(
     new: &Definition,
     flow: &Flow,
 ) {
-    let mut earlier: Vec<_> = read_previous(directory).into_iter().chain(before).collect();
-    earlier.dedup();
-    for old in earlier.iter().filter(|old| *old != new) {
+    // The stored copy may be older than `before`, if an earlier change was interrupted.
+    let mut old_definitions: Vec<_> = read_previous(directory).into_iter().chain(before).collect();
+    old_definitions.dedup();
+    for old in old_definitions.iter().filter(|old| *old != new) {
         if let Err(error) = apply(stream, old, new, flow) {
             log(format_args!(
                 "warning: a removed stage of `{}` holds retention back until the next start: {}",
@@ -67,9 +67,10 @@ fn stage_names(definition: &Definition) -> BTreeSet<String> {
     let graph = flow.and_then(|flow| disruptor_topology::parse(flow).ok()).unwrap_or_default();
     let in_flow = graph.stages().map(|stage| graph.name(stage).to_owned());
     let mut names: BTreeSet<String> = in_flow.collect();
-    // The built-in stages keep their consumers, but a local pipeline may define its own stage `replicate`.
+    // The built-in stages keep their consumers.
     names.remove(JOURNAL);
     names.remove(REPLICATE);
+    // This adds `replicate` back if a local pipeline defines its own stage with that name.
     names.extend(definition.stages.keys().cloned());
     names
 }
@@ -96,6 +97,7 @@ fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Re
             continue;
         }
         let is_changed = |stage: &str| old.stages.get(stage) != new.stages.get(stage);
+        // A stage's input depends on the flow, and on the filters and maps of its upstream stages.
         if lag > 0 && (old.flow != new.flow || flow.before(name).any(is_changed)) {
             log(format_args!(
                 "the stage {pipeline}/{name} will get {backlog}, filtered by the new definition"

@@ -42,17 +42,17 @@ pub(crate) fn block_on<T>(
     deadline: Option<Instant>,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
 ) -> Option<T> {
-    let woken = Arc::<Waker>::default();
-    let waker = Arc::clone(&woken).into();
+    let signal = Arc::<Waker>::default();
+    let waker = Arc::clone(&signal).into();
     loop {
         if let Poll::Ready(result) = poll(&mut Context::from_waker(&waker)) {
             return Some(result);
         }
-        let left = match deadline {
+        let time_left = match deadline {
             None => Duration::MAX,
             Some(deadline) => deadline.checked_duration_since(Instant::now())?,
         };
-        woken.wait(left);
+        signal.wait(time_left);
     }
 }
 

@@ -45,7 +45,8 @@ impl<R> Caller<R> {
             Target::Singles(promise) => promise.answer(first, replies),
             Target::Batch { promise, so_far } => {
                 so_far.extend(replies);
-                if self.next == self.end && !self.is_cut {
+                let has_all_replies = self.next == self.end && !self.is_cut;
+                if has_all_replies {
                     let first_of_batch = self.end - so_far.len() as Sequence;
                     promise.answer(first_of_batch, [std::mem::take(so_far)].into_iter());
                 }
@@ -109,9 +110,9 @@ impl<R> Callers<R> {
         Self { new: VecDeque::new(), has_open_block: false, retries: Vec::new(), connects: Vec::new() }
     }
 
-    /// Registers `target` for the replies to the consecutive calls from the sequence `first` up to and
-    /// including the receipt's call.
+    /// Registers `target` for the replies to the calls with the sequences `first..=receipt.sequence()`.
     pub(crate) fn push(&mut self, first: Sequence, receipt: &Receipt, target: Target<R>) {
+        // Later single calls must not join a block that began before these calls.
         self.seal();
         let end = receipt.sequence() + 1;
         assert!(first < end, "a caller waits for at least one call");
@@ -124,12 +125,12 @@ impl<R> Callers<R> {
     #[inline]
     pub(crate) fn push_single(&mut self, receipt: &Receipt, deadline: Deadline) -> Pending<R> {
         let sequence = receipt.sequence();
-        let continues = |last: &Caller<R>| {
+        let can_join = |last: &Caller<R>| {
             last.end == sequence
                 && last.end - last.next < MAX_BLOCK_CALLS
                 && !last.receipt.is_of_other_journal(receipt)
         };
-        if !self.has_open_block || !self.new.back().is_some_and(continues) {
+        if !self.has_open_block || !self.new.back().is_some_and(can_join) {
             self.push(sequence, receipt, Target::Singles(Promise::new()));
             self.has_open_block = true;
         }
@@ -165,8 +166,9 @@ impl<R> Callers<R> {
         if self.new.front().is_some_and(|oldest| oldest.receipt.lost_from().is_some()) {
             for mut caller in std::mem::take(&mut self.new) {
                 caller.cut_lost_calls();
-                // A caller that was cut short first gets its earlier replies, and then fails in `answer`.
-                if caller.next < caller.end {
+                // If only its later calls are lost, a caller stays. `answer` fails it after its last reply.
+                let still_awaits_replies = caller.next < caller.end;
+                if still_awaits_replies {
                     self.new.push_back(caller)
                 } else {
                     caller.fail(&CallError::lost())
@@ -186,18 +188,17 @@ impl<R> Callers<R> {
         self.new.front().map_or(Sequence::MAX, |caller| caller.next)
     }
 
-    /// Passes on the replies to consecutive calls, of which the first has this sequence. Some of these calls
-    /// may have no caller. A caller that has missed a reply fails, and one that was cut short fails after its
-    /// last reply.
+    /// Passes on the replies to consecutive calls, starting with the call at `sequence`. Some of these calls
+    /// may have no caller.
     pub(crate) fn answer(&mut self, mut sequence: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
         while let Some(caller) = self.new.front_mut()
             && caller.next < sequence + replies.len() as Sequence
         {
-            // A call without a reply leaves a gap, after which its caller can't be served.
+            // A caller gets its replies in order, so it fails below if its next call got no reply.
             let has_missed_reply = caller.next < sequence;
             if !has_missed_reply {
-                let without_caller = (caller.next - sequence) as usize;
-                replies.by_ref().take(without_caller).for_each(drop);
+                let calls_without_caller = (caller.next - sequence) as usize;
+                replies.by_ref().take(calls_without_caller).for_each(drop);
                 let awaited = (caller.end - caller.next) as usize;
                 caller.answer(replies.by_ref().take(awaited));
                 sequence = caller.next;
@@ -207,6 +208,7 @@ impl<R> Callers<R> {
                 }
             }
             let caller = self.new.pop_front().expect("the queue isn't empty");
+            // If a disk failure has lost the caller's later calls (`is_cut`), they fail now.
             let has_all_replies = !caller.is_cut && caller.next >= caller.end;
             if !has_all_replies {
                 caller.fail(&CallError::lost());
@@ -214,11 +216,12 @@ impl<R> Callers<R> {
         }
     }
 
-    /// Fails all callers, mostly with `Interrupted`, which leaves open whether a call was applied. `refused`
-    /// is the sequence of a call that the service has skipped by itself. If that is a single call, its caller
-    /// and its retries get `Invalid` instead, because the call certainly had no effect.
+    /// Fails all callers, mostly with `Interrupted`, which leaves open whether a call was applied.
+    ///
+    /// `refused` is the sequence of a call that the service has skipped, and that certainly had no effect.
+    /// Its retries get `Invalid` instead. So does its caller, if it was a single call.
     pub(crate) fn interrupt(self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
-        let error = CallError::interrupted(reason);
+        let interrupted = CallError::interrupted(reason);
         let refusal = CallError::Invalid { reason: reason.to_string() };
         for mut caller in self.new {
             if let Some(refused) = refused
@@ -226,13 +229,14 @@ impl<R> Callers<R> {
                 && let Target::Singles(promise) = &mut caller.target
             {
                 let calls_before_refused = (refused - caller.next) as usize;
-                promise.fail(calls_before_refused, error.clone());
+                promise.fail(calls_before_refused, interrupted.clone());
                 promise.fail(1, refusal.clone());
             }
-            caller.fail(&error);
+            caller.fail(&interrupted);
         }
         for Waiting { end, request, .. } in self.retries {
-            let error = if Some(end - 1) == refused { &refusal } else { &error };
+            let retried_call = end - 1;
+            let error = if Some(retried_call) == refused { &refusal } else { &interrupted };
             request.complete(Err(error.clone()));
         }
         for connect in self.connects {

@@ -86,9 +86,10 @@ impl Attachment {
         }
     }
 
-    /// Returns the sequence below which the entries' messages may be sent, because the replies to those
-    /// entries have been passed to their connections. Also registers `waker`, which is woken when the
-    /// session's next message may be sent.
+    /// Returns the sequence of the first entry whose messages can't be sent yet. An entry's messages wait
+    /// until its reply has been passed to the caller's connection.
+    ///
+    /// Also registers `waker`, which is woken when the session's next message may be sent.
     pub(crate) fn released(&self, waker: &Waker) -> Sequence {
         let mut sessions = lock(&self.sessions);
         if let Some(record) = sessions.attached(self.session, self.connection) {
@@ -97,9 +98,10 @@ impl Attachment {
         sessions.released
     }
 
-    /// Calls `each` with the number and the content of the session's next messages, as far as entries below
-    /// `end` have sent them. Stops after a message for which `each` returns false, or after
-    /// `MAX_TAKEN_MESSAGES`, so more may remain.
+    /// Passes the session's next messages to `each`, with their numbers. Only the messages of entries below
+    /// `end` are read.
+    ///
+    /// Stops early once `each` returns false, or after `MAX_TAKEN_MESSAGES`.
     pub(crate) fn read(&mut self, end: Sequence, mut each: impl FnMut(u64, &Message) -> bool) {
         let sessions = lock(&self.sessions);
         let record = sessions.records.get(&self.session);
@@ -121,8 +123,8 @@ impl Attachment {
         self.read(before_every_entry, |_, _| false);
     }
 
-    /// Drops the messages whose numbers are below `below`, because the client has received them. A message
-    /// that `read` hasn't passed on yet is never dropped.
+    /// Drops the messages `0..below`, which the client has received. A message that `read` hasn't passed on
+    /// yet is never dropped.
     pub(crate) fn acknowledge(&self, below: u64) {
         lock(&self.sessions).acknowledge(self.session, below.min(self.next));
     }
@@ -134,6 +136,7 @@ impl Attachment {
 
     pub(crate) fn fate(&self) -> Fate {
         let sessions = lock(&self.sessions);
+        // Without a record, there is no ending to report.
         let Some(record) = sessions.records.get(&self.session) else { return Fate::Open };
         match (record.closed, record.presence) {
             (Some(closed), _) => Fate::Closed(record.ending(closed.reason, self.received)),

@@ -143,8 +143,8 @@ impl Sessions {
         self.changes.push_back(change);
     }
 
-    /// Applies the change to the sessions that the entry with this stamp makes. The sequencer queues these
-    /// changes in the order of the log, so it is the oldest one in the queue.
+    /// Applies the oldest queued change. The sequencer queues changes in the order of the log, so that change
+    /// belongs to the entry with this stamp.
     pub(crate) fn apply(&mut self, Stamp { sequence, time }: Stamp) {
         match self.changes.pop_front().expect("the sequencer has queued the entry's change") {
             Change::Open(client, caller) => {
@@ -155,8 +155,8 @@ impl Sessions {
             Change::Close(session, reason) => self.close(session, reason, time),
             Change::Received(pairs) => {
                 let mut fields = Fields(&pairs);
-                while let Some((session, below)) = fields.u64().zip(fields.u64()) {
-                    self.trim(Session(session), below);
+                while let Some((session, acknowledged)) = fields.u64().zip(fields.u64()) {
+                    self.trim(Session(session), acknowledged);
                 }
             }
         }
@@ -284,7 +284,7 @@ impl Sessions {
     /// Lets connections send the messages of the entries below `next`. Returns the tasks to wake.
     pub(crate) fn release(&mut self, next: Sequence) -> Vec<Waker> {
         self.released = next;
-        // Take the wakers only now, because a task may have registered a new one since its message was added.
+        // Wakers are taken here and not in `push`, because a task may register a new one in between.
         self.touched.drain(..).filter_map(|session| self.records.get_mut(&session)?.waker.take()).collect()
     }
 
@@ -316,7 +316,9 @@ impl Sessions {
     /// Reverses [`encode`](Self::encode), for a snapshot of the entries below `next`.
     pub(crate) fn decode(bytes: &[u8], next: Sequence) -> Option<Self> {
         let mut fields = Fields(bytes);
-        let mut sessions = Self { dropped: fields.u64().unwrap_or(0), released: next, ..Self::default() };
+        // An empty encoding lacks even this count.
+        let dropped = fields.u64().unwrap_or(0);
+        let mut sessions = Self { dropped, released: next, ..Self::default() };
         while !fields.0.is_empty() {
             let client = fields.u128()?;
             let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
@@ -330,7 +332,8 @@ impl Sessions {
             record.acknowledged = fields.u64()?;
             record.acknowledged_time = fields.u64()?;
             record.sent = fields.u64()?;
-            for _ in 0..fields.u64()? {
+            let message_count = fields.u64()?;
+            for _ in 0..message_count {
                 let message =
                     Message { sequence: fields.i64()?, time: fields.u64()?, json: fields.bytes()?.into() };
                 record.bytes += message.bytes();

@@ -193,13 +193,13 @@ impl<'a> Network<'a> {
                     index.ok_or_else(|| Found(Fault::Failure, format!("No service is `{name}`.")))?;
             }
             Step::Send(target, fate) => {
-                let is_meant = |it: &Channel| it.sender == self.current && it.target == target;
-                if let Some(channel) = self.channels.iter().position(is_meant) {
+                let leads_to_target = |it: &Channel| it.sender == self.current && it.target == target;
+                if let Some(channel) = self.channels.iter().position(leads_to_target) {
                     self.send(channel, *fate, report)?;
                 }
             }
-            Step::Arrive(age) => {
-                if let Some(sent) = self.sent.iter().rev().nth(*age as usize).cloned() {
+            Step::Arrive(batches_ago) => {
+                if let Some(sent) = self.sent.iter().rev().nth(*batches_ago as usize).cloned() {
                     self.arrive(&sent, report)?;
                 }
             }
@@ -220,8 +220,8 @@ impl<'a> Network<'a> {
         Ok(())
     }
 
-    /// Runs `act` on the service with this index. If there are several services, a fault gets this one's
-    /// name.
+    /// Runs `act` on the service with this index. If there are several services, a fault's text says in which
+    /// one it happened.
     fn on<T>(
         &mut self,
         index: usize,
@@ -233,22 +233,23 @@ impl<'a> Network<'a> {
         })
     }
 
-    /// Sends a channel's next batch, which meets this fate. If an answer arrives with a new position, the
-    /// sender logs the delivery.
+    /// Sends a channel's next batch. `fate` says whether the batch and its answer arrive. The answer is the
+    /// receiver's position, and the sender logs the delivery if that position is new.
     fn send(&mut self, channel: usize, fate: Fate, report: &mut Report) -> Result<(), Found> {
-        let Channel { sender, target, answer: start, .. } = self.channels[channel];
-        let messages = lock(&self.services.0[sender].channels().outboxes)[target].batch(start);
-        let sent = Sent { channel, start, messages };
+        let Channel { sender, target, answer: last_answer, .. } = self.channels[channel];
+        let messages = lock(&self.services.0[sender].channels().outboxes)[target].batch(last_answer);
+        let sent = Sent { channel, start: last_answer, messages };
         self.sent.push(sent.clone());
         if fate == Fate::Delayed {
             return Ok(());
         }
         let answer = self.arrive(&sent, report)?;
-        if fate == Fate::AnswerLost || answer == start {
+        if fate == Fate::AnswerLost || answer == last_answer {
             return Ok(());
         }
         self.channels[channel].answer = answer;
         self.on(sender, |service| {
+            // The answer must be a position in the outbox.
             let found = lock(&service.channels().outboxes)[target].find(answer);
             found.map_err(|mismatch| {
                 Found(Fault::Delivery, format!("The channel to `{target}` halts: {mismatch}"))
@@ -272,6 +273,7 @@ impl<'a> Network<'a> {
         })
     }
 
+    /// Checks the conditions in `self.settled`. They need to hold only while no message is waiting.
     fn check_if_settled(&self) -> Result<(), Found> {
         if self.settled.is_empty() || !self.is_settled() {
             return Ok(());

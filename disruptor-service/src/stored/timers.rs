@@ -50,7 +50,8 @@ impl Due {
             None
         } else if self.plain < self.call {
             // A tick stops short of the first scheduled call, so that later timers wait for that call.
-            Some(Firing::Tick(now.min(self.call - 1)))
+            let just_before_call = self.call - 1;
+            Some(Firing::Tick(now.min(just_before_call)))
         } else {
             Some(Firing::Calls)
         }
@@ -137,7 +138,7 @@ impl Timers {
     pub(crate) fn set(&mut self, id: u64, mut due: u64, input: Option<Vec<u8>>) {
         self.cancel(id);
         if let Some(input) = input {
-            // No call is due at time 0, because ticks and workers use the time just before a call's.
+            // Ticks and workers compute `due - 1`, the time just before the call, so `due` must not be 0.
             due = due.max(1);
             self.calls.insert(Timer { due, id }, input);
         } else {
@@ -171,7 +172,8 @@ impl Timers {
         self.calls.iter().map(|(timer, input)| (*timer, &input[..]))
     }
 
-    /// Removes the scheduled call with this id, because it has arrived. Returns its due time.
+    /// Removes the scheduled call with this id, because its entry has reached the worker. Returns the call's
+    /// due time.
     pub(crate) fn arrive(&mut self, id: u64) -> Option<u64> {
         let due = self.due(id)?;
         if !self.calls.contains_key(&Timer { due, id }) {
@@ -182,11 +184,11 @@ impl Timers {
         Some(due)
     }
 
-    /// Gives another worker a copy of the timer with this id, unless that worker has one that is due no
-    /// later.
+    /// Copies the timer with this id to another worker. If both have such a timer, `other` ends up with the
+    /// earlier one.
     pub(crate) fn copy_to(&self, id: u64, other: &mut Self) {
         if let Some(due) = self.due(id)
-            && other.due(id).is_none_or(|known| due < known)
+            && other.due(id).is_none_or(|other_due| due < other_due)
         {
             other.set(id, due, self.calls.get(&Timer { due, id }).cloned());
             other.clock = other.clock.max(self.clock);
@@ -200,13 +202,14 @@ impl Timers {
     }
 
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
-        let has_calls = !self.calls.is_empty() || self.arrived != 0;
-        let flag = if has_calls { HAS_CALLS } else { 0 };
+        let has_call_arrived = self.arrived != 0;
+        let has_call_state = !self.calls.is_empty() || has_call_arrived;
+        let flag = if has_call_state { HAS_CALLS } else { 0 };
         into.extend((self.plain.len() as u64 | flag).to_le_bytes());
         for timer in &self.plain {
             timer.encode(into);
         }
-        if !has_calls {
+        if !has_call_state {
             return;
         }
         let head = [self.clock, self.arrived, self.calls.len() as u64];
@@ -258,9 +261,9 @@ pub(crate) struct Offer {
     pub(crate) later: u64,
 }
 
-/// Turns the earliest of these due calls into entries for the log, at most `max_calls`. `other_due` is the
-/// due time of the first timer that isn't in `calls`, and a call that is due after it gets no entry. Every
-/// entry but the first is tentative, because an earlier call may still cancel it.
+/// Turns the earliest of these due calls into entries for the log, at most `max_calls`.
+///
+/// `other_due` is when the first timer outside `calls` is due. Calls that are due later get no entry.
 pub(crate) fn entries(mut calls: Vec<DueCall>, other_due: u64, now: u64, max_calls: usize) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
     let mut calls = calls.into_iter().peekable();
@@ -269,10 +272,12 @@ pub(crate) fn entries(mut calls: Vec<DueCall>, other_due: u64, now: u64, max_cal
         if due > other_due || entries.len() == max_calls {
             break;
         }
-        // The entry's time stays below the next timer's due time if it can, so that this call doesn't make
-        // that timer fire before it.
+        // An entry's time fires the timers that are due by then. So stay before the next timer if possible,
+        // or that timer would fire ahead of this call.
         let next_due = calls.peek().map_or(NEVER, |next| next.due).min(other_due);
-        let time = now.min(next_due.saturating_sub(1)).max(due);
+        let just_before_next = next_due.saturating_sub(1);
+        let time = now.min(just_before_next).max(due);
+        // Every call but the first is tentative, because an earlier call may still cancel it.
         let origin = Origin::Timer { timer, is_tentative: !entries.is_empty() };
         entries.push(OwnCall { origin, time, input });
     }

@@ -146,10 +146,11 @@ impl Evidence {
             return false;
         }
         let absence = now - *self.absent_since.get_or_insert(now);
-        // Count the node as exited only if it has responded earlier on this same connection. After a NATS
-        // outage, it may just be slower to reconnect than we were. Also stop after one lease period, because
-        // the node may have restarted with an older release that never responds to pings.
-        self.seen_on == Some(connection) && (MIN_ABSENCE..lease).contains(&absence)
+        // If we have reconnected since the node last responded, the node may still be reconnecting.
+        let was_seen_on_this_connection = self.seen_on == Some(connection);
+        // After one lease period, the absence no longer counts: the node may have restarted with an older
+        // release that never responds to pings.
+        was_seen_on_this_connection && (MIN_ABSENCE..lease).contains(&absence)
     }
 }
 

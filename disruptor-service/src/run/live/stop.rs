@@ -24,7 +24,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<D: Declaration> Run<D> {
-    /// Ends the run because it is told to stop or, for `None`, because it has failed.
+    /// Ends the run. `stop` is the kind of stop that was requested, or `None` if the run has failed.
     pub(crate) fn stop(mut self, stop: Option<Stop>) -> Result<(), RunError> {
         self.shared.gate.accept_calls(false);
         if let Some(stop) = stop
@@ -48,14 +48,15 @@ impl<D: Declaration> Run<D> {
         }
         let end = self.log.next_sequence();
         let deadline = Instant::now().checked_add(shared.config.timeout);
-        // A snapshot would wait for a stuck effect, too. The next start runs that effect again.
-        if self.finish_effects(end, deadline) {
+        let has_stuck_effect = !self.finish_effects(end, deadline);
+        // A stuck effect would block the snapshot too, so write none. The next start runs that effect again.
+        if !has_stuck_effect {
             self.write_last_entries(deadline);
         }
     }
 
-    /// Waits for the stages and the effects to handle the entries below `end`, and for a while for their
-    /// follow-up calls. Returns false if an effect is stuck.
+    /// Waits until the stages and the effects have handled the entries below `end`. Then waits briefly for
+    /// the follow-up calls that the effects have made. Returns false if an effect is stuck.
     fn finish_effects(&mut self, end: Sequence, deadline: Option<Instant>) -> bool {
         let gate = Arc::clone(&self.shared.gate);
         let ports = Arc::clone(&self.handle.ports);
@@ -69,8 +70,8 @@ impl<D: Declaration> Run<D> {
             return false;
         }
         // The snapshot should include the follow-up calls too, but a chain of them may never end.
-        let drained_at = Instant::now() + DRAIN_TIMEOUT;
-        let deadline = deadline.map_or(drained_at, |deadline| deadline.min(drained_at));
+        let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
+        let deadline = deadline.map_or(drain_deadline, |deadline| deadline.min(drain_deadline));
         self.wait(Some(deadline), FollowUps::Write, &|| is_idle_at(gate.changes_end()));
         true
     }
@@ -80,8 +81,8 @@ impl<D: Declaration> Run<D> {
     fn write_last_entries(&mut self, deadline: Option<Instant>) {
         let gate = Arc::clone(&self.shared.gate);
         let ports = Arc::clone(&self.handle.ports);
-        // Without these entries, the delivered messages would stay in the outbox. The next build may lack
-        // their target, or have another name, and must not find them waiting.
+        // Delivered messages stay in the outbox until their delivery is logged. The next build must not find
+        // them there, because it may lack their target, or give the service another name.
         let deliveries_end = self.deliveries.write_now(&gate, &ports);
         self.wait(deadline, FollowUps::Write, &|| deliveries_end.is_none_or(|end| gate.processed() >= end));
         let has_work_since_checkpoint = ports.work.get() > self.checkpoint.work;
@@ -90,15 +91,16 @@ impl<D: Declaration> Run<D> {
         if ports.work.get() > 0 {
             self.write_snapshot(deadline);
         }
+        // The marker makes the collector run, which logs the hashes and then clears `wants_hashes`.
         self.handle.send_marker();
         self.wait(deadline, FollowUps::Write, &|| !ports.wants_hashes.get());
     }
 
-    /// Waits for the snapshot that is in progress, if there is one. Returns the deadline, extended by the
-    /// wait for that snapshot's replay, so that the last snapshot still has its time.
+    /// Waits for any snapshot in progress. That snapshot may be replaying the log to compute its states. The
+    /// wait for the replay doesn't count, so this returns `deadline` extended by that wait.
     fn wait_for_earlier_snapshot(&mut self, ports: &Ports, deadline: Option<Instant>) -> Option<Instant> {
-        // A replay gives up at its next entry, but can't be interrupted while it loads its states.
         let wait_began = Instant::now();
+        // No deadline: a replay gives up at its next entry, but can't be interrupted while it loads states.
         self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
         let deadline = deadline.and_then(|deadline| deadline.checked_add(wait_began.elapsed()));
         self.wait(deadline, FollowUps::Write, &|| !ports.is_snapshotting.get());
@@ -106,7 +108,7 @@ impl<D: Declaration> Run<D> {
     }
 
     /// Stops the run's threads, saves what its effects have done, and keeps its last status. Returns the
-    /// run's error.
+    /// error if the run has failed.
     pub(super) fn end(self) -> Result<(), RunError> {
         let side_run_timeout = if self.has_stuck_effect() { STUCK_HALT_TIMEOUT } else { DRAIN_TIMEOUT };
         let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
@@ -133,8 +135,8 @@ impl<D: Declaration> Run<D> {
     }
 }
 
-/// In a live run, keeps logging the effects' last follow-up calls until all are committed, a write fails, or
-/// the time is up. Without them in the log, the next run would repeat the effects that have made them.
+/// Logs the last calls that the effects have made, and waits up to `FOLLOW_UP_TIMEOUT` for their commit. If
+/// such a follow-up call isn't in the log, the next run repeats its effect.
 fn write_last_follow_ups<D: Declaration>(own_calls: &mut OwnCalls, leading: &Leading<'_, D>, ports: &Ports) {
     let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;
     while ports.is_live.get() && own_calls.write_follow_ups(leading).is_ok() {

@@ -81,7 +81,8 @@ impl Inbox {
         }
     }
 
-    /// Checks that a message consists of frames, and counts its requests.
+    /// Makes `message` the current one, after checking that it consists of frames. Its calls and queries then
+    /// wait for the rate limit.
     fn accept(&mut self, message: Bytes) -> Result<(), ApiError> {
         self.messages += 1;
         let mut requests = 0;
@@ -98,8 +99,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Waits until the rate limit allows more requests. Waiting keeps the calls in order, which refusing some
-    /// of them wouldn't.
+    /// Waits until the rate limit allows more requests. Requests aren't refused, because that would break
+    /// the order of the calls.
     fn poll_allowance(&mut self, peer: &Peer, context: &mut Context<'_>) -> Poll<()> {
         while self.allowed == 0 && self.waiting > 0 {
             if let Some(next_second) = &mut self.next_second {
@@ -145,13 +146,14 @@ impl Inbox {
         self.poll_allowance(peer, context).map(Ok)
     }
 
-    /// Takes the next frame, after `poll_frame` has said that there is one. Returns `None` for an
-    /// acknowledgement of replies, which is applied here. `credit` is how far a call's number may be ahead of
-    /// the acknowledged one. Fails if the frame violates the protocol.
+    /// Takes the next frame, once `poll_frame` is ready. An `Ack` is applied here, and returns `None`.
+    ///
+    /// Fails if the frame violates the protocol. For example, a call's number must be below
+    /// `acknowledged + credit`.
     #[inline]
     pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, ApiError> {
         let mut frames = Frames::at(&self.message, self.offset);
-        let start = self.offset;
+        let frame_offset = self.offset;
         let frame = frames.next().and_then(Result::ok).expect("`accept` has checked the frames");
         self.offset = frames.offset();
         let credit_end = self.acknowledged.saturating_add(credit as u64);
@@ -160,7 +162,7 @@ impl Inbox {
                 let ascends_within_credit = (self.next_call..credit_end).contains(&number);
                 let has_kind_of_first_call = self.call_kind.is_none_or(|kind| kind == frame.kind());
                 if !ascends_within_credit || !has_kind_of_first_call {
-                    return Err(self.misplaced(start, frame, credit));
+                    return Err(self.misplaced(frame_offset, frame, credit));
                 }
                 self.call_kind = Some(frame.kind());
                 self.next_call = number + 1;
@@ -173,7 +175,7 @@ impl Inbox {
                 self.next_call = self.next_call.max(below);
                 return Ok(None);
             }
-            _ => return Err(self.misplaced(start, frame, credit)),
+            _ => return Err(self.misplaced(frame_offset, frame, credit)),
         }
         Ok(Some(frame))
     }
