@@ -59,8 +59,8 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    /// Returns the stamp of a message that continues the record with the checksum `previous`. Only the first
-    /// record of an epoch has a `term`.
+    /// Returns the stamp for a new record with this message. `previous` is the checksum of the record before
+    /// it. Only the first record of an epoch has a `term`.
     pub(crate) fn new(message: &[u8], epoch: u64, previous: Option<u32>, term: Option<&Term>) -> Self {
         let term = term.map(|term| serde_json::to_string(term).expect("it is plain data"));
         let mut stamp = Self { epoch: Some(epoch), term, ..Self::default() };

@@ -67,14 +67,15 @@ impl Replicate {
     }
 
     fn commit_if_due(&mut self, end_of_batch: bool) -> Result<(), Fatal> {
-        if end_of_batch || self.ends.len() == self.ring { self.commit().map_err(Fatal::new) } else { Ok(()) }
+        let is_buffer_full = self.ends.len() == self.ring;
+        if end_of_batch || is_buffer_full { self.commit().map_err(Fatal::new) } else { Ok(()) }
     }
 
     /// Publishes the buffered events, and waits until they are committed.
     fn commit(&mut self) -> Result<(), BoxError> {
         let start = Instant::now();
         let limit = self.limit;
-        let late = || {
+        let timeout_text = || {
             format!(
                 "events weren't committed in {limit:?}, but may still be committed later: see `problem` in \
                  the replication status"
@@ -84,7 +85,7 @@ impl Replicate {
             let begins = std::iter::once(&0_usize).chain(&self.ends);
             let messages = begins.zip(&self.ends).map(|(begin, end)| Message::new(&self.bytes[*begin..*end]));
             match self.publisher.try_publish_batch(messages) {
-                Err(PublishError::Full) if start.elapsed() >= limit => return Err(late().into()),
+                Err(PublishError::Full) if start.elapsed() >= limit => return Err(timeout_text().into()),
                 Err(PublishError::Full) => std::thread::sleep(RETRY_DELAY),
                 published => break published?,
             }
@@ -93,7 +94,7 @@ impl Replicate {
         self.ends.clear();
         match receipt.wait_within(limit.saturating_sub(start.elapsed())) {
             Ok(_) => Ok(()),
-            Err(CommitError::Timeout) => Err(late().into()),
+            Err(CommitError::Timeout) => Err(timeout_text().into()),
             Err(error) => Err(error.into()),
         }
     }
@@ -108,7 +109,8 @@ impl<E: Encode> Handler<E> for Replicate {
     }
 
     fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult {
-        if sequence >= self.next {
+        let is_redelivered = sequence < self.next;
+        if !is_redelivered {
             self.add_event(event)?;
             self.next = sequence + 1;
         }

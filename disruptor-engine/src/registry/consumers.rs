@@ -58,7 +58,8 @@ impl Consumers {
         findings: Arc<Findings>,
     ) -> Result<Self, Error> {
         let directory = stream.join("consumers");
-        // An empty directory needs no sync until the first consumer is created, which syncs it.
+        // `create_directories` would sync an existing directory that is empty. That sync can wait until the
+        // first consumer is created.
         if !directory.is_dir() {
             files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         }
@@ -76,10 +77,10 @@ impl Consumers {
         let mut by_name = ByName::new();
         let directory = &all.directory;
         // The order lists each consumer after its upstream consumers.
-        for (name, before) in order.map_or(Ok(Vec::new()), order::read)? {
+        for (name, upstream_names) in order.map_or(Ok(Vec::new()), order::read)? {
             check_name(&name)?;
-            let before = before.iter().map(|before| Arc::clone(&by_name[before])).collect();
-            by_name.insert(name.clone(), Arc::new(all.open_named(&name, before)?));
+            let upstream = upstream_names.iter().map(|it| Arc::clone(&by_name[it])).collect();
+            by_name.insert(name.clone(), Arc::new(all.open_named(&name, upstream)?));
         }
         for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
             let entry = entry.map_err(Error::io("list", directory))?;
@@ -93,8 +94,8 @@ impl Consumers {
         Ok(Self { by_name: RwLock::new(by_name), ..all })
     }
 
-    fn open_named(&self, name: &str, before: Vec<Arc<Named>>) -> Result<Named, Error> {
-        Named::open(self.directory.join(name), name, before, &self.fence, &self.findings, &self.memory)
+    fn open_named(&self, name: &str, upstream: Vec<Arc<Named>>) -> Result<Named, Error> {
+        Named::open(self.directory.join(name), name, upstream, &self.fence, &self.findings, &self.memory)
     }
 
     /// Returns the consumer with this name, creating it if needed, and marks it as reading.
@@ -136,7 +137,8 @@ impl Consumers {
         self.read().get(name).cloned()
     }
 
-    /// Returns a number that grows whenever this note is saved, or any consumer but a group is removed.
+    /// Returns a number that grows whenever this note is saved, and whenever a consumer is removed.
+    /// Removing a group doesn't count.
     pub(crate) fn note_version(&self, name: &str) -> u64 {
         let by_name = self.read();
         let saves = by_name.get(name).map_or(0, |note| note.saves());
@@ -185,14 +187,17 @@ impl Consumers {
     }
 
     /// Returns the first event that any consumer may need, now or after a restart, or `None` if no consumer
-    /// has a position. Groups don't need the events below `released`. Neither do consumers without a saved
-    /// state, unless their name has the `HOLD_PREFIX`.
+    /// has a position.
+    ///
+    /// The leader has removed the events below `released`. Groups and stateless consumers can skip those
+    /// events. A consumer whose name has the `HOLD_PREFIX` never counts as stateless.
     pub(crate) fn needed(&self, released: Sequence) -> Option<Sequence> {
         let by_name = self.read();
         by_name.values().filter_map(|consumer| consumer.needed(released)).min()
     }
 
-    /// Whether a consumer is so far behind that the journal must wait for it.
+    /// Whether any consumer is so far behind that the journal must wait for it. `next` is the sequence of
+    /// the next event to write.
     pub(crate) fn must_wait(&self, next: Sequence) -> bool {
         let by_name = self.read();
         by_name.values().any(|consumer| {
@@ -235,14 +240,16 @@ impl Consumers {
         Ok(())
     }
 
-    /// Removes a consumer's directory, and forgets the consumer once that is gone.
+    /// Removes a consumer's directory, and forgets the consumer if the directory is then gone.
     fn remove_files(&self, name: &str) -> Result<(), Error> {
         let Some(removed) = self.get(name) else { return Ok(()) };
-        // Readers of the files wait for this lock, so that none takes the removal for damage.
+        // Readers of the files wait for this lock, so that they don't mistake the removal for damage.
         let mut slots = lock(&removed.saving);
         let outcome = self.fence.guard(|| remove_directory(&removed.directory));
-        // The disk may have failed after the rename. A consumer without its files would count as damaged.
-        if outcome.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists) {
+        // `remove_directory` renames the directory first, so it may be gone despite an error. Keeping the
+        // consumer without its files would make it count as damaged.
+        let is_gone = outcome.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists);
+        if is_gone {
             // Whoever still has this consumer finds no saved state from now on.
             *slots = None;
             self.forget(&removed);
@@ -250,8 +257,8 @@ impl Consumers {
         outcome
     }
 
-    /// Takes a consumer out of the table. Its saves still count, or later saves could bring the sum back to
-    /// an earlier value.
+    /// Takes a consumer out of the table. Its saves move to `removed_saves`, plus one for the removal, so
+    /// that `mirrored_saves` and `note_version` never return to an earlier value.
     fn forget(&self, removed: &Named) {
         let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
         by_name.remove(&removed.name);

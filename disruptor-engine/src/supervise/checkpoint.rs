@@ -39,10 +39,11 @@ impl<T: Task> Supervisor<T> {
     pub(super) fn start(&mut self) -> Result<(), Failure> {
         self.window = Default::default();
         let has_state = self.task.start(self.handled.position)?;
-        let restored = self.restore(has_state)?;
-        self.consumer.next = restored.unwrap_or(self.handled.position);
+        let replay_from = self.restore(has_state)?;
+        self.consumer.next = replay_from.unwrap_or(self.handled.position);
         self.snapshots.restart_at(self.consumer.next);
-        self.has_state = Some(restored.is_some());
+        // A task that has loaded a snapshot has state, even if `Task::start` returned false.
+        self.has_state = Some(replay_from.is_some());
         self.progress.set_starting(false);
         Ok(())
     }
@@ -58,22 +59,23 @@ impl<T: Task> Supervisor<T> {
             Error::Damaged { reason, .. } => self.snapshot_error(reason, has_state),
             other => wait(other),
         })?;
-        let Some((next, state)) = snapshot else { return self.restore_without_snapshot(has_state) };
-        self.progress.set_replaying(position - next);
+        let Some((replay_from, state)) = snapshot else { return self.restore_without_snapshot(has_state) };
+        self.progress.set_replaying(position - replay_from);
         let is_loaded = self.load_state(&state, has_state)?;
         if !is_loaded {
             self.progress.set_replaying(0);
             return Ok(None);
         }
-        if next > position {
+        if replay_from > position {
             // The snapshot is ahead of the position. For example, `notice_state` saves a task's first
             // snapshot before it stores the position, and the previous run may have stopped in between.
-            self.advance(Mark { position: next, counts: counts.fit(next) });
+            self.advance(Mark { position: replay_from, counts: counts.fit(replay_from) });
         }
-        Ok(Some(next))
+        Ok(Some(replay_from))
     }
 
-    /// Like `restore`, if there is no snapshot. A task with state then replays every event from its origin.
+    /// Like `restore`, if there is no snapshot. A task with state then replays every event that it has ever
+    /// received.
     fn restore_without_snapshot(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
         if !has_state {
             self.progress.set_replaying(0);
@@ -118,7 +120,8 @@ impl<T: Task> Supervisor<T> {
     fn snapshot_error(&self, reason: &str, replays: bool) -> Failure {
         let path = self.named.snapshot_path();
         let next = self.named.snapshot().unwrap_or(0);
-        let otherwise = if replays && self.first_event().is_ok_and(|first| first <= self.origin()) {
+        let has_all_events = || self.first_event().is_ok_and(|first| first <= self.origin());
+        let otherwise = if replays && has_all_events() {
             format!("move {} away to rebuild the state from the log", path.display())
         } else {
             format!("restore {} from a backup, or {}", path.display(), self.start_over())
@@ -181,11 +184,12 @@ impl<T: Task> Supervisor<T> {
     /// Checks whether a task that seemed stateless has a state by now, and if so saves its first snapshot. A
     /// task may return no snapshot while its state is empty.
     ///
-    /// Unlike other snapshots, this one is saved before the position is stored. Without it, the task would
-    /// appear stateless after a restart.
+    /// Unlike other snapshots, the first one is saved before the position is stored. Otherwise a crash in
+    /// between would make the task appear stateless after the restart.
     #[inline]
     fn notice_state(&mut self) -> Result<(), Failure> {
-        if self.has_state == Some(false) && self.task.save().is_some() {
+        let seemed_stateless = self.has_state == Some(false);
+        if seemed_stateless && self.task.save().is_some() {
             let next = self.consumer.next;
             self.task.sync()?;
             self.save_snapshot(next)?;
@@ -201,8 +205,10 @@ impl<T: Task> Supervisor<T> {
         self.notice_state()?;
         self.store()?;
         let next = self.consumer.next;
-        if self.has_state == Some(true) && next != self.snapshots.next {
-            // Between two batches, the consumer is ahead of the position only while the window has events.
+        let is_snapshot_outdated = next != self.snapshots.next;
+        if self.has_state == Some(true) && is_snapshot_outdated {
+            // Between two batches, `next` is ahead of the position only if the task works on several events
+            // at a time. Those events are in `window`.
             let is_covered = next <= self.stored.position || !self.window.is_empty();
             assert!(is_covered, "a snapshot is saved only after its position");
             self.save_snapshot(next)?;
@@ -221,7 +227,8 @@ impl<T: Task> Supervisor<T> {
     /// Stores the position, once the task's effects up to that position are durable.
     pub(super) fn store(&mut self) -> Result<(), Failure> {
         let has_moved = self.handled.position != self.stored.position;
-        if has_moved || (self.has_state.is_some() && self.task.must_store()) {
+        let is_started = self.has_state.is_some();
+        if has_moved || (is_started && self.task.must_store()) {
             self.task.sync()?;
             self.consumer.store().map_err(wait)?;
             self.stored = self.handled;

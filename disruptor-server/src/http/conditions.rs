@@ -31,11 +31,11 @@ fn joined(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     if values.is_empty() { None } else { Some(values.join(",")) }
 }
 
-/// Whether a list is `*` or has the current tag. As for publishing, the quotes are optional.
+/// Whether a list of tags has `*` or the current tag. Quotes are optional, as they are in a publish request.
 fn has_tag(list: &str, current: Option<&str>, comparison: Comparison) -> bool {
     list.split(',').map(str::trim).any(|tag| {
-        let opaque = if comparison == Comparison::Weak { tag.strip_prefix("W/").unwrap_or(tag) } else { tag };
-        tag == "*" || current.is_some_and(|current| current.trim_matches('"') == opaque.trim_matches('"'))
+        let listed = if comparison == Comparison::Weak { tag.strip_prefix("W/").unwrap_or(tag) } else { tag };
+        tag == "*" || current.is_some_and(|current| current.trim_matches('"') == listed.trim_matches('"'))
     })
 }
 
@@ -53,7 +53,8 @@ impl Conditions {
         Some(Box::new(Self { if_match, if_none_match }))
     }
 
-    /// Replaces a successful response if a condition doesn't hold. Errors take precedence over conditions.
+    /// Turns a successful response into 412 if `If-Match` doesn't have its tag, or into 304 if
+    /// `If-None-Match` has its tag. Other responses stay as they are.
     pub(super) fn apply(&self, mut response: Response) -> Response {
         if !response.status().is_success() {
             return response;
@@ -65,8 +66,9 @@ impl Conditions {
             let failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
             return failure.help("read again without the header").into_response();
         }
-        let tag = if response.extensions().get::<Volatile>().is_some() { None } else { tag };
-        if self.if_none_match.as_ref().is_some_and(|list| has_tag(list, tag, Comparison::Weak)) {
+        // A volatile response can change while its tag stays the same.
+        let reliable_tag = if response.extensions().get::<Volatile>().is_some() { None } else { tag };
+        if self.if_none_match.as_ref().is_some_and(|list| has_tag(list, reliable_tag, Comparison::Weak)) {
             response.headers_mut().remove(CONTENT_TYPE);
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             *response.body_mut() = Body::empty();

@@ -134,8 +134,9 @@ impl Pipeline {
         kinds: &StageKinds,
     ) -> Result<Self, Vec<api::Problem>> {
         let plan = Plan::new(&definition, kinds)?;
-        let has_this_size = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
-        let options = plan.stream_options(&definition, kinds, has_this_size)?;
+        // A queue that exceeds the memory budget is refused, unless the pipeline already has this queue size.
+        let may_shrink_queue = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
+        let options = plan.stream_options(&definition, kinds, may_shrink_queue)?;
         let stream =
             options.open(directory.join(STREAM)).map_err(|error| vec![problems::unopened(&error)])?;
         let rolled_back = stream.rolled_back();
@@ -174,7 +175,7 @@ impl Pipeline {
         kinds: &StageKinds,
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
-        // Only a response needs this, so an unreadable oldest segment must not keep the pipeline closed.
+        // The pipeline must open even if its oldest segment is unreadable. This value is only for reporting.
         let first_at_opening = stream.first_sequence().unwrap_or(0);
         replace_definition(directory, before.as_ref(), &definition).map_err(|error| {
             let context = format!("cannot write {}", directory.join(DEFINITION).display());
@@ -230,8 +231,8 @@ impl Pipeline {
     ) -> Result<Options, Vec<api::Problem>> {
         // The cluster has already accepted the queue's size. So a server with too little memory shrinks its
         // queue, instead of refusing the replica.
-        let has_this_size = true;
-        Plan::new(definition, kinds)?.stream_options(definition, kinds, has_this_size)
+        let may_shrink_queue = true;
+        Plan::new(definition, kinds)?.stream_options(definition, kinds, may_shrink_queue)
     }
 
     /// Whether this directory contains a pipeline that [`new`](Self::new) created.
@@ -300,7 +301,8 @@ impl Pipeline {
                 Reader::new(self.stream.consumer_after(stage, start)?, self.plan.view_after(stage))
             }
         };
-        Ok(reader.without_service_entries(services::is_log(&self.definition)))
+        let hides_service_entries = services::is_log(&self.definition);
+        Ok(reader.without_service_entries(hides_service_entries))
     }
 
     /// Returns the filters and maps up to and including a stage. The view is empty if `stage` is `None`, the
@@ -327,15 +329,16 @@ impl Pipeline {
         // A filter stores no outcome when it drops an event, so run the filters again to find out whether
         // this event passed.
         let mut consumer = self.stream.consumer(Start::At(receipt.sequence()));
+        // Make the event the consumer's current one. If it can't be read, the stored outcome stands.
         let Ok(Some(_)) = consumer.try_next() else { return Ok(outcome) };
         view.charge_to(self.stream.memory());
         let Some((view, passage)) = view.pass_async(consumer).await else { return Ok(outcome) };
-        let (index, failure) = match passage {
+        let (stage_index, failure) = match passage {
             Passage::Passed | Passage::TooLarge(..) | Passage::Interrupted => return Ok(outcome),
             Passage::Stopped(index) => (index, None),
             Passage::Failed(index, reason) => (index, Some(reason)),
         };
-        let stopped_by = view.name(index);
+        let stopped_by = view.name(stage_index);
         if stopped_by != stage {
             return Ok(Outcome::Withheld { by: stopped_by.to_owned() });
         }

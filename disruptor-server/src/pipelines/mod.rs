@@ -104,7 +104,7 @@ impl Pipelines {
         let crashes = kinds.watch_crashes(directory);
         let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
         let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
-        // A deleted pipeline whose files can't be removed yet may still have its definition.
+        // Skip the directories that were moved aside or deleted, although they may still hold a definition.
         let names = names.filter(|name| moved_aside_from(name).is_none() && !is_deleted(name));
         Ok(Self {
             directory: directory.to_owned(),
@@ -182,8 +182,7 @@ impl Pipelines {
         }
     }
 
-    /// Panics if no thread holds the change lock. Steps whose caller must hold that lock call this, although
-    /// it can't tell whether the holder is the current thread.
+    /// Panics if no thread holds the change lock. It can't tell whether the holder is the current thread.
     #[track_caller]
     pub(crate) fn assert_changes_locked(&self) {
         assert!(self.try_lock_changes().is_none(), "the caller holds the change lock");
@@ -206,8 +205,8 @@ impl Pipelines {
         hosted
     }
 
-    /// Recomputes how many of the server's pipelines may be active, after `hosted` has reserved or released
-    /// its files. `hosted` only provides the idle policy, which the server's pipelines share.
+    /// Recomputes how many of the server's pipelines may be active, after a pipeline was added or removed.
+    /// The limit is set in the idle policy, which `hosted` shares with the other pipelines.
     fn limit_active(&self, hosted: &Hosted) {
         if let Some(policy) = hosted.pipeline.stream().idle_policy() {
             self.capacity.apply(policy);

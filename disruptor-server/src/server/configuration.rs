@@ -62,8 +62,8 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
     Ok((config, kinds))
 }
 
-/// Lets the builder's cluster settings override the file's. Fails if the builder needs a cluster, but has no
-/// peers and the file has no cluster.
+/// Lets the builder's cluster settings override the file's. Fails if the builder needs a cluster, but neither
+/// the builder's peers nor the file define one.
 fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config, Error> {
     let has_peers = builder.cluster_options.peers.is_some();
     if builder.needs_cluster && !has_peers && config.server.cluster.is_none() {
@@ -73,8 +73,8 @@ fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config
         );
     }
     if builder.cluster.is_some() || has_peers {
-        let cluster = builder.cluster.clone().unwrap_or_default();
-        config.server.cluster = Some(cluster.or(config.server.cluster.unwrap_or_default()));
+        let overrides = builder.cluster.clone().unwrap_or_default();
+        config.server.cluster = Some(overrides.or(config.server.cluster.unwrap_or_default()));
     }
     config.cluster_options = builder.cluster_options.clone().or(config.cluster_options);
     Ok(config)
@@ -92,8 +92,8 @@ fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
     Ok(())
 }
 
-/// Adds the builder's pipelines, and then a pipeline without stages for each of its streams whose name has no
-/// definition yet.
+/// Adds the builder's pipelines and streams. A stream becomes a pipeline without stages, unless a pipeline
+/// with its name is already defined.
 fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> Result<(), Error> {
     config.pipelines.extend(builder.pipelines.iter().cloned());
     let consistency = if config.cluster_options.peers.is_some() { Some(Consistency::Quorum) } else { None };
@@ -115,16 +115,17 @@ fn check_address(address: &str, config: &Config) -> Option<Problem> {
         let text = format!("`{}` isn't an address with a port", address.escape_debug());
         return Some(Problem::new(text).help(format!("write it like {ADDRESS}")));
     }
-    let is_reachable = address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_loopback());
-    if is_reachable && config.server.tokens.is_empty() {
+    let is_open_to_network = address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_loopback());
+    if is_open_to_network && config.server.tokens.is_empty() {
         return Some(Problem::new(Error::Open { address: address.to_owned() }.to_string()));
     }
     None
 }
 
-/// Gives the services their cores and wait strategies from the table `server.services`. Only a start checks
-/// that table, because a mere validation of the file may run in another program or on a machine with other
-/// cores.
+/// Gives the services their cores and wait strategies from the table `server.services`.
+///
+/// That table is checked only here, when the server starts. `Builder::check` skips it, because that check may
+/// run in a different program, or on a machine with different cores.
 pub(super) fn place_services(builder: &Builder, config: &Config) -> Result<(), Error> {
     let problems = builder.kinds.services.place(&config.options.services);
     match &builder.config {
@@ -146,7 +147,7 @@ pub(super) fn check_service_directories(builder: &Builder) -> Result<(), Error> 
     Ok(())
 }
 
-/// Returns why a service can't use this directory, which is in the data directory `data`.
+/// Returns why a service can't use `directory`, or `None` if it can. `data` is the server's data directory.
 fn check_service_directory(directory: &Path, service: &str, data: &Path) -> Option<Problem> {
     let path = directory.display();
     if read_definition(directory).is_ok_and(|it| it.service.as_deref() != Some(service)) {

@@ -32,7 +32,7 @@ where
     Step { handler, call, event: PhantomData }
 }
 
-/// Creates the step of the setting `clear`, which must be declared as a stage that writes the whole event.
+/// Creates the step for the setting `clear`. The step's stage must declare that it writes the whole event.
 pub fn clearing<E, H: FnMut(&mut E) + Send>(
     clear: H,
 ) -> Step<E, H, impl FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult + Send> {
@@ -64,19 +64,21 @@ pub fn wired<T>(steps: T) -> Result<T, Failure> {
     Ok(steps)
 }
 
-/// Returns a core for each thread, in the order in which the threads are launched. If `list` is too short, so
-/// is the result.
+/// Reorders the cores in `list` from the order of the declaration to the order in which threads are launched.
 ///
-/// `list` has a core for each declared thread. A service may split a declared thread into several, which then
-/// share its core. So `threads` names, for each launched thread, the first stage of its declared thread.
+/// A service may split a declared thread into several launched threads, which share its core. `threads` has
+/// an item for each launched thread: the first stage of the declared thread that it belongs to.
+///
+/// If `list` is too short, so is the result.
 pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, threads: &[usize]) -> Vec<usize> {
     let list: Vec<_> = list.into_iter().collect();
     let workers = workers_of::<D>;
     let mut cores = Vec::new();
-    for &head in threads {
-        // The list is in the order of the declaration, and has a core for each worker of a shard.
-        let earlier_cores: usize = (0..head).filter(|stage| threads.contains(stage)).map(workers).sum();
-        cores.extend(list.iter().skip(earlier_cores).take(workers(head)).copied());
+    for &first_stage in threads {
+        // `list` has one core for each declared thread, or one for each worker if the thread is a shard.
+        let earlier_threads = (0..first_stage).filter(|stage| threads.contains(stage));
+        let earlier_cores: usize = earlier_threads.map(workers).sum();
+        cores.extend(list.iter().skip(earlier_cores).take(workers(first_stage)).copied());
     }
     cores
 }
@@ -96,10 +98,10 @@ where
 {
     let Step { handler, mut call, .. } = step;
     let ports = Arc::clone(&wiring.ports);
-    let call = move |handler: &mut H, slot, _, end_of_batch: bool| {
+    let call_and_send = move |handler: &mut H, slot, _, end_of_batch: bool| {
         let handled = call(handler, slot, end_of_batch);
-        // At the end of a batch or after a failure, this stage releases its slots to downstream stages. Send
-        // its outputs to the main process first.
+        // At the end of a batch or after a failure, this stage releases its slots to downstream stages. If it
+        // runs in a separate process, its outputs must be sent to the main process first.
         if (end_of_batch || handled.is_err())
             && let Some(peers) = ports.peers.get()
         {
@@ -108,7 +110,7 @@ where
         handled
     };
     // SAFETY: the caller upholds the same contract.
-    unsafe { each(event(), |slot| slot, given(handler), call) }
+    unsafe { each(event(), |slot| slot, given(handler), call_and_send) }
 }
 
 /// Turns a step into a stage of the ring, for which slots count as handled only at the end of their batch.

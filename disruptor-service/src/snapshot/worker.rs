@@ -58,10 +58,13 @@ pub(crate) fn fingerprint(saved: &[u8]) -> u64 {
     XxHash64::oneshot(0, saved)
 }
 
-/// Fails if the initial state has changed. Its clones then share data with the live state, which a `load` or
-/// a replay would overwrite. `pristine` is the [`fingerprint`] that `initial` had before the worker started.
+/// Fails if `initial` has changed, which means that it shares data with the live state. A `load` or a replay
+/// on a clone of `initial` would then overwrite the live state.
+///
+/// `pristine` is the [`fingerprint`] that `initial` had before the worker started. `None` skips the check.
 pub(crate) fn check_unshared(initial: &impl State, pristine: Option<u64>) -> Result<(), String> {
-    if pristine.is_some() && save_unchecked(initial).ok().map(|saved| fingerprint(&saved)) != pristine {
+    let current_fingerprint = || save_unchecked(initial).ok().map(|saved| fingerprint(&saved));
+    if pristine.is_some() && current_fingerprint() != pristine {
         return Err(
             "shares its state with the state's clones, so a snapshot can't freeze it; keep the data \
                     out of `Arc<Mutex<_>>`, or copy it in `clone`"
@@ -72,17 +75,18 @@ pub(crate) fn check_unshared(initial: &impl State, pristine: Option<u64>) -> Res
 }
 
 /// Checks that `saved` loads as the same state. Otherwise retention could remove the log, and leave only
-/// unusable snapshots.
+/// unusable snapshots. `pristine` is the fingerprint that `initial` had before the worker started.
 pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<u64>) -> Result<(), String> {
     check_unshared(initial, pristine)?;
-    if pristine == Some(fingerprint(saved)) {
+    let is_still_initial = pristine == Some(fingerprint(saved));
+    if is_still_initial {
         return Ok(());
     }
     let mut loaded = initial.clone();
     let saved_again = load_state(&mut loaded, saved)
         .and_then(|()| save_unchecked(&loaded))
         .map_err(|reason| format!("can't load the state that it has saved: {reason}"))?;
-    // Only the counts of the bytes are compared, because a loaded `HashMap` has another order.
+    // The same bytes in a different order are accepted, because loading a `HashMap` can change its order.
     if saved_again != saved && byte_counts(&saved_again) != byte_counts(saved) {
         return Err("saves another state after it has loaded its own; make `load` restore all that `save` \
                     writes"

@@ -82,7 +82,7 @@ pub struct Plain {
 }
 
 impl Plain {
-    /// Calls the handler if the slot holds a call.
+    /// Calls the handler if the slot holds a call. The `bool` is `end_of_batch`, which a plain stage ignores.
     #[inline(always)]
     pub fn handle<R: Returns>(
         &mut self,
@@ -93,8 +93,8 @@ impl Plain {
         if !header.is_call() {
             return Ok(());
         }
-        let call = || self.stopwatch.time(header, call).into_result();
-        describe(self.guard.run(header.sequence, FailureKind::Input, call)).map_err(|reason| {
+        let timed_call = || self.stopwatch.time(header, call).into_result();
+        describe(self.guard.run(header.sequence, FailureKind::Input, timed_call)).map_err(|reason| {
             let failure = Failure::new(FailureKind::Input, reason).at(header.sequence).in_stage(self.name);
             stop(&self.ports, failure)
         })

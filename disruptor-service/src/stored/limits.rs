@@ -14,7 +14,8 @@ pub(crate) struct Limits {
 impl Limits {
     pub(crate) const NONE: Self = Self { max_input_bytes: usize::MAX, max_output_bytes: usize::MAX };
 
-    /// Takes the maximum sizes of an event of the log, and of the output stream.
+    /// `log_bytes` is the maximum size of an event in the log, and `outputs_bytes` of an event in the output
+    /// stream.
     pub(crate) fn new(log_bytes: usize, outputs_bytes: usize) -> Self {
         Self {
             max_input_bytes: log_bytes.saturating_sub(ENVELOPE_BYTES),

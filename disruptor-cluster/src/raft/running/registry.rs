@@ -18,7 +18,7 @@ use crate::replication::Host;
 const MAX_EDIT_BYTES: usize = 16 << 20;
 
 /// Returns the options of the stream that holds the list. That stream has no window of recent events or ids,
-/// and doesn't stop writing to leave disk space free.
+/// and keeps writing even if the disk is nearly full.
 pub(crate) fn options() -> Options {
     Options::new().ring(256).window(0).id_window(0).max_event(MAX_EDIT_BYTES).leave_free(0)
 }
@@ -41,24 +41,26 @@ pub(super) struct Folded {
 }
 
 impl Folded {
-    /// Applies an edit. A `Put` is ignored unless it names the pipeline's current revision, and only a
-    /// group's first founding counts. `new` has the revision and the time for a slot that the edit changes.
-    fn apply(&mut self, edit: Edit, new: Slot) {
+    /// Applies an edit. A slot that the edit changes gets the revision and the time of `template`.
+    fn apply(&mut self, edit: Edit, template: Slot) {
         match edit {
             Edit::Put { name, listing, revision } => {
-                if self.list.slots.get(&name).map_or(0, |slot| slot.revision) == revision {
-                    self.list.slots.insert(name, Slot { content: Content::Declared(listing), ..new });
+                let current_revision = self.list.slots.get(&name).map_or(0, |slot| slot.revision);
+                if revision == current_revision {
+                    self.list.slots.insert(name, Slot { content: Content::Declared(listing), ..template });
                 }
             }
             Edit::Delete { name, id } => {
                 if let Some(slot) =
                     self.list.slots.get_mut(&name).filter(|it| it.listing().is_some_and(|it| it.id == id))
                 {
-                    *slot = Slot { content: Content::Deleted(Some(id)), ..new };
+                    *slot = Slot { content: Content::Deleted(Some(id)), ..template };
                 }
                 self.list.tombstones.insert((name, id));
             }
             Edit::Found { group, founding } => {
+                // Only a Raft group's first founding counts. Foundings aren't part of the list, so
+                // `has_changed` stays as it is.
                 self.foundings.entry(group).or_insert(founding);
                 return;
             }
@@ -76,25 +78,27 @@ impl Host for Arc<Registry> {
 
     fn release(&mut self) {
         let _reading = lock(&self.reading);
-        // The next stream may have other events.
         *lock(&self.stream) = None;
+        // Forget the list too, because the stream that replaces this one may have different events.
         *lock(&self.folded) = Folded::default();
     }
 }
 
 impl Registry {
-    /// Applies the committed edits that the list doesn't include yet. Returns whether the list then includes
-    /// all events below `end`, and false if the list's replica is closed. This may wait for the disk.
+    /// Applies the committed edits that the list doesn't include yet. This may wait for the disk.
+    ///
+    /// Returns true if the list then includes all events below `end`. Returns false if it doesn't, or if the
+    /// list's replica is closed.
     pub(super) fn fold(&self, end: Sequence) -> io::Result<bool> {
         let _reading = lock(&self.reading);
         let next = lock(&self.folded).next;
         let events = lock(&self.stream).as_ref().map(|stream| stream.consumer(Start::At(next)));
         let Some(mut events) = events else { return Ok(false) };
         while let Some(event) = events.try_next().map_err(io::Error::other)? {
-            let newer = |_| {
+            let upgrade_needed = |_| {
                 io::Error::other("a newer version has changed the list of pipelines, so upgrade this server")
             };
-            let edit = serde_json::from_slice(event.payload()).map_err(newer)?;
+            let edit = serde_json::from_slice(event.payload()).map_err(upgrade_needed)?;
             let written_micros =
                 event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
             let mut folded = lock(&self.folded);

@@ -12,7 +12,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// Tells all connected servers that a pipeline's entry has changed, and waits for their responses. The
-    /// caller must not hold the change lock, because two servers may announce changes to each other.
+    /// caller must not hold the change lock, or two servers that announce changes to each other would
+    /// wait for each other's lock.
     pub(super) fn announce(&self, name: &str) {
         // On NATS, a server that is paused looks like one that is busy, so every change would wait for it.
         // The servers there act on the change when they see it in the list.
@@ -26,7 +27,7 @@ impl Cluster {
                 let backend = &backend;
                 let request = request.clone();
                 let tell = move || drop(backend.request(&peer, request, TIMEOUT));
-                // If no thread can be started, that server acts a moment later, when it sees the change in
+                // If the thread can't be started, the peer acts a moment later, when it sees the change in
                 // the list.
                 let _ = thread::Builder::new().name("announce".to_owned()).spawn_scoped(scope, tell);
             }
@@ -37,7 +38,7 @@ impl Cluster {
     pub(in crate::cluster) fn act_on_change(&self, name: &[u8]) -> Vec<u8> {
         if let Ok(name) = str::from_utf8(name) {
             let _one_at_a_time = self.pipelines.lock_changes();
-            // The next round tries again, and reports the cause.
+            // If this fails, the next round tries again and reports the error.
             let _ = self.settle(name);
         }
         Vec::new()

@@ -8,14 +8,16 @@ use crate::util::{lock, log};
 
 impl Cluster {
     /// Runs one round: reconciles this server with the list, declares the configured and the restored
-    /// pipelines, and waits for the next round. A server that has heard from no other one declares nothing
-    /// before `alone_until`, because its seeds may already have those pipelines.
+    /// pipelines, and waits for the next round.
+    ///
+    /// A server that has heard from no other server declares nothing before `alone_until`, because the
+    /// servers that it is trying to join may already have those pipelines.
     pub(in crate::cluster) fn keep_up(&self, alone_until: Instant) {
         let mut result = self.reconcile();
         self.look_for_warnings(result.is_ok());
         let has_joined = self.count_servers() > 1;
         let may_declare = has_joined || Instant::now() >= alone_until;
-        // An error may concern only one pipeline, which must not hold up the declarations.
+        // `reconcile` may have failed for only one pipeline, so check the list itself before giving up.
         let is_list_readable = || result.is_ok() || self.backend().list(None).is_ok();
         if may_declare && is_list_readable() {
             let declared = self.declare_wanted();
@@ -43,7 +45,8 @@ impl Cluster {
             let text = problem.as_deref().unwrap_or("the pipeline list is available again");
             log(format_args!("cluster: {text}"));
             let mut state = lock(&self.state);
-            // A leave may have begun meanwhile, and its problem is what keeps this server unhealthy.
+            // The server may have begun to leave the cluster meanwhile. Leaving sets a problem of its own,
+            // which must stay, so that the server is reported as unhealthy.
             if !state.is_stopping {
                 state.problem = problem;
             }
@@ -52,11 +55,11 @@ impl Cluster {
     }
 
     fn wait_for_next_round(&self) {
-        // On Raft, a change of the list ends the wait, so further rounds are only for replicas that have
-        // failed.
+        // On Raft, a change of the list ends the wait at once. So the pause can be long, unless a failure
+        // needs a retry.
         let is_settled = self.is_raft() && self.problem().is_none() && self.pipelines.failures().is_empty();
-        let rest = if is_settled { self.settled_rest() } else { INTERVAL };
-        let until = Instant::now() + rest;
+        let pause = if is_settled { self.settled_rest() } else { INTERVAL };
+        let until = Instant::now() + pause;
         loop {
             let has_changed = self.backend().wait_for_declarations(INTERVAL);
             if has_changed || Instant::now() >= until || self.ensure_running().is_err() {

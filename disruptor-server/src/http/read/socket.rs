@@ -83,7 +83,7 @@ async fn serve(socket: WebSocket, mut reading: Reading) {
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
 }
 
-/// Returns why reading has ended, or `None` if the connection is broken.
+/// Sends events until reading ends. Returns why it has ended, or `None` if the connection is broken.
 async fn send(sender: &mut SplitSink<WebSocket, Message>, reading: &mut Reading) -> Option<End> {
     loop {
         let opcode = OpCode::Data(if reading.is_within_event() { Data::Continue } else { Data::Text });

@@ -125,9 +125,9 @@ impl Ledger {
         ledger.entries = ledger.own_entries(is_in_stream)?;
         ledger.forget_missing()?;
         ledger.save()?;
-        // The witness shows that a missing ledger was lost, rather than never written. Only a ledger in the
-        // pipeline's own directory gets one.
-        if ledger.location.ledger.starts_with(&ledger.location.home) {
+        // A witness is an empty file that shows that a missing ledger was lost, rather than never written.
+        let is_in_pipeline_directory = ledger.location.ledger.starts_with(&ledger.location.home);
+        if is_in_pipeline_directory {
             files::add_witness(&ledger.location.ledger);
         }
         Ok(ledger)
@@ -146,14 +146,14 @@ impl Ledger {
         let Candidates { entries, is_listed } = self.candidates()?;
         let mut own = Vec::new();
         for entry in entries.into_iter().rev() {
-            let has_newer = !own.is_empty();
-            // An intact ledger lists the files of one history, so a newer file vouches for the older ones.
-            if is_listed && has_newer {
+            let owns_newer_file = !own.is_empty();
+            // An intact ledger lists the files of one history, so the older files are this stage's too.
+            if is_listed && owns_newer_file {
                 own.push(entry);
                 continue;
             }
-            // If retention has removed the event, only the circumstances can show whose file it is.
-            let is_likely_own = has_newer || is_listed || self.location.is_private;
+            // `is_in_stream` returns `None` if retention has removed the event. This guess then decides.
+            let is_likely_own = owns_newer_file || is_listed || self.location.is_private;
             if is_in_stream(&entry.first)?.unwrap_or(is_likely_own) {
                 own.push(entry);
             }
@@ -169,6 +169,7 @@ impl Ledger {
         let text = match fs::read(&self.location.ledger) {
             Ok(text) => text,
             Err(_) if was_lost() => return self.rebuild(Vec::new()).map(from_search),
+            // The ledger is missing, and nothing shows that it was ever written.
             Err(error) if error.kind() == ErrorKind::NotFound => return self.unlisted().map(from_search),
             Err(error) => return Err(error),
         };
@@ -181,27 +182,28 @@ impl Ledger {
         Ok(Candidates { entries: intact, is_listed: true })
     }
 
-    /// Returns the files that an earlier release, which kept no ledger, may have written for this stage. In a
-    /// configured directory, it returns none if the files may be another stage's: that is, if any ledger lies
-    /// in the directory, or if this stage has never handled an event.
+    /// Returns the files that an earlier release, which kept no ledger, may have written for this stage.
+    /// Returns no files if they may belong to another stage.
     fn unlisted(&self) -> io::Result<Vec<Entry>> {
-        let is_shared = self.names()?.iter().any(|name| name.starts_with('.') && name.ends_with(".ledger"));
-        let may_be_foreign = !self.location.is_private && (is_shared || !self.location.has_run);
+        let holds_a_ledger =
+            self.names()?.iter().any(|name| name.starts_with('.') && name.ends_with(".ledger"));
+        // Stages can share a configured directory. A stage that has handled no events has written no files.
+        let may_be_foreign = !self.location.is_private && (holds_a_ledger || !self.location.has_run);
         if may_be_foreign {
             return Ok(Vec::new());
         }
         self.find_files("")
     }
 
-    /// Completes the intact `entries` of a damaged or lost ledger with the stage's files in the directory. It
-    /// looks for files with the suffix `.PIPELINE.STAGE`. If there are none, it looks for the last entry's
-    /// suffix, or for no suffix if there is no entry.
+    /// Completes the intact `entries` of a damaged or lost ledger with the stage's files in the directory.
     fn rebuild(&self, mut entries: Vec<Entry>) -> io::Result<Vec<Entry>> {
         let ledger = self.location.ledger.display();
         log(format_args!("{ledger} is incomplete or missing, so the stage looks for its files"));
+        // Prefer the files that name this stage, with the suffix `.PIPELINE.STAGE`.
         let mut found = self.find_files(&format!(".{}", self.location.owner))?;
         if found.is_empty() {
-            found = self.find_files(entries.last().map_or("", |last| &last.suffix))?;
+            let last_known_suffix = entries.last().map_or("", |last| &last.suffix);
+            found = self.find_files(last_known_suffix)?;
         }
         found.retain(|entry| !entries.contains(entry));
         entries.append(&mut found);
@@ -251,7 +253,8 @@ impl Ledger {
     }
 
     fn create_directory(&self) -> io::Result<()> {
-        // The stage of a deleted pipeline may still be stopping, and must not recreate its directory.
+        // Fail if the pipeline's directory is gone. The stage of a deleted pipeline may still be stopping,
+        // and must not recreate that directory.
         fs::metadata(&self.location.home)?;
         files::create_directories(self.location.ledger.parent().expect("a file is in a directory"))?;
         files::create_directories(self.directory())
@@ -340,7 +343,8 @@ impl Ledger {
     fn forget_missing(&mut self) -> io::Result<()> {
         let mut entries = Vec::new();
         for (index, entry) in self.entries.iter().enumerate() {
-            if index + 1 == self.entries.len() || self.is_there(entry)? {
+            let is_newest = index + 1 == self.entries.len();
+            if is_newest || self.is_there(entry)? {
                 entries.push(entry.clone());
             }
         }
@@ -363,7 +367,7 @@ fn after_sequence(name: &str) -> Option<&str> {
     digits.bytes().all(|byte| byte.is_ascii_digit()).then_some(rest)
 }
 
-/// Opens a file for reading. Returns `None` if it is gone, isn't a plain file, or belongs to another user.
+/// Opens a file for reading. Returns `None` if it is gone, isn't a plain file, or may not be read.
 pub(super) fn open_plain(path: &Path) -> io::Result<Option<File>> {
     let opened = match fs::symlink_metadata(path) {
         Ok(found) if found.is_file() => File::open(path).map(Some),

@@ -68,10 +68,10 @@ impl<'a> Kind<'a> for &'a HttpStage {
     fn build(&self, context: &Context<'_>) -> Recipe {
         let permissions = Arc::clone(&context.environment.permissions);
         let endpoint = Arc::new(Endpoint::new(self, permissions, context.source()));
-        let shared = Arc::clone(&endpoint);
+        let serial_endpoint = Arc::clone(&endpoint);
         let batch = self.batch as usize;
         let concurrency = self.concurrency as usize;
-        let serial = Recipe::new(move || Ok(Serial::new(Arc::clone(&shared), batch)));
+        let serial = Recipe::new(move || Ok(Serial::new(Arc::clone(&serial_endpoint), batch)));
         let mut recipe = Recipe { attempts: self.attempts, longest_pause: self.longest_pause.0, ..serial };
         if concurrency > 1 {
             // The concurrent handler replaces the serial one. It retries by itself, with the recipe's policy.
@@ -119,7 +119,9 @@ fn check_headers(stage: &HttpStage, check: &mut Check<'_>) {
 
 fn check_signing_secrets(stage: &HttpStage, check: &mut Check<'_>) {
     for (pointer, secret) in signing_secrets(stage) {
-        if secret.reveal() != Secret::HIDDEN && signature::decode(secret).is_none() {
+        // `Check::secrets` reports a masked secret as missing.
+        let is_masked = secret.reveal() == Secret::HIDDEN;
+        if !is_masked && signature::decode(secret).is_none() {
             let text = "a signing secret must be `whsec_` followed by 24 to 64 bytes in Base64";
             check.error(&pointer, text, "generate a secret with: echo whsec_$(openssl rand -base64 32)");
         }

@@ -108,7 +108,7 @@ fn message<'a>(payload: &'a [u8], caller: Option<&'a str>) -> Message<'a> {
 /// sequence after the entries that the log has kept.
 fn kept_end(receipt: &Receipt) -> Sequence {
     let end = receipt.sequence() + 1;
-    receipt.lost_from().map_or(end, |lost| lost.min(end))
+    receipt.lost_from().map_or(end, |first_lost| first_lost.min(end))
 }
 
 impl<R> Inner<R> {
@@ -123,18 +123,21 @@ impl<R> Inner<R> {
         Ok(receipt)
     }
 
-    /// Returns true if a call that arrived at this time must wait for a scheduled call that was due by then.
+    /// Returns true if a call must wait for a scheduled call that was already due at the time `arrived`.
+    /// `None` means that the call has arrived just now.
     #[inline]
     fn is_overtaking(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
-        // Published calls hold up later ones only until they are processed or lost.
+        // Forget the published scheduled calls once they are processed or lost.
+        // Until then, other calls must still wait for them.
         self.scheduled.take_if(|calls| calls.receipt.sequence() < processed || calls.receipt.is_lost());
-        let due = self.scheduled.as_ref().map_or(self.call_due, |calls| self.call_due.min(calls.due));
-        if due == NEVER {
+        let first_due = self.scheduled.as_ref().map_or(self.call_due, |calls| self.call_due.min(calls.due));
+        if first_due == NEVER {
             return false;
         }
         let now = nanos(SystemTime::now());
         let waited = arrived.map_or(0, |arrived| duration_nanos(arrived.elapsed()));
-        due <= now.saturating_sub(waited)
+        let arrived_at = now.saturating_sub(waited);
+        first_due <= arrived_at
     }
 
     /// Passes on the result of publishing, and remembers whether the log had room.
@@ -209,7 +212,7 @@ impl<R> Gate<R> {
         inner.accepts_calls = accepts;
     }
 
-    /// Sets the error that clients' calls get, or admits them again for `None`.
+    /// Makes clients' calls fail with this error. `None` admits their calls again.
     pub(crate) fn refuse_clients(&self, refusal: Option<CallError>) {
         let mut inner = lock(&self.inner);
         if inner.refusal != refusal {
@@ -242,8 +245,8 @@ impl<R> Gate<R> {
         lock(&self.inner).abandoned.append(callers);
     }
 
-    /// Fails all callers of a run that has ended. `refused` is the call that the service has skipped by
-    /// itself.
+    /// Fails all callers of a run that has ended. If the service has refused a call and skipped it,
+    /// `refused` is that call's sequence.
     pub(crate) fn interrupt(&self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
         let mut inner = lock(&self.inner);
         let mut callers = std::mem::replace(&mut inner.abandoned, Callers::new());
@@ -264,8 +267,9 @@ impl<R> Gate<R> {
     }
 
     /// Starts the timeouts of the latest calls, in case the collector is stuck and doesn't start them.
-    /// Returns true, once for each loss, if a disk failure has lost an entry for which a caller or a new
-    /// connection may be waiting. The collector must then run, so that it fails those callers.
+    ///
+    /// Returns true if a disk failure has lost an entry for which a caller or a new connection may be
+    /// waiting. The collector must then run, so that it fails those callers.
     pub(crate) fn tend_callers(&self) -> bool {
         let mut inner = lock(&self.inner);
         inner.callers.seal();
@@ -274,12 +278,15 @@ impl<R> Gate<R> {
             inner.end_before_loss = kept_end(&lost);
             return true;
         }
+        // `fence` is the entry for which the last new connection has waited.
         inner.fence.take_if(|fence| fence.is_lost()).is_some()
     }
 
     /// Moves all registered callers to the collector's list, and stores `call_due`, the due time of the first
-    /// scheduled call. The collector does both at once, so the gate knows of a scheduled call before the call
-    /// that has scheduled it is answered.
+    /// scheduled call.
+    ///
+    /// Both happen in one step. So if a call schedules another, the gate knows the due time before the caller
+    /// gets its reply.
     pub(crate) fn take_callers(&self, into: &mut Callers<R>, call_due: u64) {
         let mut inner = lock(&self.inner);
         inner.call_due = call_due;

@@ -185,27 +185,27 @@ pub(crate) fn write(mut to: impl Write, message: &impl Serialize, payload: &[u8]
     to.write_all(&frame)
 }
 
-/// Reads a frame, and blocks until it is complete.
+/// Reads a frame, and blocks until it is complete. Returns its message and its payload.
 pub(crate) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, Vec<u8>)> {
     // A corrupt length must not cause a large allocation, so the buffer grows only as bytes arrive.
-    let mut take = |length: u64| {
+    let mut read_bytes = |length: u64| {
         let mut bytes = Vec::new();
         let is_whole = from.by_ref().take(length).read_to_end(&mut bytes)? as u64 == length;
         if is_whole { Ok(bytes) } else { Err(io::Error::from(io::ErrorKind::UnexpectedEof)) }
     };
-    let lengths = take(LENGTHS_BYTES as u64)?;
-    let mut lengths = Fields(&lengths);
-    let message = take(lengths.u64().unwrap_or(0))?;
-    let payload = take(lengths.u64().unwrap_or(0))?;
-    Ok((serde_json::from_slice(&message)?, payload))
+    let header = read_bytes(LENGTHS_BYTES as u64)?;
+    let mut lengths = Fields(&header);
+    let json = read_bytes(lengths.u64().unwrap_or(0))?;
+    let payload = read_bytes(lengths.u64().unwrap_or(0))?;
+    Ok((serde_json::from_slice(&json)?, payload))
 }
 
 /// Takes the JSON and the payload of the first frame, if the frame is complete.
 pub(crate) fn take<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     let mut fields = Fields(bytes);
-    let message = usize::try_from(fields.u64()?).ok()?;
-    let payload = usize::try_from(fields.u64()?).ok()?;
-    let frame = (fields.take(message)?, fields.take(payload)?);
+    let json_length = usize::try_from(fields.u64()?).ok()?;
+    let payload_length = usize::try_from(fields.u64()?).ok()?;
+    let frame = (fields.take(json_length)?, fields.take(payload_length)?);
     *bytes = fields.0;
     Some(frame)
 }

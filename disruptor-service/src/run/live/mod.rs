@@ -157,8 +157,8 @@ impl<D: Declaration> Run<D> {
     pub(super) fn has_failed(&self) -> bool {
         self.record_failures();
         match self.handle.ports.error() {
-            // A new leader may replace a call that isn't committed, so nobody may learn of its failure, or
-            // skip it.
+            // A call's failure counts only once the call is committed. Until then, a new leader may replace
+            // the call, so it must not be reported or skipped.
             Some(RunError::Failed(Failure {
                 kind: FailureKind::Input, sequence: Some(sequence), ..
             })) => sequence < self.log.committed(),
@@ -166,8 +166,8 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Records the failures that no stage has recorded in this run's ports: those of the side run, of the
-    /// outputs' disk, and of the ring.
+    /// Checks the side run, the outputs' disk and the ring for failures, and records them in this run's
+    /// ports. The stages record their own failures.
     fn record_failures(&self) {
         let ports = &self.handle.ports;
         if let Some(side_run) = &self.side_run
@@ -189,8 +189,8 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Describes why a stage has stopped the ring without recording a failure. The wrappers record every
-    /// other kind, so the cause is an effect's error, a panic in a hook, or a dead process.
+    /// Describes why a stage has stopped the ring without recording a failure. The cause is an effect's
+    /// error, a panic in a hook, or a dead process, because the handlers' wrappers record all other failures.
     fn explain(&self, stopped: &disruptor_pipeline::Failure) -> Failure {
         let ports = &self.handle.ports;
         let effect = ports.effects.iter().find(|effect| D::STAGES[effect.stage].name == stopped.stage());
@@ -200,8 +200,8 @@ impl<D: Declaration> Run<D> {
         {
             return error;
         }
-        let is_death = ports.peers.get().is_some_and(|peers| peers.is_death(stopped));
-        let kind = if is_death { FailureKind::Process } else { FailureKind::Effect };
+        let has_process_died = ports.peers.get().is_some_and(|peers| peers.is_death(stopped));
+        let kind = if has_process_died { FailureKind::Process } else { FailureKind::Effect };
         Failure::new(kind, stopped.cause()).in_stage(stopped.stage())
     }
 
@@ -209,12 +209,12 @@ impl<D: Declaration> Run<D> {
     /// written or has failed, or until the deadline.
     fn write_snapshot(&mut self, deadline: Option<Instant>) {
         let shared = Arc::clone(&self.shared);
-        let before = lock(&shared.current).status.snapshots;
+        let count_before = lock(&shared.current).status.snapshots;
         shared.update(|current| current.status.snapshot_problem = None);
         self.handle.ask(|requests| requests.snapshot = true);
         self.wait(deadline, FollowUps::Write, &|| {
             let status = &lock(&shared.current).status;
-            status.snapshots > before || status.snapshot_problem.is_some()
+            status.snapshots > count_before || status.snapshot_problem.is_some()
         });
     }
 
