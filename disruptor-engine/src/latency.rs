@@ -72,6 +72,7 @@ impl LatencyHistogram {
     /// Returns the cumulative buckets for Prometheus, with upper bounds from 10 µs to 50 s. Each bucket has
     /// the number of events whose latency was within its bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> {
+        // The bounds are 10, 25 and 50 µs, then 100, 250 and 500 µs, and so on.
         let bounds = (3..10).flat_map(|power| [10, 25, 50].map(|step| step * 10_u64.pow(power)));
         bounds.map(|nanos| (Duration::from_nanos(nanos), self.nanos.count_between(0, nanos)))
     }

@@ -244,7 +244,7 @@ impl Options {
     /// blocking wait strategy. A replicated stream also needs a write-ahead log.
     pub(crate) fn idle_policy(&self) -> Option<&IdlePolicy> {
         let blocks = matches!(self.wait, WaitStrategy::Blocking | WaitStrategy::LiteBlocking);
-        let is_local = !self.is_standby && self.commit_after.is_none();
-        if blocks && (is_local || self.has_write_ahead) { self.idle.as_ref() } else { None }
+        let is_replicated = self.is_standby || self.commit_after.is_some();
+        if blocks && (!is_replicated || self.has_write_ahead) { self.idle.as_ref() } else { None }
     }
 }

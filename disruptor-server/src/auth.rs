@@ -110,8 +110,8 @@ impl Grant {
         Self { name, role, sha256, pipelines, issuer: false, user: None }
     }
 
-    /// Returns the grant that everyone has on a server without tokens: the role `admin` for all pipelines. On
-    /// such a server, this grant counts as the issuer of users' tickets.
+    /// Returns the grant that everyone has on a server without tokens: the role `admin` for all pipelines.
+    /// Like every admin, it may issue tickets for users.
     pub(crate) fn open() -> Self {
         Self::new(Token { name: String::new(), role: Role::Admin, sha256: String::new() }, None)
     }

@@ -52,7 +52,7 @@ impl Status {
         }
         Some(match self.role {
             Role::Leader => {
-                // Several servers may write to one terminal.
+                // Name this server, because several servers may log to one terminal.
                 let name = self.leader.as_ref().map(|name| format!(", as `{name}`")).unwrap_or_default();
                 format!("this server is the leader, in epoch {}{name}", self.epoch)
             }
@@ -135,8 +135,8 @@ impl StatusPublisher {
         }
     }
 
-    /// Updates the status, and the availability and the count of failovers in the details. Returns the lines
-    /// that log a change of role or leader.
+    /// Applies `change` to the status, and updates `is_available` and `failovers` in the details. Returns the
+    /// lines for the caller to log if the role or the leader has changed.
     pub(crate) fn publish_status(
         &mut self,
         is_available: bool,

@@ -53,8 +53,8 @@ pub(super) fn offset(text: &str, line: usize, column: usize) -> usize {
             None => return text.len(),
         }
     }
-    let column = text[start..].char_indices().nth(column.saturating_sub(1));
-    column.map_or(text.len(), |(at, _)| start + at)
+    let character = text[start..].char_indices().nth(column.saturating_sub(1));
+    character.map_or(text.len(), |(at, _)| start + at)
 }
 
 /// Returns the offset in `source` of the byte at the offset `byte` in `value`. In `source`, the value may be
@@ -87,6 +87,7 @@ fn without_spaces(text: &str) -> (String, Vec<usize>) {
 /// Returns a hint if the character that a parser rejected resembles a valid character.
 pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
     // Check the neighbouring characters too, because a parser's error position may be off by one character.
+    // Each character below takes at most 3 bytes, so start that far back.
     let mut near = text[boundary(text, at.saturating_sub(3))..].chars().take(4);
     near.find_map(|found| match found {
         '\u{201C}' | '\u{201D}' | '\u{201E}' | '\u{2018}' | '\u{2019}' => {

@@ -80,8 +80,8 @@ impl Signal {
         self.moved.notify(usize::MAX);
     }
 
-    /// Records that the journal of this epoch failed and lost the events from `next` on, and wakes their
-    /// publishers.
+    /// Records that the journal has failed and lost the events from `next` on, and wakes their publishers.
+    /// Each failure ends an epoch, so `epoch` is the number of earlier failures.
     pub(crate) fn record_loss(&self, epoch: usize, next: Sequence) {
         let mut losses = lock(&self.losses);
         // Replace any earlier entry for this epoch. There is one if the journal was reopened but then failed
@@ -133,8 +133,8 @@ impl Signal {
         self.wake();
     }
 
-    /// Whether nothing more will be committed. Call this before [`committed`](Self::committed), to get the
-    /// final value.
+    /// Whether nothing more will be committed. Once this has returned true, [`committed`](Self::committed)
+    /// returns its final value, so call this first.
     pub(crate) fn has_ended(&self) -> bool {
         // Acquire: pairs with the Release store in `end`.
         self.ended.load(Ordering::Acquire)
@@ -167,7 +167,8 @@ impl Signal {
         sequence: Sequence,
         mut check: impl FnMut() -> Option<T>,
     ) -> T {
-        // The round in which the task has registered, and its waker at that time.
+        // The round in which the task has registered, and its waker at that time. `wake` removes all
+        // registrations, and begins a new round.
         let mut registration: Option<(u64, Waker)> = None;
         std::future::poll_fn(|context| {
             if let Some(found) = check() {

@@ -30,23 +30,22 @@ impl Socket {
         let _ = SockRef::from(&*lock(&self.0)).shutdown(std::net::Shutdown::Both);
     }
 
-    /// Waits until the kernel can accept more data without blocking, and returns the number of bytes, up to
-    /// `max_bytes`. Data that the kernel doesn't accept would stay in hyper's buffers for as long as the
-    /// client stalls.
+    /// Waits until the socket is writable, and estimates how many bytes the kernel will accept, up to
+    /// `max_bytes`. If the caller wrote more, the rest would stay in hyper's buffers while the client stalls.
     pub(super) fn poll_room(&self, context: &mut Context<'_>, max_bytes: usize) -> Poll<usize> {
         let stream = lock(&self.0);
         let options = SockRef::from(&*stream);
-        // This also limits the kernel's memory for a stalled client. Linux reports the socket as writable
-        // while less than half of this amount is unsent.
+        // Limit the unsent bytes, so that a stalled client can't tie up much of the kernel's memory. Double
+        // the limit, because Linux reports the socket as writable only while less than half of it is unsent.
         #[cfg(target_os = "linux")]
         let _ = options.set_tcp_notsent_lowat(u32::try_from(2 * max_bytes).unwrap_or(u32::MAX));
         // Tokio considers a socket writable until a write has blocked, so ask the kernel.
-        let check_writable =
-            || match poll(&mut [PollFd::new(&*stream, PollFlags::OUT)], Some(&Timespec::default())) {
-                Ok(0) => Err(ErrorKind::WouldBlock.into()),
-                // If `poll` fails, treat the socket as writable. The next write then reports any error.
-                _ => Ok(()),
-            };
+        let no_wait = Timespec::default();
+        let check_writable = || match poll(&mut [PollFd::new(&*stream, PollFlags::OUT)], Some(&no_wait)) {
+            Ok(0) => Err(ErrorKind::WouldBlock.into()),
+            // If `poll` fails, treat the socket as writable. The next write then reports any error.
+            _ => Ok(()),
+        };
         while ready!(stream.poll_write_ready(context)).is_ok() {
             // If the check fails, `try_io` clears tokio's readiness, so that the next poll waits.
             if stream.try_io(Interest::WRITABLE, check_writable).is_ok() {

@@ -117,10 +117,10 @@ impl<M: MessageType> Source for Engine<M> {
     fn sample(&self, name: &str) -> Sample {
         let agents = self.readings();
         let mut sample = Sample::default();
-        let is_drained = |(status, reading, _): &(AgentStatus, Reading, _)| {
-            status.state == AgentState::Stopped && !reading.is_halted
+        let has_stopped_cleanly = |(agent, reading, _): &(AgentStatus, Reading, _)| {
+            agent.state == AgentState::Stopped && !reading.is_halted
         };
-        let has_ended = !agents.is_empty() && agents.iter().all(is_drained);
+        let has_ended = !agents.is_empty() && agents.iter().all(has_stopped_cleanly);
         let problem = self.stream().and_then(|stream| stream.unavailable());
         sample.status = status(name, SourceKind::Agents, self.published().unsigned_abs(), problem, has_ended);
         sample.limits = self.alert_limits();
@@ -157,15 +157,17 @@ impl Source for Monitor {
         for StageSnapshot { stage, cursor, backlog, ended, counters, .. } in &snapshot.stages {
             // Find the stage in the topology by name rather than by index. A pipeline that was built at run
             // time may have changed between reading its topology and reading its snapshot.
-            let upstream_rows = rows.iter().filter(|row| row.name == stage).flat_map(|row| row.after);
-            let after: Vec<_> = upstream_rows.map(|index| rows[*index].name.to_owned()).collect();
+            let upstream_indexes = rows.iter().filter(|row| row.name == stage).flat_map(|row| row.after);
+            let after: Vec<_> = upstream_indexes.map(|index| rows[*index].name.to_owned()).collect();
             let upstream = snapshot.stages.iter().filter(|other| after.contains(&other.stage));
             let upstream_backlog = upstream.map(|other| other.backlog).max().unwrap_or(0);
             let reading = Reading {
                 position: cursor.unsigned_abs(),
                 lag: *backlog as u64,
+                // The part of the backlog that the upstream stages have already handled.
                 waiting: backlog.saturating_sub(upstream_backlog) as u64,
                 errors: counters.faults,
+                // Like a paused stage, a stage that has ended must not count as stuck.
                 is_paused: *ended,
                 ..Reading::default()
             };

@@ -74,8 +74,8 @@ impl Flow {
         self.plan.order().iter().map(|stage| self.graph.name(*stage)).filter(|name| *name != JOURNAL)
     }
 
-    /// Returns the order of the stages downstream of the journal in the engine's syntax, or `None` if there
-    /// are none.
+    /// Describes the stages and their order in the engine's syntax, such as `< a > < b > < a -> b >`. The
+    /// journal is left out. Returns `None` if the journal is the only stage.
     pub(super) fn consumers(&self) -> Option<String> {
         let mut chains = Vec::new();
         for name in self.names() {
@@ -87,24 +87,23 @@ impl Flow {
         if chains.is_empty() { None } else { Some(chains.join(" ")) }
     }
 
-    /// Returns the names of the stages that are directly upstream of the stage `name`, which runs *after*
-    /// them.
+    /// Returns the stages that the stage `name` runs directly after: `a` for `b` in the flow `a -> b`.
     pub(super) fn after<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
-        let stages = self.graph.stage_named(name).map(|stage| self.plan.upstreams(stage));
-        stages.into_iter().flatten().map(|stage| self.graph.name(*stage))
+        let upstreams = self.graph.stage_named(name).map(|stage| self.plan.upstreams(stage));
+        upstreams.into_iter().flatten().map(|stage| self.graph.name(*stage))
     }
 
-    /// Returns the names of all stages that are directly or indirectly upstream of this one, in order.
+    /// Returns the names of all stages that are directly or indirectly upstream of `name`, in order.
     pub(super) fn before<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
         let stage = self.graph.stage_named(name);
-        let is_before =
-            move |before: &&StageId| stage.is_some_and(|stage| self.plan.reaches(**before, stage));
-        self.plan.order().iter().filter(is_before).map(|before| self.graph.name(*before))
+        let is_upstream =
+            move |other: &&StageId| stage.is_some_and(|stage| self.plan.reaches(**other, stage));
+        self.plan.order().iter().filter(is_upstream).map(|upstream| self.graph.name(*upstream))
     }
 }
 
-/// Returns the text of the definition's flow. If it is omitted, a flow is generated for a definition with no
-/// stage or one stage. With more stages, that is an error, because their order is unknown.
+/// Returns the text of the definition's flow, or generates one if the definition omits it. Generating fails
+/// for two or more stages, because their order is unknown.
 fn flow_text(definition: &Definition) -> Result<String, Problem> {
     if let Some(flow) = &definition.flow {
         return Ok(flow.clone());
@@ -239,6 +238,7 @@ fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph 
     }
     let mut rebuilt = Graph::new();
     let journal = rebuilt.add_stage(JOURNAL);
+    // Count the journal as part of a chain, even if it gets no edge.
     rebuilt.place(journal);
     // Maps the index of each stage in `graph` to its id in `rebuilt`.
     let mut ids = Vec::new();

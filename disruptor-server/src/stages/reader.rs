@@ -104,7 +104,7 @@ impl Reader {
     /// Returns the sequence of the next event.
     #[must_use]
     pub fn next_sequence(&self) -> Sequence {
-        // The consumer is already past an undecided event.
+        // An event that still has to pass the view comes next, although the consumer has already read it.
         self.consumer.next_sequence() - Sequence::from(self.is_undecided)
     }
 
@@ -115,7 +115,8 @@ impl Reader {
     pub async fn wait_async(&mut self) -> Result<bool, ConsumeError> {
         self.slice = None;
         if self.is_busy {
-            // Yield, because the caller's loop would otherwise monopolize the runtime's thread.
+            // The last poll was interrupted, so don't wait for a new event. Yield, because the caller's loop
+            // would otherwise monopolize the runtime's thread.
             tokio::task::yield_now().await;
             self.view.reserve_async().await;
             return Ok(true);
@@ -136,6 +137,7 @@ impl Reader {
             match self.advance()? {
                 Found::Event => return Ok(Some(self.view.see(self.consumer.current()?))),
                 Found::Nothing => return Ok(None),
+                // If a filter needs memory, wait for it. Then try again.
                 Found::Interrupted => _ = self.view.reserve(),
             }
         }
@@ -172,7 +174,7 @@ impl Reader {
     /// Frees the reader's buffers. With `repeats`, the reader then receives its last event again.
     pub(crate) fn release_memory(&mut self, repeats: bool) {
         self.view.free_result();
-        // An undecided event hasn't been returned yet, so it must be read again in any case.
+        // An event that still has to pass the view hasn't been returned yet, so it is always read again.
         let was_undecided = std::mem::take(&mut self.is_undecided);
         if repeats || was_undecided {
             self.consumer.release_and_repeat()
@@ -197,9 +199,10 @@ impl Reader {
                 self.is_undecided = true;
             }
             let is_passed = match self.view.try_pass(&self.consumer.current()?) {
+                // `None` means that a filter must wait for memory.
                 None | Some(Passage::Interrupted) => return Ok(Found::Interrupted),
-                // The stage itself passed this event, but the filter no longer fits into the memory budget.
-                // Return an error rather than silently skip the event.
+                // The event passed when the stage handled it, but running the filter again exceeds the memory
+                // budget. Return an error rather than silently skip the event.
                 Some(Passage::TooLarge(stage, reason)) => {
                     let error = io::Error::new(io::ErrorKind::OutOfMemory, reason);
                     let path = PathBuf::from(self.view.name(stage));

@@ -61,7 +61,7 @@ impl Source for LogDirectory {
     }
 }
 
-/// Returns the payloads that the output stream has for these entries of the log, by the entry's sequence.
+/// Reads the outputs that the log's `entries` have caused, and groups their payloads by the entry's sequence.
 /// Returns `None` if the stream can't be read, or if retention may have removed some of those outputs.
 pub(super) fn recorded_outputs(
     stream: &Path,
@@ -70,8 +70,8 @@ pub(super) fn recorded_outputs(
     let journal = disruptor_journal::Reader::open(stream.join("journal")).ok()?;
     let mut events = journal.replay(journal.first_sequence()).ok()?;
     let mut found = BTreeMap::<_, Vec<_>>::new();
-    // Retention has removed none of these outputs if the stream is whole, or has the output of an earlier
-    // entry.
+    // Retention removes the oldest outputs first. So the wanted outputs are complete if the stream still
+    // begins at 0, or still has the output of an earlier entry.
     let mut is_complete = journal.first_sequence() == 0;
     while let Some(stored) = events.next_event().ok()? {
         let event = Event::decode(stored.sequence, stored.bytes)?;

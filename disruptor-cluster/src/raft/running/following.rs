@@ -16,16 +16,16 @@ const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Replica {
     /// Joins the leader's history if this replica has none, and watches the leader until it is gone or
-    /// replaced. Returns true if this replica had a current view from that leader at the end. False means
-    /// that it had none, for example because the leader never replied, or turned out to be a former one.
+    /// replaced. Returns true if this replica was following that leader when the watch ended. It wasn't if,
+    /// for example, the leader never replied, or turned out to be a former leader.
     pub(super) async fn follow(&self, leader: &Standing) -> io::Result<bool> {
         let Ok(peer) = self.endpoint.peers.get(leader.member.disk) else { return Ok(false) };
         self.join_history(&peer, leader).await?;
         Ok(self.watch_leader(&peer, leader).await)
     }
 
-    /// Adopts the leader's history if this replica has none. If the leader's events don't continue this
-    /// stream, the replica starts again with an empty one instead, and this call never returns.
+    /// Adopts the leader's history if this replica has none. But if the leader's events don't continue this
+    /// replica's events, the replica reopens with an empty stream, and this call never returns.
     async fn join_history(&self, peer: &Peer, leader: &Standing) -> io::Result<()> {
         let Some(history) = leader.history else { return Ok(()) };
         if self.history().is_some() {
@@ -37,17 +37,20 @@ impl Replica {
             && !self.origin(peer.member.disk, leader.history).await?.continues(&self.machine).await?
         {
             tracing::debug!(group = self.key.name, "the leader's events don't continue this stream");
-            self.order(Order::Reopen(Repair::Restart(0)));
+            let first_sequence = 0;
+            self.order(Order::Reopen(Repair::Restart(first_sequence)));
             return std::future::pending().await;
         }
         self.machine.log.adopt(history);
         Ok(())
     }
 
-    /// Keeps `following` up to date with the leader's views, until the leader is gone or replaced, or this
-    /// replica leads. Returns whether this replica had a current view at the end.
+    /// Asks the leader for each change of its `View`, and stores the replies in `self.following`. The watch
+    /// ends when the leader is gone or replaced, or this replica leads. Returns whether this replica was
+    /// following the leader at that moment.
     async fn watch_leader(&self, peer: &Peer, leader: &Standing) -> bool {
         let mut reports = self.report.subscribe();
+        // The view in the leader's last reply.
         let mut known_view = None;
         let is_replaced = || {
             let vote = self.vote();
@@ -78,17 +81,19 @@ impl Replica {
                 view,
                 end,
             });
-            // A former leader may not know yet that it is one.
+            // The reply may come from a leader that doesn't know yet that it has been replaced.
             if is_replaced() {
                 known_view = None;
                 break;
             }
         }
-        if known_view.is_some() && self.vote().leader == leader.replica {
+        let was_following = known_view.is_some();
+        if was_following && self.vote().leader == leader.replica {
+            // Let an election begin without waiting for the lost leader's lease to run out.
             self.end_lease().await;
         }
         self.set_following(Following::Nobody(None));
-        known_view.is_some()
+        was_following
     }
 
     pub(super) fn set_following(&self, following: Following) {
@@ -99,23 +104,21 @@ impl Replica {
         });
     }
 
-    /// Ends the last leader's lease, during which openraft grants no votes. This is done by telling openraft
-    /// that the leader transfers the leadership to itself. Nothing else changes, so if the leader is alive
-    /// after all, its next append renews the lease.
+    /// Ends the last leader's lease, during which openraft grants no votes. To do so, this pretends that the
+    /// leader hands the leadership over to itself. Nothing else changes, so if the leader is alive after all,
+    /// its next append renews the lease.
     pub(super) async fn end_lease(&self) {
         let vote = self.vote();
         if vote.is_won && vote.leader != self.id {
-            // It fails only if openraft has stopped, which ends the run.
-            let _ = self
-                .raft
-                .handle_transfer_leader(TransferLeaderRequest::new(vote.into(), vote.leader, None))
-                .await;
+            let last_log_id = None;
+            let request = TransferLeaderRequest::new(vote.into(), vote.leader, last_log_id);
+            // This fails only if openraft has stopped, which ends this replica's run anyway.
+            let _ = self.raft.handle_transfer_leader(request).await;
         }
     }
 
-    /// Returns once this replica has waited `COMMIT_TIMEOUT` in vain for a commit, while it has uncommitted
-    /// entries or lacks some of the leader's events. A leader announces each commit only once, so a broken
-    /// connection or a restart can lose the last one.
+    /// Returns once this replica expects a commit, and none has come for `COMMIT_TIMEOUT`. A leader announces
+    /// each commit only once, so a broken connection or a restart can lose the last announcement.
     async fn wait_for_overdue_commit(&self) {
         let log = &self.machine.log;
         loop {
@@ -123,7 +126,9 @@ impl Replica {
             let own_end = self.machine.stream.committed();
             let lacks_events =
                 matches!(*self.following.borrow(), Following::Leader { end, .. } if end > own_end);
-            if committed >= log.state().last() && !lacks_events {
+            let has_uncommitted_entries = log.state().last() > committed;
+            let expects_commit = has_uncommitted_entries || lacks_events;
+            if !expects_commit {
                 log.activity().following.notified().await;
                 continue;
             }
@@ -134,8 +139,8 @@ impl Replica {
         }
     }
 
-    /// Keeps `following` informed of where the leader's events end, while this replica is behind. Never
-    /// returns, even if the call fails, as it does with a leader of an earlier release.
+    /// Updates the `end` of the leader's events in `self.following` whenever this replica falls behind. Never
+    /// returns: if a call fails, the updates just stop. A leader of an earlier release fails every such call.
     async fn track_end(&self, leader: &Peer) -> std::convert::Infallible {
         while let Ok(Reply::Sequence(latest)) = self.call(leader, Call::WatchLag(self.id)).await {
             self.following.send_modify(|following| {

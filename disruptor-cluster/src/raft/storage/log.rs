@@ -112,8 +112,8 @@ impl State {
         self.entries.back().map(|held| held.entry.log_id.into()).or(self.purged)
     }
 
-    /// Returns how long the last write took. Until the first write has finished, returns how long that one
-    /// has been running, because after a start all groups write at once, and that may be slow.
+    /// Returns how long the last write took. If no write has finished yet, returns the running write's time
+    /// so far. That first write may be slow, because all groups write at once after a start.
     pub(crate) fn write_time(&self) -> Duration {
         self.write_time.or_else(|| self.writing_since.map(|since| since.elapsed())).unwrap_or_default()
     }
@@ -140,6 +140,7 @@ impl State {
         self.entries.iter().map(|held| &held.entry)
     }
 
+    /// Appends an entry in memory. It replaces any entries with the same or a higher index.
     fn push(&mut self, entry: Entry) {
         self.truncate(entry.log_id.index);
         let bytes = content_bytes(&entry);
@@ -164,7 +165,8 @@ impl State {
         }
     }
 
-    /// Begins another history after this entry. The next checkpoint stores that.
+    /// Empties the log, and begins `history` after the entry `last`, which counts as committed. The change
+    /// reaches the disk with the next checkpoint.
     pub(crate) fn restart(&mut self, history: History, vote: Ballot, last: Id) {
         assert!(self.writing_since.is_none(), "a history begins before anything is written");
         *self = Self {
@@ -191,8 +193,8 @@ impl State {
         }
     }
 
-    /// Returns the first record that a restart needs if the entries up to `applied` are in the checkpoint,
-    /// and forgets the writes before that record.
+    /// Returns the sequence from which a restart must read the `Wal`, given a checkpoint that covers the
+    /// entries up to `applied`. Forgets the writes before that sequence.
     pub(crate) fn first_needed_record(&mut self, applied: Option<Id>) -> Sequence {
         while self.writes.front().is_some_and(|write| write.highest_index < next_index(applied)) {
             self.writes.pop_front();
@@ -210,12 +212,13 @@ impl State {
         records
     }
 
-    /// Notes how long the write of these records took, and where its entries are. `written` has the log's new
-    /// end, or an error, which closes the log.
+    /// Updates the state after a write of `records`, which began at the sequence `first_record` of the `Wal`.
+    /// `written` has the new end of the `Wal`, or an error, which closes the log.
     fn finish_write(&mut self, first_record: Sequence, records: &[Record], written: &io::Result<Sequence>) {
         assert_eq!(self.end, first_record, "only one job at a time writes the log");
         let now = Instant::now();
         self.write_time = self.writing_since.map(|since| now - since);
+        // The job may go on with another write, and clears this field only when it ends.
         self.writing_since = Some(now);
         match written {
             Ok(end) => self.end = *end,
@@ -260,8 +263,10 @@ impl Log {
         if let Some(applied) = applied {
             state.purge(applied);
         }
-        let is_whole = state.entries().zip(next_index(applied)..).all(|(it, index)| it.log_id.index == index);
-        if !is_whole || state.committed > state.last() {
+        let expected_indexes = next_index(applied)..;
+        let has_gap = state.entries().zip(expected_indexes).any(|(entry, index)| entry.log_id.index != index);
+        let ends_before_commit = state.last() < state.committed;
+        if has_gap || ends_before_commit {
             return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log lacks entries"));
         }
         let shared = Shared {
@@ -296,7 +301,7 @@ impl Log {
         memory.resize(self.state().bytes_from(0) as usize);
     }
 
-    /// Joins `history` unless the replica has one already. Returns the history that the replica has then.
+    /// Makes `history` this replica's history, unless the replica already has one. Returns the one in effect.
     pub(crate) fn adopt(&self, history: History) -> History {
         let mut state = self.state();
         if let Some(own) = state.history {
@@ -305,7 +310,8 @@ impl Log {
         state.history = Some(history);
         state.unwritten.push(Record::History(history));
         // Nobody waits for this write. If it fails, so do all later ones.
-        self.submit(state, Box::new(drop));
+        let ignore_result: Callback = Box::new(drop);
+        self.submit(state, ignore_result);
         history
     }
 
@@ -322,8 +328,8 @@ impl Log {
         history
     }
 
-    /// Starts a job that writes the unwritten records, unless one is running. That keeps votes and entries in
-    /// order. `callback` gets the result after the sync.
+    /// Makes sure that a job writes the unwritten records. `callback` gets the result after the sync. Only
+    /// one job runs at a time, so that votes and entries reach the disk in order.
     fn submit(&self, mut state: MutexGuard<'_, State>, callback: Callback) {
         state.callbacks.push(callback);
         if state.writing_since.is_none() {
@@ -347,15 +353,19 @@ impl Log {
             let is_closed = state.is_closed;
             drop(state);
             let events_end = last_events_end(&records);
+            let has_events = events_end.is_some();
             let may_write = if is_closed { Err(closed()) } else { self.0.world.check_disk() };
-            let written = may_write.and_then(|()| self.wal().write(&records, events_end.is_some()));
+            let written = may_write.and_then(|()| self.wal().write(&records, has_events));
             self.state().finish_write(first_record, &records, &written);
             let is_synced = written.is_ok();
-            // A callback wakes several tasks, and from this thread each would cost a system call. The runtime
-            // has one thread, so the callbacks stay in order.
+            // Run the callbacks on the runtime. They wake several tasks, and each wake-up from this thread
+            // would cost a system call. The runtime has one thread, so the callbacks stay in order.
             runtime.spawn(async move {
                 for callback in callbacks {
-                    callback(written.as_ref().map(drop).map_err(|error| io::Error::other(error.to_string())));
+                    callback(match &written {
+                        Ok(_) => Ok(()),
+                        Err(error) => Err(io::Error::other(error.to_string())),
+                    });
                 }
             });
             if is_synced && let Some(end) = events_end {
@@ -397,8 +407,10 @@ impl RaftLogReader<Types> for Log {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let state = self.state();
         let mut entries = state.entries.range(state.offset_of(start)..).peekable();
-        let limit = entries.peek().map_or(0, |first| first.bytes_before + MAX_APPEND_BYTES);
-        let fitting = entries.take_while(|held| held.entry.log_id.index < end && held.bytes_before < limit);
+        let start_bytes = entries.peek().map_or(0, |first| first.bytes_before);
+        let fitting = entries
+            .take_while(|held| held.entry.log_id.index < end)
+            .take_while(|held| held.bytes_before < start_bytes + MAX_APPEND_BYTES);
         Ok(fitting.map(|held| held.entry.clone()).collect())
     }
 

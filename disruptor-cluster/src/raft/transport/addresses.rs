@@ -21,12 +21,12 @@ pub(crate) struct Learned {
 }
 
 impl Learned {
-    /// Reads the stored addresses. There are none if the file was written by a node whose address wasn't
-    /// `own`, so that a cloned cluster doesn't dial its original. A missing or damaged file gives none
-    /// either, and is rewritten once the addresses are learned again.
+    /// Reads the stored addresses. `own` is this node's address. A missing or damaged file counts as empty,
+    /// and is rewritten once the addresses are learned again.
     pub(crate) fn read(directory: &Path, own: &str) -> Self {
         let stored = read_file::<Self>(&directory.join(FILE)).ok().flatten();
         let empty = || Self { own: own.to_owned(), peers: BTreeMap::new() };
+        // Ignore a file from a node with another address, so that a cloned cluster doesn't dial its original.
         stored.filter(|stored| stored.own == own).unwrap_or_else(empty)
     }
 

@@ -49,13 +49,13 @@ impl Cluster {
         }
     }
 
-    /// Passes the messages that another server has relayed to the receiving service, and returns the
-    /// response. `request` lacks the byte that names its kind. The response is empty if the request is
-    /// invalid, or if this program has no such service.
+    /// Handles a request from another server's `relay_messages`, without its first byte, `wire::CHANNELS`.
+    /// Passes the messages to the service that the request names, and returns the response. The response is
+    /// empty if the request is invalid, or if this program has no such service.
     pub(in crate::cluster) fn receive_messages(&self, request: &[u8]) -> Vec<u8> {
-        let Ok((service, request)) = postcard::take_from_bytes::<&str>(request) else { return Vec::new() };
+        let Ok((service, messages)) = postcard::take_from_bytes::<&str>(request) else { return Vec::new() };
         match self.pipelines.kinds().services.get(service) {
-            Some(host) => [vec![wire::CHANNELS], host.backend.receive(request)].concat(),
+            Some(host) => [vec![wire::CHANNELS], host.backend.receive(messages)].concat(),
             None => Vec::new(),
         }
     }

@@ -44,5 +44,6 @@ pub(in crate::http) async fn publish_batch(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    publish_to(&app, &pipeline, caller, query, &headers, body, &|| ()).await
+    let on_logged = || ();
+    publish_to(&app, &pipeline, caller, query, &headers, body, &on_logged).await
 }

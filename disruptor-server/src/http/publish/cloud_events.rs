@@ -63,8 +63,8 @@ struct Members<'a> {
     data_base64: Option<&'a RawValue>,
 }
 
-/// Returns a string without its quotes. Senders also use numbers as ids and keys, so any other value counts
-/// as its JSON text.
+/// Returns the contents of a JSON string, or the JSON text of any other value, because senders also use
+/// numbers as ids and keys.
 fn text_of(value: &RawValue) -> Cow<'_, str> {
     serde_json::from_str(value.get()).map_or(Cow::Borrowed(value.get()), Cow::Owned)
 }
@@ -73,7 +73,7 @@ impl<'a> Identity<'a> {
     /// Returns the identity of a CloudEvent in JSON, and the data to hash with it. Returns `None` for any
     /// other value.
     fn of_json(event: &'a [u8]) -> Option<(Self, &'a [u8])> {
-        // Serde would accept an array as the list of the members.
+        // Insist on an object, because serde would also fill `Members` from an array.
         if !event.starts_with(b"{") {
             return None;
         }
@@ -115,7 +115,7 @@ impl<'a> Identity<'a> {
             }
         }
         let hash = self.digest(key, data);
-        // The request's own parameters are set later, so they aren't copied for each event.
+        // A key or kind from `query` is applied later. Leave it out here, to avoid a copy for each event.
         let key = if query.key.is_none() { key.map(str::to_owned) } else { None };
         let kind = if query.kind.is_none() { kind.to_owned() } else { String::new() };
         Ok(CloudFields { key, kind, id: format!("ce/{hash:032x}") })
@@ -236,7 +236,7 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError>
         return Ok(Events::one(body));
     }
     let text = disruptor_decode::to_utf8(body)?;
-    // The wrapping array keeps an array from being split into its elements.
+    // The decoder splits the outermost array into events. Wrap an array in another, so that it stays whole.
     let is_array = text.trim_ascii_start().starts_with(b"[");
     let text = if is_array { [b"[", &text[..], b"]"].concat().into() } else { text };
     let not_one_value = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");

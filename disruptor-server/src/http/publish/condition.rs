@@ -80,11 +80,11 @@ impl Expectation {
         self.events().iter().any(|event| event.time.is_some() && event.sequence >= committed)
     }
 
-    /// Returns the condition that the stream checks when it appends. `key` is the events' key, which
-    /// `If-Match` ignores. The stream compares only sequences, so times and instances are verified here,
-    /// which suffices because a committed event never changes while its pipeline is open. Fails with 412 if
-    /// that check rules out every event that the request names.
+    /// Returns the condition that the stream checks when it appends. `key` is the new events' key, which
+    /// `If-Match` ignores. Fails with 412 if the request names only events that this pipeline doesn't have.
     pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, ApiError> {
+        // The stream compares only sequences, so check the rest of each event's id here. The result still
+        // holds at the append, because a committed event never changes while its pipeline is open.
         let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted));
         let own_sequences: Vec<Sequence> = own_events.map(|event| event.sequence).collect();
         if own_sequences.is_empty()
@@ -100,8 +100,8 @@ impl Expectation {
             Self::NoRetainedEvent => Condition::no_retained_event(key),
             Self::Pipeline(_) => {
                 let last_committed = hosted.pipeline.stream().committed() - 1;
-                // The stream takes one sequence, so choose the lowest that can still be the last event. Those
-                // before the last committed event can't. If none is left, `MIN` makes the condition fail.
+                // A condition has only one sequence, so choose the lowest that can still be the last event.
+                // If there is none, `MIN` matches no event, and the condition fails.
                 let lowest = own_sequences.into_iter().filter(|sequence| *sequence >= last_committed).min();
                 Condition::stream(expected(lowest.unwrap_or(Sequence::MIN)))
             }

@@ -87,12 +87,12 @@ impl Selector {
         naming(name, &|original| self.matches(original))
     }
 
-    /// Like `naming`, but for a pattern, the name before rotation must also be in `origins`, or exist in the
-    /// input's directory. Other programs may rotate files that match the pattern into the same archive
-    /// directory.
+    /// Like `naming`, but only for the input's own files. A pattern may also match files that other programs
+    /// rotate into the same archive directory. So with a pattern, the name before rotation must be in
+    /// `origins`, or exist in the input's directory.
     fn own_naming(&self, name: &str, origins: &HashSet<&str>) -> Option<Naming> {
-        let is_own = |name: &str| {
-            self.pattern.is_none() || origins.contains(name) || self.directory.join(name).exists()
+        let is_own = |original: &str| {
+            self.pattern.is_none() || origins.contains(original) || self.directory.join(original).exists()
         };
         naming(name, &|original| self.matches(original) && is_own(original))
     }
@@ -106,6 +106,7 @@ impl Selector {
         let names: HashSet<_> =
             files.filter(|it| inodes.contains(&it.ino())).map(|it| it.file_name()).collect();
         if !names.is_empty() {
+            // This role is a placeholder, which `hold` replaces.
             let role = |name: &str| names.contains(OsStr::new(name)).then_some(Role::Rotated { since: 0 });
             // If the directory can't be listed, the file is reported as gone.
             let _ = self.add(&self.directory, role, &mut listing);
@@ -131,16 +132,17 @@ impl Selector {
     /// only if the input's own directory can't be read.
     pub(super) fn list(&self, archives: &[Archive], origins: &HashSet<&str>) -> Result<Listing, String> {
         let mut listing = Listing::default();
-        let role_beside = |name: &str| {
+        let role_in_own_directory = |name: &str| {
             if self.matches(name) {
                 Some(Role::Named)
             } else if self.pattern.is_none() && without_suffix(name) == self.name {
+                // With `since: 0`, no file counts as older than the input.
                 Some(Role::Rotated { since: 0 })
             } else {
                 self.role_in_archive(&self.directory, name, archives, origins)
             }
         };
-        self.add(&self.directory, role_beside, &mut listing)
+        self.add(&self.directory, role_in_own_directory, &mut listing)
             .map_err(|error| format!("cannot read {}: {error}", self.directory.display()))?;
         let other_directories: HashSet<_> =
             archives.iter().map(|it| &it.directory).filter(|it| **it != self.directory).collect();
@@ -178,14 +180,14 @@ impl Selector {
         Some(Role::Rotated { since: archive.since })
     }
 
-    /// Lists rotated files that [`list`](Self::list) doesn't find. It searches the input's directory, the
-    /// directories that the operator allows, and their direct subdirectories. `known` has the archive
-    /// directories that `list` already covers, and `origins` the names under which the known files were first
-    /// found. The directories in `foreign` are skipped, and any other that turns out to be another program's
-    /// is added to `foreign`.
+    /// Finds the rotated files that [`list`](Self::list) misses, given the same `archives` and `origins`. It
+    /// searches the input's directory, the directories that the operator allows, and their direct
+    /// subdirectories.
+    ///
+    /// `foreign` collects the directories that belong to other programs. The search skips them.
     pub(super) fn search(
         &self,
-        known: &[Archive],
+        archives: &[Archive],
         origins: &HashSet<&str>,
         foreign: &mut BTreeSet<PathBuf>,
     ) -> Vec<RotatedFile> {
@@ -202,7 +204,7 @@ impl Selector {
                 foreign.insert(directory);
                 continue;
             }
-            for entry in self.unlisted_rotated_files(&directory, known, origins) {
+            for entry in self.unlisted_rotated_files(&directory, archives, origins) {
                 let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
                 let is_obvious = self.is_near(&directory) && self.is_rotation_of_existing_file(&entry.name);
                 let archive = Archive { directory: directory.clone(), naming, since: entry.version.modified };
@@ -213,19 +215,21 @@ impl Selector {
     }
 
     /// Returns the rotated files in one directory that `list` doesn't find. An unreadable directory has none.
-    /// `known` and `origins` are as in `search`.
+    /// `archives` and `origins` are as in `list`.
     fn unlisted_rotated_files(
         &self,
         directory: &Path,
-        known: &[Archive],
+        archives: &[Archive],
         origins: &HashSet<&str>,
     ) -> Vec<Entry> {
-        let is_beside = self.directory == directory;
+        let is_own_directory = self.directory == directory;
         let role = |name: &str| {
             let naming = self.own_naming(name, origins)?;
-            let is_named = is_beside && self.matches(name);
-            let is_beside_single_file = is_beside && self.pattern.is_none() && naming == Naming::Suffix;
-            let is_in_archive = known.iter().any(|it| it.directory == directory && it.naming == naming);
+            // The three ways in which `list` finds a file.
+            let is_named = is_own_directory && self.matches(name);
+            let is_beside_single_file =
+                is_own_directory && self.pattern.is_none() && naming == Naming::Suffix;
+            let is_in_archive = archives.iter().any(|it| it.directory == directory && it.naming == naming);
             let is_listed = is_named || is_beside_single_file || is_in_archive;
             if is_listed { None } else { Some(Role::Rotated { since: 0 }) }
         };
@@ -237,30 +241,35 @@ impl Selector {
     /// Whether `name` is that of an existing file of the input, plus a rotation suffix.
     fn is_rotation_of_existing_file(&self, name: &str) -> bool {
         let base = without_suffix(name);
-        base != without_compression(name) && self.matches(base) && self.directory.join(base).exists()
+        let has_rotation_suffix = base != without_compression(name);
+        has_rotation_suffix && self.matches(base) && self.directory.join(base).exists()
     }
 
+    /// Returns the input's directory, the allowed directories, and the subdirectories and links directly in
+    /// them.
     fn searched_directories(&self) -> Vec<PathBuf> {
         let mut directories = Vec::new();
         for root in [&self.directory].into_iter().chain(self.sources.directories()) {
-            let below = fs::read_dir(root).into_iter().flatten().flatten();
-            let below =
-                below.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir() || kind.is_symlink()));
-            directories.extend([root.clone()].into_iter().chain(below.map(|it| it.path())));
+            let children = fs::read_dir(root).into_iter().flatten().flatten();
+            let subdirectories =
+                children.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir() || kind.is_symlink()));
+            directories.push(root.clone());
+            directories.extend(subdirectories.map(|it| it.path()));
         }
         directories
     }
 
-    /// Whether a directory belongs to another program. It does if the directory or its parent has a file
-    /// whose name matches this input's path and isn't a rotated name. The input's own directory is never
-    /// foreign, and doesn't count as such a parent.
+    /// Whether a directory belongs to another program. It does if the directory or its parent has a live
+    /// file: one whose name matches this input's path and isn't a rotated name.
     fn is_foreign(&self, directory: &Path) -> bool {
         let has_live_file = |directory: &Path| {
             let is_live = |name: &str| self.matches(name) && self.naming(name).is_none();
             let mut files = fs::read_dir(directory).into_iter().flatten().flatten();
             files.any(|file| is_live(&file.file_name().to_string_lossy()))
         };
-        directory.ancestors().take(2).take_while(|it| *it != self.directory).any(has_live_file)
+        let directory_and_parent = directory.ancestors().take(2);
+        // Stop at the input's own directory, whose live files belong to the input.
+        directory_and_parent.take_while(|it| *it != self.directory).any(has_live_file)
     }
 
     /// Adds the files of a directory to a listing, as entries or as unreadable files. `role` returns the role
@@ -275,6 +284,7 @@ impl Selector {
         for file in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
             let Some(role) = role(&file.file_name().to_string_lossy()) else { continue };
             let path = file.path();
+            // `is_file` is false for directories and special files, which a pattern may match by accident.
             let mut refuse = |reason: &str, is_file| {
                 into.unreadable.push(Unreadable { path: path.clone(), reason: reason.to_owned(), is_file });
             };
@@ -305,19 +315,21 @@ pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<N
         return Some(Naming::Suffix);
     }
     let name = without_compression(name);
-    // logrotate's option `addextension` puts the rotation suffix before an extension.
+    // logrotate's option `addextension` adds an extension after the rotation suffix, as in `app.log.1.old`.
     let stem = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
-    if without_suffix(stem) != stem && is_original(without_suffix(stem)) {
+    let stem_base = without_suffix(stem);
+    if stem_base != stem && is_original(stem_base) {
         return Some(Naming::Other);
     }
     is_stamped_original(name, is_original).then_some(Naming::Other)
 }
 
 /// Whether removing a stamp from `name` leaves a name that `is_original` accepts. A stamp is a number or a
-/// date that begins at a separator, and ends at a dot or at the end of the name.
+/// date with the separator before it, such as `-2026-12-20` in `app-2026-12-20.log`. It ends at a dot or at
+/// the end of the name.
 fn is_stamped_original(name: &str, is_original: &dyn Fn(&str) -> bool) -> bool {
     let is_stamp = |stamp: &str| {
-        matches!(stamp.as_bytes(), [_, b'0'..=b'9', ..])
+        matches!(stamp.as_bytes(), [_separator, b'0'..=b'9', ..])
             && stamp.bytes().all(|byte| byte.is_ascii_digit() || b"-._:T".contains(&byte))
     };
     for (start, _) in name.match_indices(['-', '.', '_']) {
@@ -344,11 +356,16 @@ pub(super) fn without_compression(name: &str) -> &str {
 pub(super) fn without_suffix(name: &str) -> &str {
     let name = without_compression(name);
     let stem = name.trim_end_matches(|char: char| char.is_ascii_digit() || char == '-');
-    let is_rotated = stem.len() < name.len() && !stem.trim_end_matches(['.', '-']).is_empty();
+    let suffix = &name[stem.len()..];
+    let has_base = !stem.trim_end_matches(['.', '-']).is_empty();
+    if suffix.is_empty() || !has_base {
+        return name;
+    }
     match stem.strip_suffix('.') {
-        Some(base) if is_rotated => base,
-        _ if is_rotated && name[stem.len()..].starts_with('-') => stem,
-        _ => name,
+        Some(base) => base,
+        None if suffix.starts_with('-') => stem,
+        // Digits without a separator belong to the name, as in `orders2`.
+        None => name,
     }
 }
 

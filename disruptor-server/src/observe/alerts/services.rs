@@ -37,9 +37,9 @@ pub(super) fn judge(
 
 /// Reports a channel of the service `name` that has halted, is full, or has been stalled for too long.
 fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: SystemTime) -> Option<Finding> {
-    let ServiceChannel { target, backlog, stalled, .. } = channel;
+    let ServiceChannel { target, backlog, stalled: stalled_seconds, .. } = channel;
     let problem = channel.problem.as_ref()?;
-    let is_stalled = *backlog > 0 && *stalled >= MAX_STALL_SECONDS;
+    let is_stalled = *backlog > 0 && *stalled_seconds >= MAX_STALL_SECONDS;
     let finding = if channel.state == "halted" {
         let text = format!("The channel to {target} has halted: {problem}");
         let help = format!(
@@ -48,7 +48,7 @@ fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: Sys
         );
         Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help)
     } else if channel.full || is_stalled {
-        let is_critical = channel.full || *stalled >= critical_seconds;
+        let is_critical = channel.full || *stalled_seconds >= critical_seconds;
         let level = finding::level(is_critical);
         let effect = if channel.full { ", so the service refuses calls" } else { "" };
         let text = format!("Messages wait for {target}{effect}: {problem}");
@@ -57,7 +57,7 @@ fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: Sys
     } else {
         return None;
     };
-    Some(finding.with_since(seconds_before(now, *stalled)).with_events(*backlog).with_key(target))
+    Some(finding.with_since(seconds_before(now, *stalled_seconds)).with_events(*backlog).with_key(target))
 }
 
 fn seconds_before(now: SystemTime, seconds: f64) -> Option<SystemTime> {

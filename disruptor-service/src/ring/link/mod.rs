@@ -33,7 +33,7 @@ pub(crate) enum Role {
     Stages { ring: String },
 }
 
-/// Returns the failure that ends the wait for other processes.
+/// Returns the failure to report if the service is told to stop while it waits for other processes to start.
 pub(crate) fn stopping() -> Failure {
     Failure::new(FailureKind::Process, "the service was stopped before all stages had started")
 }
