@@ -31,7 +31,7 @@ pub enum WaitStrategy {
 }
 
 impl WaitStrategy {
-    /// Waits after this many polls that found nothing: see [`Wait::idle`].
+    /// Calls this strategy's [`Wait::idle`]. `polls` counts the earlier polls in a row that found nothing.
     #[doc(hidden)]
     #[must_use]
     pub fn idle(self, polls: u32) -> Idle {

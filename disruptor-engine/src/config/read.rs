@@ -89,9 +89,8 @@ impl Fault {
         self.0.range.take()
     }
 
-    /// Converts the error, and adds a hint if it is about an unknown key. `absent` lists the keys that are
-    /// deliberately unsupported, each with the reason. That reason is the hint if the key resembles such a
-    /// key and no known one.
+    /// Converts the error. For an unknown key, it adds a hint: why the key is unsupported, or what to write
+    /// instead. `absent` lists the keys that are deliberately unsupported, each with the reason.
     pub(super) fn into_problem(self, absent: &[(&str, &str)]) -> Problem {
         let Details { code, text, help, pointer, unknown_key, .. } = *self.0;
         let help = match &unknown_key {
@@ -114,7 +113,11 @@ fn absence_reason(key: &str, known: &[&str], absent: &[(&str, &str)]) -> Option<
 /// Returns a hint for an unknown key or variant: the closest known name, or else all of them.
 fn suggest(written: &str, known: &[&str]) -> Option<String> {
     match closest(written, known.iter().copied()) {
-        Some(closest) => Some(format!("write `{}`", newer(closest, known).unwrap_or(closest))),
+        Some(closest) => {
+            // `known` also has the old names of renamed keys.
+            let current_name = newer(closest, known).unwrap_or(closest);
+            Some(format!("write `{current_name}`"))
+        }
         None if known.is_empty() => None,
         None => Some(format!("choose from {}", choices(known))),
     }

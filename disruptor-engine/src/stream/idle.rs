@@ -101,11 +101,12 @@ impl Activity {
         usual.min(CROWDED_TIMEOUT)
     }
 
-    /// Returns when to check again whether the stream can go idle. That is no later than the time at which
-    /// the stream stops counting as waking.
+    /// Returns when to check again whether the stream can go idle.
     pub(super) fn next_check(&self) -> Instant {
+        // The next event makes the permit's timeout apply, which may be shorter than the current one.
         let timeout = self.timeout().min(self.permit.timeout());
         let check = Instant::now() + (timeout / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
+        // The number of waking streams is limited, and a check at `settles_at` frees this stream's place.
         self.settles_at.map_or(check, |settles_at| settles_at.min(check))
     }
 
@@ -180,10 +181,13 @@ impl StreamCore {
         if self.first_held().is_some() {
             return None;
         }
-        if self.timers.next_due().is_some_and(|due| time_until(due) <= activity.timeout()) {
+        let is_timer_due_soon =
+            self.timers.next_due().is_some_and(|due| time_until(due) <= activity.timeout());
+        if is_timer_due_soon {
             return None;
         }
-        let timers = self.timers.try_pause()?;
+        let paused_timers = self.timers.try_pause()?;
+        // Going idle would discard the segment that the journal is preparing.
         if journal.is_preparing() {
             return None;
         }
@@ -194,7 +198,7 @@ impl StreamCore {
             return None;
         }
         *state = State::Suspending(Arc::clone(queue));
-        Some(timers)
+        Some(paused_timers)
     }
 
     /// Suspends the journal, and frees what the stream doesn't need while idle. `_timers` is the guard from
@@ -262,9 +266,11 @@ impl StreamCore {
     /// the stream waits longer for its first event before it goes idle again.
     pub(super) fn wake(&self, state: &mut State, is_for_publisher: bool) -> Result<(), PublishError> {
         let State::Idle(idle) = state else { return Ok(()) };
-        let permit = self.policy().admit(idle.was_active.then_some(idle.since), &self.options.memory)?;
-        // The journal is sent to the thread only after the thread has started. If the thread can't be
-        // spawned, the stream therefore stays idle.
+        // A stream that was opened in the idle state has never gone idle.
+        let went_idle_at = idle.was_active.then_some(idle.since);
+        let permit = self.policy().admit(went_idle_at, &self.options.memory)?;
+        // The thread gets the journal through a channel, so that the stream keeps the journal and stays idle
+        // if the thread can't be spawned.
         let (sender, receiver) = std::sync::mpsc::sync_channel::<Box<Idle>>(1);
         let this = self.this.upgrade().expect("the caller has a reference");
         let spawned = this.spawn_threads(move |core| {
@@ -293,21 +299,22 @@ impl StreamCore {
 
     /// Waits briefly for the stream to wake.
     pub(super) fn wait_for_queue(&self) {
-        let is_over = || !matches!(*self.state(), State::Suspending(_) | State::Idle(_) | State::Waking);
-        self.signal.wait_until(Some(Instant::now() + PUBLISHER_RETRY_INTERVAL), is_over);
+        let must_wait = || matches!(*self.state(), State::Suspending(_) | State::Idle(_) | State::Waking);
+        self.signal.wait_until(Some(Instant::now() + PUBLISHER_RETRY_INTERVAL), || !must_wait());
     }
 
     /// Returns the time until the next timer or retention is due, or `None` if neither is pending.
     fn time_to_work(&self, idle: &Idle) -> Option<Duration> {
         // Wait at least one retention period after going idle. Otherwise, a segment that is due but can't be
         // removed would wake the stream over and over.
-        let earliest = self.retention_period().unwrap_or_default().saturating_sub(idle.since.elapsed());
-        let mut retention = idle.journal.retention_due().map(|due| time_until(due).max(earliest));
+        let min_wait = self.retention_period().unwrap_or_default().saturating_sub(idle.since.elapsed());
+        let mut until_retention = idle.journal.retention_due().map(|due| time_until(due).max(min_wait));
+        // A leader also has work if it has yet to propose that all replicas remove some expired events.
         if self.options.shares_retention && self.may_propose(idle.journal.tail().expirable()) {
-            retention = Some(earliest);
+            until_retention = Some(min_wait);
         }
-        let timer = self.timers.next_due().map(time_until);
-        timer.into_iter().chain(retention).min()
+        let until_timer = self.timers.next_due().map(time_until);
+        until_timer.into_iter().chain(until_retention).min()
     }
 
     /// Sets an idle stream's alarm to the time when a timer or retention is next due, but no sooner than

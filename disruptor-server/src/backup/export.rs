@@ -47,10 +47,16 @@ pub(crate) fn targets(definition: &Definition) -> Vec<String> {
 /// Whether a consumer's data belongs in a backup.
 fn is_copied(consumer: &str, is_replicated: bool) -> bool {
     match consumer.strip_prefix("_note-") {
-        // The positions of inputs have their own records. The notes `outputs-…` of a service's log repeat
-        // the positions in the outputs pipeline, and would rewind those positions after a restore.
-        Some(note) => !note.starts_with(POSITIONS_NOTE_PREFIX) && !note.starts_with("outputs-"),
-        None => !is_replicated || consumer != disruptor_cluster::replication::REPLICATE,
+        // The positions of inputs have their own records.
+        Some(note) if note.starts_with(POSITIONS_NOTE_PREFIX) => false,
+        // These notes of a service's log repeat the positions in the outputs pipeline, and would rewind those
+        // positions after a restore.
+        Some(note) if note.starts_with("outputs-") => false,
+        Some(_) => true,
+        None => {
+            let is_replicator = is_replicated && consumer == disruptor_cluster::replication::REPLICATE;
+            !is_replicator
+        }
     }
 }
 
@@ -79,8 +85,8 @@ fn unreadable(hosted: &Hosted, error: std::io::Error) -> Error {
 pub(crate) fn state(hosted: &Hosted, history: Bounds) -> Result<Records, Error> {
     let definition = hosted.pipeline.spec();
     let stream = hosted.pipeline.stream();
-    // An earlier version recorded resent and dismissed dead letters in a file. Copy them into the stream's
-    // notes, which the backup includes.
+    // An earlier version used a file to record which dead letters were resent or dismissed. Copy that record
+    // into the stream's notes, which the backup includes.
     hosted.settled.share_file().map_err(|error| unreadable(hosted, error))?;
     let stored = stages::to_stored(definition).map_err(|error| unreadable(hosted, error.into()))?;
     let state = State::of(stream)?;
@@ -119,13 +125,13 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
         let stored = inputs::export_positions(pipeline.directory(), pipeline.spec(), stream);
         stored.map_err(|error| unreadable(hosted, error))
     };
-    // Each dead letter refers to an earlier event, so the dead letters are counted first.
+    // Count the dead letters before reading `next`, so that none of them refers to an event beyond `next`.
     let dead_letters = stream.dead_letter_count()?;
     let mut inputs = read_inputs()?;
     let mut next = stream.committed();
-    // An input stores a new file before it publishes the file's events. If the copy had these events but
-    // didn't know the file, the restored input would publish them again. So `next` should be read between two
-    // equal readings of the inputs.
+    // Try to read `next` while the inputs' positions don't change. An input records a new file before it
+    // publishes the file's events. If the backup had those events but not that record, the restored input
+    // would publish them again.
     for _ in 0..MAX_INPUT_ATTEMPTS {
         let reread = read_inputs()?;
         if reread == inputs {
@@ -163,31 +169,31 @@ pub(crate) fn events(stream: &Stream, history: Bounds, wanted: Wanted) -> Result
     } else {
         (Kind::Events, stream.first_sequence()?, stream.committed())
     };
-    let next = wanted.to.map_or(committed, |to| to.clamp(oldest, committed.max(oldest)));
+    let end = wanted.to.map_or(committed, |to| to.clamp(oldest, committed.max(oldest)));
     let open = |from| {
         if wanted.are_dead {
-            Events::dead_letters(stream, from..next)
+            Events::dead_letters(stream, from..end)
         } else {
-            Ok(Events::of(stream, from..next))
+            Ok(Events::of(stream, from..end))
         }
     };
     let mut batch = Batch::default();
-    let mut continued = None;
-    if let Some((last, checksum)) = wanted.last.filter(|(last, _)| (oldest..next).contains(last)) {
+    let mut continuation = None;
+    if let Some((last, checksum)) = wanted.last.filter(|(last, _)| (oldest..end).contains(last)) {
         let mut events = open(last)?;
         // A read stops once it has this many bytes, so it returns one event.
         let min_bytes = 1;
         let is_same = events.read(&mut batch, min_bytes)? && crc32c::crc32c(batch.bytes()) == checksum;
         if is_same {
-            continued = Some((last + 1, events));
+            continuation = Some((last + 1, events));
         }
     }
-    let continues = continued.is_some();
-    let (first, mut events) = match continued {
-        Some(continued) => continued,
+    let continues = continuation.is_some();
+    let (first, mut events) = match continuation {
+        Some((first, events)) => (first, events),
         None => (oldest, open(oldest)?),
     };
-    let head = encode_bounds(&build!(Bounds { first, next, continues, ..history }));
+    let head = encode_bounds(&build!(Bounds { first, next: end, continues, ..history }));
     let records = iter::from_fn(move || read_record(&mut events, &mut batch, kind).transpose());
     Ok(Box::new(iter::once(Ok(head)).chain(records)))
 }
@@ -197,7 +203,9 @@ fn read_record(events: &mut Events, batch: &mut Batch, kind: Kind) -> Result<Opt
     if !events.read(batch, RECORD_BYTES)? {
         return Ok(None);
     }
-    let mut data = Vec::with_capacity(batch.size() + 4 * batch.ends().len());
+    let event_count = batch.ends().len();
+    // `push_item` puts a length of 4 bytes before each event.
+    let mut data = Vec::with_capacity(batch.size() + 4 * event_count);
     for event in (batch.first()..batch.end()).filter_map(|sequence| batch.get(sequence)) {
         push_item(&mut data, event);
     }

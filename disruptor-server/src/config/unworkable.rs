@@ -58,9 +58,9 @@ impl Config {
         problems
     }
 
-    fn listeners(&self, http: &str) -> Vec<Listener> {
+    fn listeners(&self, api_address: &str) -> Vec<Listener> {
         let mut all = Vec::new();
-        all.extend(Listener::parse(http, "/server/bind".to_owned(), "the API".to_owned()));
+        all.extend(Listener::parse(api_address, "/server/bind".to_owned(), "the API".to_owned()));
         if let Some(address) = self.raft_address() {
             all.extend(Listener::parse(&address, "/server/cluster".to_owned(), "the cluster".to_owned()));
         }

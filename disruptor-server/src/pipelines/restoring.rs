@@ -68,14 +68,14 @@ pub(crate) fn restored_note(instance: &str, next: Sequence, earlier: &[u8]) -> S
 
 impl Hosted {
     /// Whether this pipeline certainly lacks the event that a reader received at `sequence` from the pipeline
-    /// `instance`. If this pipeline was restored from that instance, it has the same events only up to the
-    /// end of the backup. The result is also false if the server can't tell.
+    /// `instance`. Returns false if the server can't tell.
     pub(crate) fn lacks(&self, instance: Instance, sequence: Sequence) -> bool {
         if self.instance == Some(instance) {
             return false;
         }
         let note = self.pipeline.stream().note(RESTORED_NOTE).ok().flatten().unwrap_or_default();
         match origins(&note).find(|origin| origin.instance == instance) {
+            // This pipeline was restored from `instance`, and has its events only up to the backup's end.
             Some(origin) => sequence >= origin.end,
             None => self.instance.is_some_and(|own| instance.contradicts(own)),
         }
@@ -103,8 +103,8 @@ pub(crate) struct UnfinishedRestores {
     pub(crate) is_complete: bool,
 }
 
-/// Reads [`WANTED_DEFINITION`] in an entry of the data directory. Returns `None` if the entry has no usable
-/// one, and an error only if another attempt may succeed.
+/// Reads the file [`WANTED_DEFINITION`] in an entry of the data directory. Returns `None` if the file is
+/// missing or unusable, or defines another pipeline. Fails only if another attempt may succeed.
 fn read_wanted_definition(entry: &fs::DirEntry) -> io::Result<Option<Definition>> {
     use io::ErrorKind::{InvalidData, NotADirectory, NotFound, PermissionDenied};
     let text = match files::read_sealed(&entry.path().join(WANTED_DEFINITION)) {
@@ -113,7 +113,9 @@ fn read_wanted_definition(entry: &fs::DirEntry) -> io::Result<Option<Definition>
         }
         read => read?,
     };
-    Ok(serde_json::from_slice::<Definition>(&text).ok().filter(|it| entry.file_name() == *it.name))
+    let Ok(definition) = serde_json::from_slice::<Definition>(&text) else { return Ok(None) };
+    let is_for_this_pipeline = entry.file_name() == *definition.name;
+    Ok(is_for_this_pipeline.then_some(definition))
 }
 
 /// Stores the replicated definition in a restored directory, so that the server keeps trying to replicate the
@@ -174,7 +176,8 @@ impl Pipelines {
         }
         self.prepare_cycle_check(definition);
         Pipeline::validate(&as_local(definition), &kinds)?;
-        self.capacity.check(definition, None).map_err(Refusal::NoRoom)?;
+        let replaced_definition = None;
+        self.capacity.check(definition, replaced_definition).map_err(Refusal::NoRoom)?;
         // This comes after the validation, which rejects names that would escape the directory.
         if self.directory.join(name).symlink_metadata().is_ok() {
             let text = format!("the data directory already has an entry named `{name}`");
@@ -210,6 +213,7 @@ impl Pipelines {
         });
         match &replicated {
             Ok(_) => self.end_restore(&name),
+            // This only queues the pipeline for further attempts.
             Err(_) => cluster.finish_restore(definition),
         }
         replicated
@@ -235,10 +239,10 @@ impl Pipelines {
     /// Removes a restored pipeline that is in place, but can't be used because of these problems.
     fn discard_restored(&self, name: &str, problems: Vec<Problem>) {
         let directory = self.directory.join(name);
-        // No client has used the pipeline yet, and the backup still has all its data. If the directory can't
-        // be removed, record the failure so that it is visible, because a repeated restore skips a pipeline
-        // that exists.
-        if remove_directory(&directory).is_err() && directory.try_exists().unwrap_or(true) {
+        // Nothing is lost: no client has used the pipeline yet, and the backup still has all its data.
+        let may_remain = remove_directory(&directory).is_err() && directory.try_exists().unwrap_or(true);
+        if may_remain {
+            // Make the problems visible, because a repeated restore skips a pipeline that exists.
             self.fail(name, problems);
         }
     }

@@ -197,8 +197,8 @@ impl View {
     /// the memory, and tries the same event again.
     pub(crate) fn try_pass(&mut self, event: &Event<'_>) -> Option<Passage> {
         self.allowance.event_bytes = self.published_bytes.unwrap_or(event.payload().len());
-        // Start with a grant proportional to the event's size, because a large event would usually exceed the
-        // smallest grant.
+        // The grant is the memory that a filter may use. A retry continues with the grant that it waited for.
+        // A first try scales the grant with the event, because a large event usually needs more memory.
         let mut grant = self.wanted_bytes.take().unwrap_or(event.payload().len() * GRANT_FACTOR);
         loop {
             if grant > UNRESERVED_BYTES {
@@ -229,13 +229,15 @@ impl View {
         passage
     }
 
-    /// Returns the most memory that a filter may get for the current event. That is the filter's own limit,
-    /// which grows with the event's size, but at most half of the server's budget. The limit for an event of
-    /// the usual size is granted even if the budget is smaller.
+    /// Returns the most memory that a filter may get for the current event: the filter's own limit, which
+    /// grows with the event's size, up to a cap that depends on the server's budget.
     fn max_grant(&self) -> usize {
+        // The share of the filters is a quarter of the budget.
         let half_of_budget = self.memory.account().share(Use::Filters).saturating_mul(2);
         let usual_limit = Allowance::new(USUAL_EVENT_BYTES).max_memory_bytes();
-        self.allowance.max_memory_bytes().min(half_of_budget.max(usual_limit))
+        // However small the budget is, an event of the usual size gets its full limit.
+        let cap = half_of_budget.max(usual_limit);
+        self.allowance.max_memory_bytes().min(cap)
     }
 
     /// Blocks until the memory that [`try_pass`](Self::try_pass) wanted is reserved. Returns false if the
@@ -259,7 +261,8 @@ impl View {
     /// Dropping the future stops the evaluation. Returns `None` if the event can't be read.
     pub(crate) async fn pass_async(mut self, mut consumer: Consumer) -> Option<(Self, Passage)> {
         // First try the filters on this thread, and abort at the first stop check. Most filters finish before
-        // that check; slower ones are rerun on a blocking thread below.
+        // that check. If they don't, or must wait for memory, `passage` is `None`, and the loop reruns them
+        // on a blocking thread.
         self.stop_when(Arc::new(|| true));
         let mut passage = self.try_pass(&consumer.current().ok()?).filter(|it| *it != Passage::Interrupted);
         let stop = StopOnDrop(Arc::default());

@@ -76,10 +76,12 @@ pub(crate) fn survey<D: Declaration>(
     let mut problem = None;
     let snapshots = read_snapshots(log, sequences.end, config, &mut problem)?;
     let newest = snapshots.first().map(|it| &*it.snapshot);
-    let recorded = read_manifest(log, &snapshots, &mut problem)?;
-    let knows_stages = recorded.is_some() || newest.is_some();
-    let manifest = recorded.unwrap_or_else(|| {
-        infer(newest, decisions, &log.listed_effects().ok().flatten().unwrap_or_default())
+    let stored_manifest = read_manifest(log, &snapshots, &mut problem)?;
+    // A manifest and a snapshot both name the stateful stages.
+    let knows_stages = stored_manifest.is_some() || newest.is_some();
+    let manifest = stored_manifest.unwrap_or_else(|| {
+        let effects = log.listed_effects().ok().flatten().unwrap_or_default();
+        infer(newest, decisions, &effects)
     });
     let pending_effects = log.pending_effects()?;
     let rerouted = newest.map_or_else(Vec::new, |it| routes::rerouted(recipe, it, &manifest, config));
@@ -118,17 +120,18 @@ fn read_snapshots(
             Err(failure) if failure.kind == FailureKind::Version && config.ignores_snapshots => continue,
             decoded => decoded?,
         };
-        let changes = |_, entry: Entry<'_>| entry.can_change_state();
-        let next = snapshot.cursor.next;
-        let next_change = if next < log_end { log.find(next, changes)? } else { None };
+        let is_change = |_, entry: Entry<'_>| entry.can_change_state();
+        let snapshot_end = snapshot.cursor.next;
+        let next_change = if snapshot_end < log_end { log.find(snapshot_end, is_change)? } else { None };
         snapshots.push(Candidate { snapshot: snapshot.into(), bytes: bytes.len(), next_change });
     }
+    // Despite its name, `age` is greater for a newer snapshot.
     snapshots.sort_by_key(|it| std::cmp::Reverse(it.snapshot.age()));
     Ok(snapshots)
 }
 
-/// Returns the newest manifest among its own note and the snapshots' copies. If a copy must stand in for a
-/// damaged note, it describes that in `problem`.
+/// Returns the newest manifest. The manifest is stored in a note, and snapshots hold copies of it. If the
+/// note is damaged and a copy is used instead, `problem` says so.
 fn read_manifest(
     log: &impl Source,
     snapshots: &[Candidate],
@@ -152,22 +155,25 @@ fn read_manifest(
 /// Reconstructs a manifest for data that was stored without one. The stateful stages follow from the snapshot
 /// and from the recorded `new_stages`, and `effects` has the names of the effects.
 fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
+    let stateful_stage = |name: &str, first_sequence: Sequence| Stage::new(name, false, first_sequence);
     let mut stages = Vec::new();
     let mut retired = Vec::new();
     let saved = snapshot.map_or(&[][..], |it| &it.states);
+    // A snapshot has one state for each worker of a stage.
     for workers in saved.chunk_by(|one, other| one.stage == other.stage) {
-        let first = decisions.new_stages.get(&workers[0].stage).copied().unwrap_or(0);
-        stages.push(Stage { workers: Some(workers.len()), ..Stage::new(&workers[0].stage, false, first) });
+        let name = &workers[0].stage;
+        let first_sequence = decisions.new_stages.get(name).copied().unwrap_or(0);
+        stages.push(Stage { workers: Some(workers.len()), ..stateful_stage(name, first_sequence) });
     }
-    for (name, &first) in &decisions.new_stages {
+    for (name, &first_sequence) in &decisions.new_stages {
         if saved.iter().any(|saved| saved.stage == *name) {
             continue;
         }
         // If the stage had started before the snapshot, but has no state in it, then it was removed.
-        if snapshot.is_some_and(|snapshot| first < snapshot.cursor.next) {
+        if snapshot.is_some_and(|snapshot| first_sequence < snapshot.cursor.next) {
             retired.push(name.clone());
         } else {
-            stages.push(Stage::new(name, false, first));
+            stages.push(stateful_stage(name, first_sequence));
         }
     }
     stages.extend(effects.iter().map(|name| Stage::new(name, true, 0)));

@@ -32,14 +32,16 @@ pub(super) struct EffectWatchdog<'a, R> {
 
 impl<'a, R> EffectWatchdog<'a, R> {
     pub(super) fn new(ports: &'a Ports, gate: &'a Gate<R>) -> Self {
+        // No sum of positions is negative, so the first `is_stuck` sees a change, and restarts the clock.
         Self { ports, gate, positions: Cell::new(-1), unchanged_since: Cell::new(Instant::now()) }
     }
 
-    /// Returns true if some effect has had work for [`MAX_STALL_AT_STOP`], and none has moved in that time.
+    /// Returns true if work has waited for [`MAX_STALL_AT_STOP`], and no effect has moved in that time.
     /// It notices progress only when it is called, so call it repeatedly.
     pub(super) fn is_stuck(&self) -> bool {
         let positions = || self.ports.effects.iter().map(EffectPort::next);
         let has_work = positions().any(|next| next < self.gate.processed());
+        // Positions only grow, so their sum changes whenever an effect moves.
         let sum = positions().sum();
         if !has_work || sum != self.positions.get() {
             self.positions.set(sum);
@@ -50,9 +52,9 @@ impl<'a, R> EffectWatchdog<'a, R> {
 }
 
 /// On the leader, stores the ids of this build's effects in a note of the log, from which standbys learn
-/// them. Returns true if that note has changed. It also removes the positions of all other effects, which
-/// would block retention forever.
+/// them, and removes the positions of all other effects. Returns true if the note has changed.
 pub(super) fn announce(log: &Stream, manifest: &Manifest) -> Result<bool, Failure> {
+    // A position that no effect advances would block retention forever.
     for (name, _) in log.effect_positions()? {
         if !manifest.effects().any(|effect| position_name(&effect.id) == name) {
             log.remove_consumer(&name).map_err(Failure::storage)?;
@@ -78,12 +80,13 @@ pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
     }
 }
 
-/// Repeats [`compare`] before each batch of a standby, so that an effect stops skipping calls as soon as a
-/// leader has that effect too. That is early enough, because a leader's list of effects reaches a standby
-/// before that leader's calls. The list is read only while some effect skips calls, and only if its version
-/// differs from `known_version`.
+/// Repeats [`compare`] if the leader's list of effects has changed, so that an effect on a standby stops
+/// skipping calls once the leader has that effect too.
+///
+/// It is enough to call this before each batch, because a leader's list reaches a standby before its calls.
 pub(super) fn follow(log: &Stream, ports: &Ports, manifest: &Manifest, known_version: &mut Option<u64>) {
-    if !ports.effects.iter().any(|port| port.is_unknown_to_leader.get()) {
+    let is_any_skipping = ports.effects.iter().any(|port| port.is_unknown_to_leader.get());
+    if !is_any_skipping {
         return;
     }
     let version = Some(log.note_version(NOTE));
@@ -93,16 +96,16 @@ pub(super) fn follow(log: &Stream, ports: &Ports, manifest: &Manifest, known_ver
     }
 }
 
-/// Opens the positions of the effects. An effect that is new to the log starts at the end of the log, so that
-/// adding an effect doesn't run it for old calls. If a known effect has lost its position, it starts again at
-/// the snapshot.
+/// Opens the positions of the effects, and creates those that are missing.
 pub(super) fn open<D: Declaration>(log: &Stream, manifest: &Manifest) -> Result<Vec<EffectPort>, Failure> {
     let is_new = |id: &String| log.listed_effects().is_ok_and(|ids| !ids.unwrap_or_default().contains(id));
     let mut ports = Vec::new();
     for stage in effect_stages::<D>() {
         let id = &manifest.stage(D::STAGES[stage].name).id;
-        let start = if is_new(id) { log.next_sequence() } else { 0 };
-        let position = log.position(&position_name(id), start).map_err(Failure::storage)?;
+        // A new effect must not run for old calls. A known effect that has lost its position gets 0, and so
+        // runs again for every call that recovery replays after the snapshot.
+        let start_if_missing = if is_new(id) { log.next_sequence() } else { 0 };
+        let position = log.position(&position_name(id), start_if_missing).map_err(Failure::storage)?;
         ports.push(EffectPort::new(stage, Some(position)));
     }
     Ok(ports)

@@ -96,6 +96,7 @@ impl Source for Stored<'_> {
     fn note(&self, name: &str) -> Result<Option<Vec<u8>>, disruptor_engine::Error> {
         Ok(match name {
             manifest::NOTE => self.disk.manifest.clone(),
+            // A simulated replica has at most one snapshot, so it uses only the first note for snapshots.
             _ if name == NOTES[0] => self.snapshot.map(<[u8]>::to_vec),
             _ => None,
         })
@@ -141,9 +142,10 @@ impl<D: Declaration> Checks<D> {
     ) -> Result<Replica<D>, Found> {
         let mut service = (self.service)();
         service.config.random_shift_nanos = shift;
-        // The program may rebuild at its next start, but later starts depend on snapshots, so test those too.
+        // Test snapshots even if the program ignores them at its next start, because later starts need them.
         service.config.ignores_snapshots = false;
-        // All replicas have the same types, and describing them would take longer than the rest of a start.
+        // Skip the contract: all replicas have the same types, and describing the types would take longer
+        // than the rest of a start.
         service.config.contract.parts.clear();
         let decisions = Decisions::default();
         let survey = survey(&Stored { disk, snapshot }, &service.recipe, &service.config, &decisions, None)?;
@@ -194,16 +196,16 @@ impl<D: Declaration> Replica<D> {
             let Logged { time, written, results: expected } = &log[sequence as usize];
             let results = self.machine.apply(Stamp::new(sequence, *time), written.entry())?;
             if results.reply != expected.reply {
-                let [one, other] =
+                let [wanted, found] =
                     [expected, &results].map(|it| show(it.reply.as_deref().unwrap_or_default()));
-                return Err(self.differs("the reply", sequence, &one, &other));
+                return Err(self.differs("the reply", sequence, &wanted, &found));
             }
             if results != *expected {
-                let [one, other] = [expected, &results].map(Results::show_outputs);
+                let [wanted, found] = [expected, &results].map(Results::show_outputs);
                 let has_messages = results.outputs().chain(expected.outputs()).any(|(it, _)| !it.is_event());
                 let what =
                     if has_messages { "the outputs or the messages" } else { "the outputs or their keys" };
-                return Err(self.differs(what, sequence, &one, &other));
+                return Err(self.differs(what, sequence, &wanted, &found));
             }
         }
         Ok(())

@@ -54,7 +54,8 @@ impl Peers {
         self.connected.borrow().values().find(|peer| peer.member.name == name).cloned()
     }
 
-    /// Returns the failures that need an operator: a peer of another kind, or a name that doesn't resolve.
+    /// Returns the failures that need an operator: a peer with another protocol or cluster (`InvalidData`),
+    /// or a host name that doesn't resolve (`NotFound`).
     pub(crate) fn refusals(&self) -> Vec<String> {
         self.failures(|error| matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound))
     }

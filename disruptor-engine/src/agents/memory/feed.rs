@@ -72,14 +72,15 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
     if let Some(state) = &place.state {
         agent.load(state)?;
     }
-    let gets_all = place.before.is_empty() && place.route.takes_all() && place.overtaking.is_none();
+    let has_upstream = !place.before.is_empty();
+    let gets_all_in_order = !has_upstream && place.route.takes_all() && place.overtaking.is_none();
     let mut since_saved = 0;
     let mut rests = poller.rests();
     let mut was_last_poll_busy = false;
     while !place.shared.stops() {
         let is_outbox_empty = place.output.flush()?;
         let shared = Arc::clone(&place.shared);
-        let is_simple = gets_all && !has_state && place.dead.is_none();
+        let is_simple = gets_all_in_order && !has_state && place.dead.is_none();
         let mut batch = Batch {
             place: &mut *place,
             agent: &mut agent,
@@ -119,7 +120,7 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
         shared.progress.end_batch();
         place.route.settle();
         match control {
-            Some((pause, Control::Pause)) => shared.wait_for_resume(pause),
+            Some((sequence, Control::Pause)) => shared.wait_for_resume(sequence),
             Some((_, Control::Drain)) => return Ok(End::Stop),
             Some((_, Control::Reload)) => {
                 place.state = agent.save();
@@ -156,9 +157,11 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         is_simple: bool,
     ) -> impl FnMut(&M, Sequence, bool) -> Result<ControlFlow<()>, BoxError> {
         move |message, sequence, _| {
+            // Before `next_note`, no message is a latency sample or a control message.
+            let is_ordinary = is_simple && sequence < self.next_note;
             // The uncommon cases are in a separate function, so that this one stays small enough to be
             // inlined into the loop.
-            if is_simple && sequence < self.next_note {
+            if is_ordinary {
                 self.handle(message, sequence)?;
                 Ok(ControlFlow::Continue(()))
             } else {
@@ -172,8 +175,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         let position = poller.next_sequence();
         while let Some(urgent) = self.place.next_urgent(position) {
             let handle = |message: &M| -> Result<(), BoxError> {
-                // Check again, because the notes of all earlier messages are visible only once this message
-                // is. One of them may be urgent too, or may control this agent.
+                // Check again: now that this message is visible, so are the notes of all earlier messages. An
+                // earlier message may turn out to be urgent too, or to be a control message for this agent.
                 if self.place.next_urgent(position) == Some(urgent) {
                     let flow = self.handle_unusual(message, urgent)?;
                     assert!(flow.is_continue(), "a control message isn't urgent");
@@ -199,7 +202,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
             return Ok(ControlFlow::Continue(()));
         }
         let flow = self.handle_unusual(message, sequence)?;
-        Ok(if self.place.next_urgent(sequence + 1).is_some() { ControlFlow::Break(()) } else { flow })
+        let is_urgent_waiting = self.place.next_urgent(sequence + 1).is_some();
+        Ok(if is_urgent_waiting { ControlFlow::Break(()) } else { flow })
     }
 
     #[inline(always)]
@@ -216,12 +220,13 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     /// agent, which is left in `self.control`.
     fn handle_unusual(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
         const NEXT: ControlFlow<()> = ControlFlow::Continue(());
-        if self.begun == 0 {
+        let is_first_of_batch = self.begun == 0;
+        if is_first_of_batch {
             self.begun = self.handled.progress.begin_batch(Instant::now());
         }
         let Place { settings, route, before, notes, dead, .. } = &mut *self.place;
-        // Publishers write a message's note before they publish the message, so this lookup sees the notes of
-        // the whole batch.
+        // Find the next latency sample or control message. A publisher records such a message in `notes`
+        // before publishing it, so this lookup covers the whole batch.
         self.next_note = notes.next(sequence + 1);
         if let Some((agent, control)) = notes.control(sequence) {
             if agent != settings.name {
@@ -237,7 +242,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         // code too, and may hang or panic.
         self.handled.progress.begin_message(sequence);
         if finish_dead_letter(dead, sequence, message, settings)
-            || before.iter().any(|before| before.gave_up_on(sequence))
+            || before.iter().any(|upstream| upstream.gave_up_on(sequence))
             || !route.takes(sequence, message)
         {
             return Ok(NEXT);

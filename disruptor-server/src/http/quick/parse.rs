@@ -23,7 +23,7 @@ pub(super) const MAX_HEADERS: usize = 32;
 pub(super) struct Unusual;
 
 /// Takes the first request out of the read buffer. Returns `None` while the request is incomplete, and
-/// `Unusual` if it is one for hyper. In both cases, the buffer stays unchanged.
+/// `Unusual` if hyper must handle it. In both cases, the buffer stays unchanged.
 pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> {
     if read.is_empty() {
         return Ok(None);
@@ -37,14 +37,16 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
     };
     let path = head.path.unwrap_or_default();
     let is_known = find_pipeline(path).is_some() || find_route(path).is_some();
-    if head.method != Some("POST") || head.version != Some(1) || !is_known {
+    let is_http_1_1 = head.version == Some(1);
+    if head.method != Some("POST") || !is_http_1_1 || !is_known {
         return Err(Unusual);
     }
     let body_bytes = body_length(head.headers).ok_or(Unusual)?;
     if head_bytes.saturating_add(body_bytes) > MAX_REQUEST_BYTES {
         return Err(Unusual);
     }
-    // The target and the values of the headers share one copy of the head.
+    // The path and the values of the headers share one copy of the head. `share` takes a slice of `read`, and
+    // returns the same range of that copy.
     let copy = Bytes::copy_from_slice(&read[..head_bytes]);
     let share = |part: &[u8]| {
         let start = part.as_ptr().addr().wrapping_sub(read.as_ptr().addr());

@@ -50,7 +50,9 @@ impl Tail {
         entry: &Entry,
         content: &Content,
     ) -> Result<Self, Stop> {
-        let can_resume = known.offset > 0 && known.offset >= known.replay && options.format != Format::Csv;
+        // The position is stored either as an offset at which a decoder can resume, or as bytes to replay.
+        let has_resume_offset = known.offset > 0 && known.offset >= known.replay;
+        let can_resume = has_resume_offset && options.format != Format::Csv;
         if can_resume && let Some(checksum) = known.checksum {
             reading.decoder = Decoder::resume(options, known.lines);
             reading.checksum = checksum;
@@ -94,9 +96,8 @@ impl Tail {
         }
     }
 
-    /// Publishes the decoder's complete events, and records in `known` what is published, even after an
-    /// error. Unless there is an error, it also advances the position in `known`, if a restart could resume
-    /// there.
+    /// Publishes the decoder's complete events, and records the progress in `known`. After an error, it
+    /// still records which events were published, but doesn't advance the position in the file.
     pub(super) fn publish(&mut self, known: &mut Known, feed: &mut Feed) -> Result<(), Stop> {
         let result = self.reading.publish(feed);
         self.note_unclosed_line();
@@ -120,6 +121,7 @@ impl Tail {
         let Reading { decoder, events, published, checksum, .. } = &self.reading;
         known.published = *published;
         known.schema = decoder.schema().or(known.schema.take());
+        // `checksum` covers `events`, which is lower while a pass skips what an earlier pass has published.
         if events == published {
             known.published_checksum = Some((*published, *checksum));
         }
@@ -158,11 +160,12 @@ fn replay(reading: &mut Reading, entry: &Entry, content: &Content, bytes: u64) -
     reading.discard()
 }
 
-/// Returns the decoder options for a file. Rotation may have changed the file's original extension.
+/// Returns the decoder options for a file. They depend on the name under which the file was first found,
+/// because rotation may have changed its extension.
 pub(super) fn options(input: &FileInput, known: &Known) -> Options {
     let mut options = reading::options(input.form, &input.csv, &known.origin);
-    if let Some(schema) = &known.inherited {
-        options.csv.set_predecessor(schema.clone());
+    if let Some(previous_file_schema) = &known.inherited {
+        options.csv.set_predecessor(previous_file_schema.clone());
     }
     options
 }

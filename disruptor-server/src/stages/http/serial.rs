@@ -69,6 +69,7 @@ impl Handler for Serial {
     }
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
+        // Without batching, the body is the event's data alone, and not a line of NDJSON.
         if self.batch == 1 {
             self.body.extend_from_slice(event.payload());
             self.content = Content::Event(event.sequence, EventHeaders::new(&self.endpoint.source, event));
@@ -88,8 +89,8 @@ impl Handler for Serial {
             Content::Event(sequence, headers) => (Events::only(sequence), headers),
             Content::Lines(headers) => (headers.events, headers.finish()),
         };
-        // The supervisor counts one attempt for each failure. If these events were sent twice last time,
-        // report that failure again instead of sending them, so that the second request is counted too.
+        // The supervisor counts one attempt for each failed call of `finish`. If the last call sent these
+        // events twice, repeat its failure without sending, so that both requests are counted.
         if let Some(uncounted) = self.uncounted.take()
             && uncounted.events == events
         {

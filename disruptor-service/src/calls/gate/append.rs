@@ -12,9 +12,10 @@ use crate::base::sync::{self, lock};
 use crate::stored::entry::{Entry, OwnCall, Record, SessionEntry};
 
 impl<R> Inner<R> {
-    /// Returns the sequence after the last entry that can change a state. If the log has lost that entry,
-    /// returns the end of the entries that it has kept: the gate has no receipts for those, and the stages
-    /// may not have handled them yet.
+    /// Returns the sequence after the last entry that can change a state.
+    ///
+    /// If a disk failure has lost that entry, returns the sequence after all surviving entries, because any
+    /// of them may be a change that the stages haven't handled yet.
     fn changes_end(&self) -> Sequence {
         let receipts = [&self.last, &self.last_change].into_iter().flatten();
         receipts.map(kept_end).fold(self.end_before_loss, Sequence::max)
@@ -38,6 +39,7 @@ impl<R> Gate<R> {
         let (kind, payload) = entry.encode();
         let mut message = message(&payload, entry.caller()).time(time);
         if let Entry::Hashes(Record { scheduled: Some(hash), .. }) = entry {
+            // The hash of the scheduled calls goes into the event's `version`, which older releases ignore.
             message = message.version(hash);
         }
         if let Some(kind) = kind {
@@ -74,25 +76,27 @@ impl<R> Gate<R> {
         Ok(())
     }
 
-    /// Writes follow-up calls. They don't wait for room among the calls in flight, because their effect may
-    /// be what holds those calls up.
+    /// Writes the follow-up calls of an effect. They are exempt from the limit on calls in flight, because
+    /// the calls in flight may be waiting for that effect.
     pub(crate) fn append_follow_ups(
         &self,
         calls: &[OwnCall],
         arrived: Instant,
     ) -> Result<Receipt, CallError> {
         let mut inner = lock(&self.inner);
-        // A service that is stopping fires no more timers, so there is nothing to wait for.
+        // Scheduled calls that were due by the time `arrived` go first. But a service that is stopping fires
+        // no more timers, so then there is nothing to wait for.
         if inner.accepts_calls && inner.is_overtaking(Some(arrived), self.processed()) {
             return Err(CallError::Busy);
         }
         inner.publish_own(calls)
     }
 
-    /// Writes either messages from another service, or other entries of channels. Unlike clients' calls, they
-    /// are accepted while a channel is full, because services that send to each other could otherwise
-    /// deadlock. All entries wait while the channels are held. Messages are calls, so they also need a gate
-    /// that accepts calls, and wait for the scheduled calls that were due when they `arrived`.
+    /// Writes either messages from another service, or other entries of channels. Fails with `Busy` while a
+    /// backup holds the channels.
+    ///
+    /// Unlike clients' calls, these entries are accepted while a channel is full, because services that send
+    /// to each other could otherwise deadlock.
     pub(crate) fn append_for_channel(
         &self,
         entries: &[Entry<'_>],
@@ -115,6 +119,8 @@ impl<R> Gate<R> {
             if are_messages { event.causation(&causations[index]) } else { event }
         });
         let inner = &mut *lock(&self.inner);
+        // Messages are calls. So they need a gate that accepts calls, and must not overtake the scheduled
+        // calls that were due when the messages arrived.
         if are_messages && !inner.accepts_calls {
             return Err(CallError::Closed);
         }
@@ -129,21 +135,22 @@ impl<R> Gate<R> {
         Ok(receipt)
     }
 
-    /// Writes the entries that close sessions. It first ends the sessions' connections, so that no call
-    /// follows those entries. The entries don't wait for room among the calls in flight, because busy clients
-    /// would never leave any.
+    /// Writes the entries that close sessions. They are exempt from the limit on calls in flight, because
+    /// busy clients could otherwise delay them forever.
     pub(crate) fn close_sessions(
         &self,
         closes: &[(SessionEntry, Option<Caller>)],
         arrived: Instant,
     ) -> Result<Receipt, CallError> {
         let inner = &mut *lock(&self.inner);
+        // Scheduled calls that were due by the time `arrived` go first.
         if inner.is_overtaking(Some(arrived), self.processed()) {
             return Err(CallError::Busy);
         }
         let mut entries = Vec::new();
         for (entry, caller) in closes {
             let (SessionEntry::Close { client, .. } | SessionEntry::Open { client }) = entry;
+            // End the connection first, so that none of its calls follows the closing entry.
             if let Some(mailbox) = inner.connections.remove(client) {
                 mailbox.close();
             }

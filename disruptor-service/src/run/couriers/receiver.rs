@@ -108,8 +108,8 @@ impl<'a, D: Declaration> Writer<'a, D> {
     /// Waits until the receipt's entry has passed the collector.
     fn wait_for(&self, receipt: &Receipt) -> Result<(), CallError> {
         self.poll(|| {
-            // Read the progress before the checks below. After a disk failure or in a later run, the
-            // processed entry with this sequence may be another one.
+            // After a disk failure or a restart of the service, another entry may have this sequence. The
+            // checks below rule that out, but only if the progress is read before them.
             let is_processed = self.shared.gate.processed() > receipt.sequence();
             if receipt.is_lost() {
                 return Some(Err(CallError::lost()));
@@ -136,9 +136,9 @@ impl<'a, D: Declaration> Writer<'a, D> {
 /// Keeps the messages and the other entries of channels out of the service's log for up to `MAX_HOLD`. Waits
 /// for at most half of that time until the entries that are already in the log are processed.
 ///
-/// A backup holds all services, and then reads where each log ends. If no log gets an entry of a channel in
-/// between, the copies fit together: each message or delivery in one copy was committed before the end of any
-/// other log was read, and so was its cause.
+/// A backup calls this for all services, and then reads where each log ends. If no log gets an entry of a
+/// channel meanwhile, every copied message or delivery was committed before any of the ends was read. So the
+/// backup also has the entry that caused it in the other service's log.
 pub(crate) fn hold<D: Declaration>(shared: &Shared<D>, log: &Stream) {
     shared.gate.hold_channels(Some(Instant::now() + MAX_HOLD));
     let end = log.next_sequence();
@@ -147,6 +147,9 @@ pub(crate) fn hold<D: Declaration>(shared: &Shared<D>, log: &Stream) {
 
 /// Returns true if the log has no entry of a channel in this range.
 pub(crate) fn is_quiet(log: &impl Source, range: Range<Sequence>) -> Result<bool, Failure> {
-    let found = log.find(range.start, |sequence, entry| sequence >= range.end || entry.concerns_channel())?;
-    Ok(found.is_none_or(|sequence| sequence >= range.end))
+    // The search stops at the first entry of a channel, or else at the end of the range.
+    let is_past_range = |sequence: Sequence| sequence >= range.end;
+    let stopped_at =
+        log.find(range.start, |sequence, entry| is_past_range(sequence) || entry.concerns_channel())?;
+    Ok(stopped_at.is_none_or(is_past_range))
 }
