@@ -35,7 +35,8 @@ impl Backoff {
     pub fn next_delay(&mut self) -> Duration {
         let delay = self.next.min(self.max);
         self.next = delay.saturating_mul(2);
-        delay - (delay / 4).mul_f64(fastrand::f64())
+        let jitter = (delay / 4).mul_f64(fastrand::f64());
+        delay - jitter
     }
 
     /// Starts again at the first delay.

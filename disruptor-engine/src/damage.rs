@@ -28,7 +28,7 @@ impl Error {
         let path = match self {
             Self::Journal(error) => error.damaged_file()?,
             Self::Damaged { path, .. } | Self::Lost { path, .. } => path,
-            // Unlike a lack of file descriptors or permissions, this concerns the contents.
+            // Unlike a lack of file descriptors or permissions, `EIO` concerns the file's contents.
             Self::Io { action: "read", path, error } if error.raw_os_error() == Some(EIO) => path,
             _ => return None,
         };

@@ -96,6 +96,8 @@ impl Snapshot {
             end: source.limit(),
             dead_letters: stored,
         };
+        // Newer fields follow `snapshot` as separate values, so that earlier versions can still decode it.
+        // `TermSnapshot` encodes only the term's first fields, so the whole term follows as JSON.
         let whole_term = serde_json::to_string(&term.term).expect("it is plain data");
         Ok(rpc::encode(&(snapshot, term, next_letter, whole_term)))
     }

@@ -26,6 +26,7 @@ impl<M: MessageType> EngineBuilder<M> {
         config.check_agents(&names)?;
         check_cores(&config)?;
         self.ring = config.ring.or(self.ring);
+        // `memory` collects the options of the in-memory ring.
         if let Some(wait) = config.wait_strategy {
             self.memory.push(Box::new(move |builder| wait.apply(builder)));
             self.stream = self.stream.clone().wait(wait);

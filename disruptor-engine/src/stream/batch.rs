@@ -20,18 +20,21 @@ impl<'a> Encoded<'a> {
     #[inline]
     pub(crate) fn iter(self) -> impl Iterator<Item = &'a [u8]> {
         let Self { stored, mut begin, ends } = self;
-        ends.iter().map(move |end| &stored[std::mem::replace(&mut begin, *end)..*end])
+        ends.iter().map(move |&end| {
+            let event = &stored[begin..end];
+            begin = end;
+            event
+        })
     }
 
     /// Splits the events into parts of at most `max_events`, so that each fits into the queue.
     pub(crate) fn parts(self, max_events: usize) -> impl Iterator<Item = Self> {
         let Self { stored, mut begin, ends } = self;
-        let part = move |ends: &'a [usize]| Self {
-            stored,
-            begin: std::mem::replace(&mut begin, ends[ends.len() - 1]),
-            ends,
-        };
-        ends.chunks(max_events).map(part)
+        ends.chunks(max_events).map(move |part_ends| {
+            let part = Self { stored, begin, ends: part_ends };
+            begin = part_ends[part_ends.len() - 1];
+            part
+        })
     }
 }
 
@@ -92,8 +95,8 @@ impl Batch {
     }
 
     /// Returns an empty batch with room for this many bytes and events. It reuses the buffers of `old`,
-    /// unless they are more than four times too large. The window keeps batches in memory for live consumers,
-    /// so it would keep that unused room too.
+    /// unless they are over four times the needed size. The batch may stay in memory for live consumers, so
+    /// larger buffers would waste memory.
     pub(super) fn recycle(old: Option<Self>, bytes: usize, events: usize) -> Self {
         let fits = |old: &Self| old.bytes.capacity() <= 4 * bytes && old.ends.capacity() <= 4 * (events + 1);
         let mut batch = old.filter(fits).unwrap_or_default();
@@ -118,7 +121,9 @@ impl Batch {
     /// Whether this event and the next one are in the same [joined](Self::join) range.
     #[inline]
     pub(crate) fn is_joined(&self, sequence: Sequence) -> bool {
-        let index = self.joined.partition_point(|events| events.end <= sequence + 1);
+        // Skip the ranges that are over before the next event.
+        let next = sequence + 1;
+        let index = self.joined.partition_point(|events| events.end <= next);
         self.joined.get(index).is_some_and(|events| events.start <= sequence)
     }
 
@@ -161,9 +166,10 @@ impl Batch {
 
     #[inline]
     pub(super) fn extend(&mut self, Encoded { stored, begin, ends }: Encoded<'_>) {
-        let offset = self.bytes.len();
-        self.bytes.extend_from_slice(&stored[begin..ends.last().copied().unwrap_or(begin)]);
-        self.ends.extend(ends.iter().map(|end| end - begin + offset));
+        let begin_in_batch = self.bytes.len();
+        let last_end = ends.last().copied().unwrap_or(begin);
+        self.bytes.extend_from_slice(&stored[begin..last_end]);
+        self.ends.extend(ends.iter().map(|end| end - begin + begin_in_batch));
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {

@@ -65,11 +65,12 @@ struct CallIds<'a> {
 }
 
 impl CallIds<'_> {
-    /// Returns whether the stream or an earlier message has this id, and updates `last_duplicate`.
+    /// Returns whether the stream or an earlier message of the call has this id. Updates `last_duplicate`.
     #[inline]
     fn check_duplicate(&mut self, id: &str) -> bool {
         let core = self.core;
         let found = self.locked.get_or_insert_with(|| lock(&core.ids)).find(id);
+        // `None` is less than any sequence.
         self.last_duplicate = found.max(self.last_duplicate);
         found.is_some() || self.new.iter().any(|new| new.id == id)
     }
@@ -178,7 +179,8 @@ impl Publisher {
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing.
     pub fn publish<'a>(&mut self, message: impl Into<Message<'a>>) -> Result<Receipt, PublishError> {
-        self.publish_all([message.into()], true)
+        let waits = true;
+        self.publish_all([message.into()], waits)
     }
 
     /// Publishes an event if the queue has a free slot, and otherwise returns [`PublishError::Full`].
@@ -186,7 +188,8 @@ impl Publisher {
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing.
     pub fn try_publish<'a>(&mut self, message: impl Into<Message<'a>>) -> Result<Receipt, PublishError> {
-        self.publish_all([message.into()], false)
+        let waits = false;
+        self.publish_all([message.into()], waits)
     }
 
     /// Publishes an event from an async task, on any executor. While the queue is full, the task sleeps. If
@@ -202,7 +205,8 @@ impl Publisher {
         let mut room = None;
         loop {
             match self.try_publish(message) {
-                // Listening costs an allocation, so it begins only once the queue is full.
+                // Listening for room costs an allocation, so it begins only once the queue is full. Try once
+                // more before sleeping, because the queue may have drained before the listening began.
                 Err(PublishError::Full) => match room.take() {
                     Some(room) => room.await,
                     None => room = Some(Room::new(&self.core)),
@@ -213,8 +217,10 @@ impl Publisher {
     }
 
     /// Publishes events with consecutive sequences, and returns the receipt of the last event. Once that
-    /// event is committed, all of them are. Messages whose id is already known are skipped. A batch larger
-    /// than the [queue](crate::Stream::ring_size) goes in parts, and other events may come between them.
+    /// event is committed, all of them are.
+    ///
+    /// Messages whose id is already known are skipped. A batch larger than the
+    /// [queue](crate::Stream::ring_size) goes in parts, and other events may come between the parts.
     ///
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing. The exception is a batch larger than the queue,
@@ -224,7 +230,8 @@ impl Publisher {
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<Receipt, PublishError> {
-        self.publish_all(messages, true)
+        let waits = true;
+        self.publish_all(messages, waits)
     }
 
     /// Like [`publish_batch`](Self::publish_batch), but publishes nothing if the `previous` event was lost in
@@ -237,7 +244,9 @@ impl Publisher {
         previous: Option<&Receipt>,
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<Receipt, PublishError> {
-        let result = self.send_all(messages, true, previous, None);
+        let waits = true;
+        let check = None;
+        let result = self.send_all(messages, waits, previous, check);
         self.shrink(result)
     }
 
@@ -251,7 +260,8 @@ impl Publisher {
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<Receipt, PublishError> {
-        self.publish_all(messages, false)
+        let waits = false;
+        self.publish_all(messages, waits)
     }
 
     /// Like [`try_publish_batch`](Self::try_publish_batch), but skips the events that an earlier attempt with
@@ -267,7 +277,8 @@ impl Publisher {
         key: IdempotencyKey<'_>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
     ) -> Result<Receipt, PublishError> {
-        let result = self.send_once(key, messages, None, None);
+        let (previous, check) = (None, None);
+        let result = self.send_once(key, messages, previous, check);
         self.shrink(result)
     }
 
@@ -282,9 +293,11 @@ impl Publisher {
         key: Option<IdempotencyKey<'_>>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
     ) -> Result<Receipt, PublishError> {
+        let waits = false;
+        let check = None;
         let result = match key {
-            Some(key) => self.send_once(key, messages, previous, None),
-            None => self.send_all(messages, false, previous, None),
+            Some(key) => self.send_once(key, messages, previous, check),
+            None => self.send_all(messages, waits, previous, check),
         };
         self.shrink(result)
     }
@@ -297,8 +310,8 @@ impl Publisher {
     pub fn last_receipt(&mut self) -> Result<Receipt, PublishError> {
         let queue = self.inlet.open_queue(&self.core)?;
         let last = queue.next_sequence() - 1;
-        let new_events = 0;
-        Ok(Receipt::new(&self.core, queue.epoch, None, new_events, Some(last)))
+        let (first_new, new_events) = (None, 0);
+        Ok(Receipt::new(&self.core, queue.epoch, first_new, new_events, Some(last)))
     }
 
     /// The cheapest way to publish: it encodes the messages straight into the open batch, and they get the
@@ -351,15 +364,18 @@ impl Publisher {
             appender.leave_unstamped(events);
             Ok(Ok(appender.finish(events, Duration::ZERO)))
         })?;
+        // `sent.first` is the closure's inner result.
         let first = sent.first?;
         Receipt::replace(receipt, core, sent.epoch, first, events);
         Ok(first)
     }
 
-    /// Publishes events only if a condition holds. No other event of the condition's key, or of the stream,
-    /// can get in between the check and these events. Messages without a key get the condition's key. If all
-    /// messages are duplicates, the condition isn't checked. The journal stores all of the events or
-    /// none, even if the process crashes or the disk fills up.
+    /// Publishes events only if a condition holds. No event that would break the condition can get in between
+    /// the check and these events.
+    ///
+    /// Messages without a key get the condition's key. If all messages are duplicates, the condition isn't
+    /// checked. The journal stores all of the events or none, even if the process crashes or the disk fills
+    /// up.
     ///
     /// ```
     /// use disruptor_engine::{Condition, Message, PublishError, Stream};
@@ -396,7 +412,7 @@ impl Publisher {
     /// queue, or for uncommitted events on which the condition depends. This still blocks to read the index.
     ///
     /// An idempotency `key` works as in [`try_publish_once`](Self::try_publish_once). If an earlier attempt
-    /// has stored only some of the events, the condition is that the last of those events is still the last.
+    /// has stored only some of the events, the condition expects the last of those events instead.
     ///
     /// # Errors
     /// Fails like [`publish_if`](Self::publish_if) and [`try_publish_once`](Self::try_publish_once).
@@ -413,9 +429,11 @@ impl Publisher {
         }
         let check = Check::begin(&core, &mut self.inlet, condition)?;
         let messages = messages.iter().map(|it| Message { key: it.key.or(condition.key), ..*it });
+        let previous = None;
+        let waits = false;
         let result = match key {
-            Some(key) => self.send_once(key, messages, None, Some(check)),
-            None => self.send_all(messages, false, None, Some(check)),
+            Some(key) => self.send_once(key, messages, previous, Some(check)),
+            None => self.send_all(messages, waits, previous, Some(check)),
         };
         self.shrink(result)
     }
@@ -462,8 +480,8 @@ impl Publisher {
             }
         };
         if let Some(first) = first {
-            // Skip the events that were stored already. With 0 as the number of events, `of_event` keeps the
-            // request's own `next`, which the last event needs.
+            // The key of the new events starts after the `known` ones. It must still say whether the request
+            // has more events, and an event count of 0 makes `of_event` leave that field unchanged.
             let key_of_rest = key.of_event(known, 0);
             ids.add_to_key(key_of_rest, first, &digests[known..]);
         }
@@ -471,8 +489,10 @@ impl Publisher {
     }
 
     /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, without publishing
-    /// anything. If all events are already stored, the stream records whether more events follow them. That
-    /// information is kept until the stream is closed.
+    /// anything.
+    ///
+    /// The key may say whether its request has more events after these. If these events are all stored
+    /// already, the stream keeps what the key says, until the stream is closed.
     ///
     /// # Errors
     /// Returns [`PublishError::KeyReused`] or [`PublishError::KeyExpired`].
@@ -495,7 +515,8 @@ impl Publisher {
         due: SystemTime,
         message: impl Into<Message<'a>>,
     ) -> Result<Receipt, PublishError> {
-        self.publish_all([Message { due: Some(due), ..message.into() }], true)
+        let waits = true;
+        self.publish_all([Message { due: Some(due), ..message.into() }], waits)
     }
 
     fn publish_all<'a>(
@@ -503,7 +524,8 @@ impl Publisher {
         messages: impl IntoIterator<Item = Message<'a>>,
         waits: bool,
     ) -> Result<Receipt, PublishError> {
-        let result = self.send_all(messages, waits, None, None);
+        let (previous, check) = (None, None);
+        let result = self.send_all(messages, waits, previous, check);
         self.shrink(result)
     }
 
@@ -530,6 +552,7 @@ impl Publisher {
                     continue;
                 }
                 ids.new.push(NewId { id, index: ends.len(), digest: message.digest() });
+                // Together with an id, a reserved version would be read as an idempotency key's `Mark`.
                 message = message.without_mark();
             }
             let max_bytes =
@@ -561,8 +584,8 @@ impl StreamCore {
     /// end. This is normally the next sequence. If retention has removed events within the window, the end
     /// moves forward so that the ids of those events expire too. A restart couldn't restore those ids anyway.
     fn end_of_id_window(&self) -> Sequence {
-        let first = self.tail().first_sequence().unwrap_or(0);
-        self.next_sequence().max(first - 1 + self.options.id_window)
+        let last_removed = self.tail().first_sequence().unwrap_or(0) - 1;
+        self.next_sequence().max(last_removed + self.options.id_window)
     }
 
     /// Checks that replication lets the stream accept events, and returns the maximum size of an event.
@@ -599,8 +622,8 @@ impl StreamCore {
 
 /// Publishes more events than the queue has slots, and waits for room for each part.
 ///
-/// A part may be stored although a later one fails, so its ids are added at once. The caller has locked
-/// `ids`, so recovery forgets the ids of lost events only after they were added.
+/// Each part's ids are added as soon as it is sent, because it may be stored although a later part fails. If
+/// the part is lost instead, recovery forgets its ids, but only after the caller has unlocked `ids`.
 fn send_in_parts(
     core: &Arc<StreamCore>,
     inlet: &mut Inlet,
@@ -617,7 +640,7 @@ fn send_in_parts(
     let mut sent_events = 0_usize;
     let mut receipt: Option<Receipt> = None;
     for part in events.parts(core.options.ring) {
-        // A part never follows a lost one, and goes to the next queue only if the earlier ones are stored.
+        // Passing the preceding part's receipt makes this part fail if an earlier part was lost.
         let previous = receipt.as_ref().or(previous);
         let sent =
             inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part, is_atomic))?;

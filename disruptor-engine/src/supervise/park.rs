@@ -56,9 +56,11 @@ impl<T: Task> Supervisor<T> {
             }
             let must_step = || if is_backoff { self.stopper.is_stopped() } else { self.has_work() };
             let is_due = || deadline.is_some_and(|deadline| deadline <= Instant::now());
-            if !self.wait_for_idle_stream(deadline, must_step) {
+            let is_stream_idle = self.wait_for_idle_stream(deadline, must_step);
+            if !is_stream_idle {
                 continue;
             }
+            // Keep waiting on this thread until the supervisor may park.
             let core = &self.consumer.core;
             let parks_at = self.parks_at(parking, &policy).max(keeps_thread_until);
             let wait_ends_at = deadline.map_or(parks_at, |it| it.min(parks_at));
@@ -71,6 +73,7 @@ impl<T: Task> Supervisor<T> {
             }
             // The step's wait isn't over, so it continues in the next iteration or after the wake-up.
             parking.step = Some(step);
+            // Polling the listener registers `waker`, which the stream's next change then wakes.
             if core.is_idle() && Pin::new(&mut listener).poll(&mut Context::from_waker(waker)).is_pending() {
                 let alarm = deadline.map(|it| policy.wake_at(it, waker.clone()));
                 parking.wake_ups = Some((listener, alarm));
@@ -84,6 +87,7 @@ impl<T: Task> Supervisor<T> {
     /// passes first.
     fn wait_for_idle_stream(&self, deadline: Option<Instant>, must_step: impl Fn() -> bool) -> bool {
         let core = &self.consumer.core;
+        // `Some` ends the wait with that result.
         let check = || {
             if must_step() {
                 return Some(false);
@@ -101,8 +105,11 @@ impl<T: Task> Supervisor<T> {
         if position >= self.consumer.core.signal.committed() {
             return now;
         }
-        let since = parking.moved.filter(|(seen, _)| *seen == position).map_or(now, |(_, since)| since);
-        parking.moved = Some((position, since));
-        since + policy.timeout().min(MAX_BACKLOG_WAIT)
+        let stalled_since = match parking.moved {
+            Some((last_position, since)) if last_position == position => since,
+            _ => now,
+        };
+        parking.moved = Some((position, stalled_since));
+        stalled_since + policy.timeout().min(MAX_BACKLOG_WAIT)
     }
 }

@@ -119,7 +119,7 @@ impl Cluster {
         if self.is_available(pipeline) { Some(status.epoch) } else { None }
     }
 
-    /// Responds to another server's request, which is given without its first byte.
+    /// Responds to another server's request for a checksum. `request` is what follows the `CHECKSUM` byte.
     pub(super) fn share_checksum(&self, request: &[u8]) -> Vec<u8> {
         let checksum = postcard::from_bytes(request).ok().and_then(|request| self.checksum(&request));
         wire::message(wire::CHECKSUM, &checksum)
@@ -133,7 +133,7 @@ impl Cluster {
         if !is_comparable() {
             return None;
         }
-        // The stream records any damage itself.
+        // An error needs no report here, because the stream records any damage itself.
         let checksum = hosted.pipeline.stream().checksum(events.clone()).ok()??;
         // The leader may have changed while the events were read.
         if is_comparable() { Some(checksum) } else { None }

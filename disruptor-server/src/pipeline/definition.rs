@@ -24,8 +24,9 @@ pub(crate) fn problems(definition: &Definition) -> Vec<Problem> {
         let help = format!("choose a power of two up to {MAX_RING_SLOTS}, such as {near}");
         problems.push(Problem::new(format!("a queue can't have {size} slots")).at("/size").help(help));
     }
+    let (kib, mib) = (1_u64 << 10, 1_u64 << 20);
     if let Some(ByteSize(size)) = definition.max_event
-        && !(1 << 10..=128 << 20).contains(&size)
+        && !(kib..=128 * mib).contains(&size)
     {
         let text = format!("`max_event` is out of range: {}", ByteSize(size));
         problems.push(Problem::new(text).at("/max_event").help("choose a size from 1 KiB to 128 MiB"));

@@ -258,11 +258,12 @@ impl Ports {
     /// Stops the run. If several stages fail, the failure with the lowest sequence is reported.
     #[cold]
     pub(crate) fn fail(&self, error: impl Into<RunError>) {
-        let order = |error: &RunError| error.failure().and_then(|it| it.sequence).unwrap_or(Sequence::MAX);
+        let sequence_of =
+            |error: &RunError| error.failure().and_then(|it| it.sequence).unwrap_or(Sequence::MAX);
         let error = error.into();
-        let mut first = lock(&self.error);
-        if first.as_ref().is_none_or(|first| order(&error) < order(first)) {
-            *first = Some(error);
+        let mut reported = lock(&self.error);
+        if reported.as_ref().is_none_or(|known| sequence_of(&error) < sequence_of(known)) {
+            *reported = Some(error);
         }
         self.signals.supervisor.wake();
     }
@@ -297,6 +298,7 @@ impl Ports {
             known.count += warning.count;
             return;
         }
+        // A stage process sends its warnings to the main process instead.
         if !self.is_stage_process() {
             // Don't panic if stderr is closed.
             drop(writeln!(io::stderr(), "warning: {}", warning.reason));
@@ -345,9 +347,8 @@ impl Ports {
 
     /// Returns the log entries for at most `max_calls` of the scheduled calls that are due by `until`.
     ///
-    /// The calls come from the workers' offers, which this function takes. An offer is a worker's list of its
-    /// due calls, and counts only if that worker had handled the entries below `next`. Returns `None` if no
-    /// call can be logged yet, or while a worker that has due calls hasn't made its offer.
+    /// Each worker lists its due calls in an offer, and this function consumes the offers. It returns `None`
+    /// while a needed offer is missing or outdated, or if no call can be logged yet.
     pub(crate) fn take_due_calls(
         &self,
         until: u64,
@@ -355,8 +356,9 @@ impl Ports {
         max_calls: usize,
     ) -> Option<Vec<OwnCall>> {
         let has_due_calls = |port: &Port| port.due().call <= until;
-        let has_offered =
-            |port: &Port| lock(&port.offer).as_ref().is_some_and(|it| it.until == until && it.next >= next);
+        // The offer must be for the same time, and its worker must have handled the entries below `next`.
+        let is_current = |offer: &Offer| offer.until == until && offer.next >= next;
+        let has_offered = |port: &Port| lock(&port.offer).as_ref().is_some_and(is_current);
         if self.workers.iter().any(|port| has_due_calls(port) && !has_offered(port)) {
             return None;
         }
@@ -377,18 +379,18 @@ impl Ports {
         if entries.is_empty() { None } else { Some(entries) }
     }
 
-    /// Returns the entry as the stages must see it, which differs only for a tentative scheduled call. Such a
-    /// call was logged together with earlier ones, which may have cancelled it or set an earlier timer. It
-    /// becomes a tick, unless its timer is still the first of all workers' timers.
+    /// Returns the entry, or a tick if the entry is a tentative call whose timer is no longer the first of
+    /// all workers' timers. A scheduled call is tentative if it was logged together with earlier calls, which
+    /// may cancel it or set an earlier timer.
     ///
     /// The stages must have handled every earlier entry, so that every replica decides the same.
     #[inline]
     pub(crate) fn confirm<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
         let Some(timer) = entry.tentative_timer() else { return entry };
-        let first = self.due().first();
-        let is_first =
-            |port: &Port| port.due().call == first && port.first_timer.get() == timer.cast_signed();
-        if first != NEVER && self.workers.iter().any(is_first) {
+        let earliest_due = self.due().first();
+        let has_timer_first =
+            |port: &Port| port.due().call == earliest_due && port.first_timer.get() == timer.cast_signed();
+        if earliest_due != NEVER && self.workers.iter().any(has_timer_first) {
             return entry;
         }
         self.void_calls.set(self.void_calls.get() + 1);

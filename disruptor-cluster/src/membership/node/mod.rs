@@ -72,10 +72,12 @@ impl Node {
     /// Creates a node. `generation` should be higher than at the previous start; the current time is a good
     /// choice. If it isn't higher, the node corrects it when the first seed responds.
     pub(super) fn new(settings: Settings, address: SocketAddr, generation: u64, mut rng: SmallRng) -> Self {
-        let identity = Identity::new(&settings.name, address, rng.random(), generation, false);
+        let session = rng.random();
+        let has_left = false;
+        let identity = Identity::new(&settings.name, address, session, generation, has_left);
         let news = News::new(identity.session);
-        let gossip = SmallRng::from_rng(&mut rng);
-        let swim = Foca::with_custom_broadcast(identity, settings.swim(), gossip, Codec, news.clone());
+        let swim_rng = SmallRng::from_rng(&mut rng);
+        let swim = Foca::with_custom_broadcast(identity, settings.swim(), swim_rng, Codec, news.clone());
         let services =
             Services::new(About { http: settings.http.clone(), version: settings.version.clone() });
         // A random phase keeps nodes that start together from sending in lockstep.
@@ -190,6 +192,7 @@ impl Node {
             self.copy_round();
             self.settle();
         }
+        // The windows that detect replayed packets can be cleared safely only in a new session.
         if self.windows.is_full() && self.standing == Standing::Member {
             self.change_session();
         }
@@ -214,6 +217,7 @@ impl Node {
             return Err(Refused::Outdated);
         }
         let result = match head.kind {
+            // A hello never gets here.
             Kind::Hello | Kind::Welcome => self.take_welcome(content),
             Kind::Gossip => self.take_gossip(&head, content),
             Kind::AskMembers => self.take_ask_members(&head, source, content),
@@ -250,6 +254,7 @@ impl Node {
     /// Queues a packet for the node with the session `to`, which is 0 in a hello.
     fn send(&mut self, kind: Kind, to: u64, address: SocketAddr, content: &[u8]) {
         self.counter += 1;
+        // Greetings have a fixed format, which every release can read.
         let greets = matches!(kind, Kind::Hello | Kind::Welcome);
         let format = if greets { GREETING } else { self.settings.formats.writes };
         let head = Head { format, kind, to, from: self.identity().session, counter: self.counter };
@@ -263,7 +268,9 @@ impl Node {
             self.timers.insert((self.now + after, self.timer), timer);
         }
         while let Some((to, packet)) = self.effects.to_send() {
-            let content = [&self.services.last().to_be_bytes(), &packet[..]].concat();
+            // This number tells the receiver whether its copy of this node's pipeline list is behind.
+            let last_change = self.services.last();
+            let content = [&last_change.to_be_bytes(), &packet[..]].concat();
             self.send(Kind::Gossip, to.session, to.address, &content);
         }
         while let Some(news) = self.effects.to_notify() {
@@ -271,6 +278,7 @@ impl Node {
                 OwnedNotification::MemberUp(node) | OwnedNotification::Rename(_, node) => {
                     self.copies.begin(node.session);
                 }
+                // The cluster has declared this node dead.
                 OwnedNotification::Defunct if self.standing == Standing::Member => {
                     self.standing = Standing::Dropped;
                     self.next_search = self.now;
@@ -296,16 +304,19 @@ impl Node {
             self.copies.preset(member.session, copy.clone());
         }
         let members = members.into_iter().map(foca::Member::alive);
-        self.swim.apply_many(members, false, &mut self.effects).expect("the members fit");
+        let broadcast = false;
+        self.swim.apply_many(members, broadcast, &mut self.effects).expect("the members fit");
         self.settle();
     }
 
     /// Switches to a new identity, which invalidates all packets addressed to the old session.
     fn change_session(&mut self) {
-        let mut identity = self.identity().after(self.identity().generation);
+        let current = self.identity();
+        let mut identity = current.after(current.generation);
         identity.session = self.rng.random();
         self.windows = Windows::default();
         self.copies.change_own(identity.session);
+        // As in `leave`, this can't fail.
         let _ = self.swim.change_identity(identity, &mut self.effects);
         self.settle();
     }

@@ -39,19 +39,21 @@ impl Standby<'_> {
         if self.contradicts_log() {
             return Err(Error::Log);
         }
+        // The replica has caught up, so it can take new records directly from the leader.
         if self.recent.is_none() && self.copy.is_quorum {
             self.recent = Some(Recent::listen(self.log, self.copy.stream.memory()).await?);
         }
         Ok(self.takeover.has_won.then_some(Next::Lead))
     }
 
-    /// Whether this replica, which has read every announced record, has another last record than the leader,
-    /// or has acknowledged events that the log lacks.
+    /// Whether this replica's last record differs from the leader's, or the log lacks events that were
+    /// acknowledged. The replica must have read every announced record.
     fn contradicts_log(&self) -> bool {
         let checkpoint = &self.copy.checkpoint;
         let is_forked = self.announced.number == checkpoint.log
             && self.announced.checksum.zip(checkpoint.checksum).is_some_and(|(theirs, own)| theirs != own);
-        let known_end = checkpoint.term.as_ref().map_or(0, |term| term.basis.end).max(checkpoint.next);
+        let leader_end_at_election = checkpoint.term.as_ref().map_or(0, |term| term.basis.end);
+        let known_end = leader_end_at_election.max(checkpoint.next);
         // A log that ends before the acknowledged events has lost records.
         is_forked || self.copy.promised() > known_end
     }
@@ -74,14 +76,15 @@ impl Standby<'_> {
         if !end.is_intact && !self.is_detached {
             return Err(Error::Log);
         }
+        // The problem of a blocked election remains, even though the check has succeeded.
         if !self.takeover.is_blocked {
             self.problem = None;
         }
         Ok(())
     }
 
-    /// Takes the `count` announced records that follow this replica's last one out of the cache of recent
-    /// records. Returns `None` if `count` is 0, or if the cache can't supply them all.
+    /// Takes this replica's next `count` records from the cache of recent records. They end with the last
+    /// announced record. Returns `None` if `count` is 0, or if the cache can't supply them all.
     fn take_overheard(&self, count: u64) -> Option<Vec<Stored>> {
         if count == 0 {
             return None;
@@ -99,14 +102,16 @@ impl Standby<'_> {
         let mut entries = if let Some(records) = self.take_overheard(count) {
             stream::iter(records).map(|stored| Ok(Entry::Record(stored))).left_stream()
         } else {
-            // On a slow link, the leader's new records would delay the older ones that this replica needs.
+            // Stop listening for new records while far behind. On a slow link, they would delay the older
+            // records that this replica needs.
             if count > RECORDS_PER_ROUND {
                 self.recent = None;
             }
             let numbers = stream::iter(last + 1..=last + count.min(RECORDS_PER_ROUND));
             numbers.map(|number| log.get(number)).buffered(self.read_ahead).right_stream()
         };
-        self.read_ahead = READ_AHEAD.min(self.read_ahead + 1);
+        // An error resets `read_ahead` to 1, and each round lets it grow back.
+        self.read_ahead = (self.read_ahead + 1).min(READ_AHEAD);
         while let Some(entry) = entries.next().await {
             match entry {
                 Ok(Entry::Record(stored)) => match self.take(&stored)? {
@@ -128,14 +133,14 @@ impl Standby<'_> {
     }
 
     /// Applies the log's next record, or skips it if it is invalid, such as a late record of a former leader.
-    /// `Taken::Yes` means that the replica has moved past the record in either way.
+    /// `Taken::Yes` means that the replica has moved past the record, whether applied or skipped.
     fn take(&mut self, stored: &Stored) -> Result<Taken, Error> {
         let record = stored.decode()?;
         self.is_unsaved = true;
         if !self.copy.checkpoint.counts(&record, &stored.stamp) {
             // An invalid record from an earlier epoch just arrived late, and is skipped. A record from a
             // later epoch means that this replica has missed the start of that epoch.
-            if stored.stamp.epoch > Some(self.copy.checkpoint.epoch()) {
+            if stored.stamp.epoch.is_some_and(|epoch| epoch > self.copy.checkpoint.epoch()) {
                 return Ok(Taken::Foreign);
             }
             self.copy.checkpoint.skip();
@@ -150,7 +155,7 @@ impl Standby<'_> {
     }
 
     /// Takes one step of catching up with the leader. Returns `Some` if the stream must be truncated or reset
-    /// before the catch-up can continue. Otherwise the election timeout restarts, unless the step has failed.
+    /// before the catch-up can continue.
     async fn join(&mut self) -> Result<Option<Next>, Error> {
         self.is_unsaved = true;
         match self.copy.join(&self.node.rpc, self.node.own_name()).await {
@@ -173,6 +178,7 @@ impl Standby<'_> {
                 self.diverged = Some(Diverged { term, from: divergence.from });
                 self.joins = false;
             }
+            // The catch-up can't continue now, and is retried after a later heartbeat.
             Err(Error::Gap { .. }) => {
                 self.joins = false;
                 self.join_failed = Some(Instant::now());
@@ -180,6 +186,7 @@ impl Standby<'_> {
             }
             Err(error) => return Err(error),
         }
+        // The leader has responded, so the election timeout restarts.
         self.takeover.wait_for_leader();
         Ok(None)
     }

@@ -62,7 +62,10 @@ fn unavailable(action: &'static str) -> impl Fn(io::Error) -> Error {
 impl Embedded {
     pub(crate) fn start(settings: RaftSettings) -> Result<Self, Error> {
         settings.check()?;
-        let address = settings.bind.map_or_else(|| settings.address(), Ok)?;
+        let address = match settings.bind {
+            Some(address) => address,
+            None => settings.address()?,
+        };
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_all().thread_name(JOB_THREAD_NAME).max_blocking_threads(MAX_JOB_THREADS);
         let runtime = builder.thread_keep_alive(JOB_THREAD_TIMEOUT).build().map_err(Error::Thread)?;
@@ -82,14 +85,16 @@ impl Embedded {
             })?;
         let (stop, stopped) = oneshot::channel();
         let (running, has_ended) = mpsc::channel();
-        let this = Arc::clone(&node);
+        let node_to_close = Arc::clone(&node);
         let run = move || {
             runtime.block_on(async {
+                // The node's tasks run during this wait, which ends when `stop` is dropped.
                 let _ = stopped.await;
-                this.close(CLOSE_TIMEOUT).await;
+                node_to_close.close(CLOSE_TIMEOUT).await;
             });
             runtime.shutdown_timeout(Duration::from_secs(1));
-            drop(this);
+            drop(node_to_close);
+            // This tells `has_ended` that the thread is done.
             drop(running);
         };
         std::thread::Builder::new().name("raft".to_owned()).spawn(run).map_err(Error::Thread)?;
@@ -128,6 +133,8 @@ impl Embedded {
         self.block_on(self.node().list(only)).map_err(unavailable("read the list of pipelines"))
     }
 
+    /// Stores a listing, unless the name's entry has changed since `slot` was read. Returns whether the name
+    /// has this listing afterwards.
     pub(crate) fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
         self.block_on(self.node().put_listing(name, listing, slot))
             .map_err(unavailable("declare the pipeline"))
@@ -157,8 +164,8 @@ impl Embedded {
         lock(&self.list).as_ref().map(Replication::details)
     }
 
-    /// Begins a check of the files beside the list's stream, and returns the `Scrub` with which the caller
-    /// checks the stream itself. Returns `None` while the list's replica is closed.
+    /// Returns a `Scrub` for the stream that stores the list of pipelines, or `None` while its replica is
+    /// closed. Also begins a check of the files beside that stream.
     pub(crate) fn scrub_list(&self) -> Option<Scrub> {
         if let Some(list) = &*lock(&self.list) {
             list.scrub();
@@ -178,6 +185,7 @@ impl Embedded {
         self.block_on(self.node().remove_voter(node)).map_err(unavailable("remove the server"))
     }
 
+    /// Returns the time until which this node may act as the stream's leader.
     pub(crate) fn confirm_lead(&self, key: &Key) -> Result<Instant, Error> {
         let confirmed = self.node().replica(key).and_then(|replica| self.block_on(replica.confirm_lead()));
         confirmed.map(Into::into).map_err(unavailable("act as the leader"))
@@ -214,6 +222,7 @@ impl Embedded {
         self.block_on(call).map_err(unavailable("reach another node"))
     }
 
+    /// Asks the stream's leader how many events are committed. A majority must confirm that leader.
     pub(crate) fn read_index(
         &self,
         key: Key,

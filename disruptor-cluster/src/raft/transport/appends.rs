@@ -61,8 +61,8 @@ impl NetStreamAppend<Types> for Client {
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            // openraft waits out its backoff before it yields the first request.
             let mut input = input.fuse();
+            // Look up the link only after this wait, because openraft's backoff delays the first request.
             let Some(first) = input.next().await else { return Ok(futures_util::stream::empty().boxed()) };
             let mut appends = Appends {
                 client: self,
@@ -143,7 +143,9 @@ impl<S> Appends<'_, S> {
         }
         // If this request has uncommitted entries, their commit will cause another request, which can
         // announce the commit instead.
-        let has_uncommitted = request.entries.last().map(|it| it.log_id) > request.leader_commit;
+        let last_id = request.entries.last().map(|it| it.log_id);
+        let has_uncommitted =
+            last_id.is_some_and(|id| request.leader_commit.is_none_or(|commit| id > commit));
         let committed = if has_uncommitted && self.announced.is_some_and(|at| now - at < delay) {
             None
         } else {
@@ -156,6 +158,7 @@ impl<S> Appends<'_, S> {
         let reply =
             self.client.send(&self.link, Protocol::Append { vote, previous, entries, committed, checked });
         if self.flights.is_empty() {
+            // This request is now the oldest in flight, so its timeout starts.
             self.heard = now;
         }
         self.flights.push_back(Flight { reply, vote, acknowledged: self.client.acknowledged(vote), bytes });
@@ -172,8 +175,8 @@ impl<S> Appends<'_, S> {
         self.trailing.as_ref()?.until
     }
 
-    /// Removes the oldest request from `flights`, and converts its reply for openraft. Also decides whether
-    /// the follower trails, which means that it gets its entries less often because commits don't need it.
+    /// Removes the oldest request from `flights`, and converts its reply for openraft. The inner error is a
+    /// refusal by the follower, and the outer error is a failure of the request.
     fn settle(&mut self, reply: io::Result<Reply>) -> io::Result<AppendResult<Types>> {
         let Flight { vote, acknowledged, bytes, .. } = self.flights.pop_front().expect("it has replied");
         self.bytes -= bytes;
@@ -197,11 +200,11 @@ impl<S> Appends<'_, S> {
         }
     }
 
-    /// Decides whether the follower trails, now that it has the entries up to `last`. Only one follower at a
-    /// time gets the permit for that.
+    /// Decides whether the follower trails, which means that it gets its entries less often. Only one
+    /// follower may trail at a time. `last` is the last entry that the follower has acknowledged.
     fn decide_trailing(&mut self, last: Option<Id>) {
         let Network { endpoint, log, trailing, .. } = &self.client.network;
-        // The other replicas have committed these entries, so they are a majority without this one.
+        // If `last` is committed already, the other replicas are a majority without this follower.
         let is_spare = endpoint.has_few_cores && last <= log.state().committed;
         if !is_spare {
             self.trailing = None;
@@ -222,7 +225,10 @@ impl<S> Appends<'_, S> {
         {
             // A request without entries is held back briefly, since one with entries may replace it.
             if request.entries.is_empty() {
-                let due = self.held.take().map_or_else(|| Instant::now() + COMMIT_DELAY, |held| held.due);
+                let due = match self.held.take() {
+                    Some(replaced) => replaced.due,
+                    None => Instant::now() + COMMIT_DELAY,
+                };
                 self.held = Some(Held { request, due });
             } else {
                 self.send(request);
@@ -233,7 +239,9 @@ impl<S> Appends<'_, S> {
     /// Returns when the oldest request in flight times out.
     fn reply_deadline(&self) -> Option<Instant> {
         let oldest = self.flights.front()?;
-        Some(self.heard + APPEND_TIMEOUT + Duration::from_micros(oldest.bytes as u64))
+        // Allow a microsecond for each byte.
+        let transfer_time = Duration::from_micros(oldest.bytes as u64);
+        Some(self.heard + APPEND_TIMEOUT + transfer_time)
     }
 
     /// Polls the timer, which fires at `due` or earlier.

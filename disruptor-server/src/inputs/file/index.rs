@@ -25,10 +25,11 @@ impl Names {
         names
     }
 
-    pub(super) fn add(&mut self, name: &str, at: usize) {
+    pub(super) fn add(&mut self, name: &str, file_index: usize) {
         let files = self.0.entry(name.to_owned()).or_default();
-        if files.last() != Some(&at) {
-            files.push(at);
+        // A file whose name equals its origin is added twice in a row.
+        if files.last() != Some(&file_index) {
+            files.push(file_index);
         }
     }
 
@@ -57,12 +58,16 @@ impl Starts {
         Self { lengths: entries.keys().map(Vec::len).collect(), entries, heads: RefCell::default() }
     }
 
-    /// Returns the entries whose first bytes are a prefix or an extension of `start`, in ascending order.
+    /// Returns the sorted indices of the entries whose first bytes are a prefix of `start`, or begin with
+    /// `start`.
     pub(super) fn alike(&self, start: &[u8]) -> Vec<usize> {
-        let shorter = self.lengths.range(..start.len()).filter_map(|end| self.entries.get(&start[..*end]));
-        let later = self.entries.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
-        let longer = later.take_while(|(bytes, _)| bytes.starts_with(start)).map(|(_, entries)| entries);
-        let mut alike: Vec<_> = shorter.chain(longer).flatten().copied().collect();
+        let prefixes = self.lengths.range(..start.len()).map(|length| &start[..*length]);
+        let shorter = prefixes.filter_map(|prefix| self.entries.get(prefix));
+        // The keys that begin with `start` are adjacent in the map.
+        let from_start = self.entries.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
+        let equal_or_longer =
+            from_start.take_while(|(bytes, _)| bytes.starts_with(start)).map(|(_, indices)| indices);
+        let mut alike: Vec<_> = shorter.chain(equal_or_longer).flatten().copied().collect();
         alike.sort_unstable();
         alike
     }
@@ -107,15 +112,16 @@ impl Missing {
         all
     }
 
-    /// Returns the indices of the missing files that have the entry's name, or whose `head` the entry begins
-    /// with. For an entry that doesn't match the input's path, it adds the files that may still reappear, and
-    /// whose fingerprint has the same `beginning`.
+    /// Returns the indices of the missing files that may be the same file as `entry`, judging by their names
+    /// and their first bytes. The `fingerprint` is used only if the entry doesn't match the input's path.
     pub(super) fn candidates(&self, entry: &Entry, fingerprint: &Fingerprint) -> io::Result<Vec<usize>> {
         let start = entry.start()?;
         let heads = self.heads.range(..=start.len());
-        let heads = heads.filter_map(|(length, files)| files.get(&digest(&start[..*length])));
-        let alike = if entry.is_named() { None } else { self.beginnings.get(&fingerprint.beginning()) };
-        let all: BTreeSet<_> = heads.chain(alike).flatten().chain(self.names.get(&entry.name)).collect();
+        let same_head = heads.filter_map(|(length, files)| files.get(&digest(&start[..*length])));
+        let same_beginning =
+            if entry.is_named() { None } else { self.beginnings.get(&fingerprint.beginning()) };
+        let same_name = self.names.get(&entry.name);
+        let all: BTreeSet<_> = same_head.chain(same_beginning).flatten().chain(same_name).collect();
         Ok(all.into_iter().copied().collect())
     }
 }

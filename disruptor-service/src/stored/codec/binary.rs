@@ -38,17 +38,22 @@ impl Binary {
     /// # Errors
     /// Fails unless the bytes are exactly one value.
     pub fn read_untrusted<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
-        let left = Cell::new(bytes.len().saturating_mul(MAX_ELEMENTS_PER_BYTE).max(MIN_ELEMENTS));
-        let read = read_with(bytes, MAX_STACK_BYTES, |from| T::deserialize(Counted::new(from, &left)));
-        if left.get() == 0 { Err("a sequence has too many elements without data".into()) } else { read }
+        let elements_left = Cell::new(bytes.len().saturating_mul(MAX_ELEMENTS_PER_BYTE).max(MIN_ELEMENTS));
+        let read =
+            read_with(bytes, MAX_STACK_BYTES, |from| T::deserialize(Counted::new(from, &elements_left)));
+        if elements_left.get() == 0 {
+            Err("a sequence has too many elements without data".into())
+        } else {
+            read
+        }
     }
 
-    /// Runs `encode`, which must encode a value with its codec and check that it reads back. This refuses a
-    /// value that is to travel as postcard, although its type is stored as JSON.
+    /// Runs `encode` for a value that will be sent as postcard, and refuses a type that is stored as JSON.
+    /// `encode` must encode the value with the type's codec, and check that the value reads back.
     ///
     /// # Errors
-    /// Fails if that codec writes JSON. Nothing then shows that the value reads back the same from postcard,
-    /// which even confuses the variants of an enum if one has `#[serde(skip)]`.
+    /// Fails if the codec writes JSON, because a check of the JSON says nothing about postcard. For example,
+    /// postcard confuses the variants of an enum if one has `#[serde(skip)]`.
     #[inline]
     pub fn refusing_json<T>(encode: impl FnOnce() -> T) -> Result<T, &'static str> {
         HAS_WRITTEN_JSON.set(false);
@@ -66,7 +71,7 @@ impl Binary {
     /// The postcard bytes that a client has sent for such a value can then be logged as they are.
     pub fn is_stored_unchecked<T: Encode>(value: &T) -> bool {
         LAST_UNCHECKED_BINARY.set("");
-        // Only the call of the generated `encode` matters here, and not its result.
+        // The `encode` of such a type sets `LAST_UNCHECKED_BINARY`. Its result doesn't matter.
         let _ = catch(|| checked(|| EncodeBuffer::new().encode(value).is_ok()));
         LAST_UNCHECKED_BINARY.get() == type_name::<T>()
     }
@@ -78,13 +83,13 @@ impl Binary {
     #[inline]
     pub fn check_reply(buffer: &mut EncodeBuffer, reply: &impl Encode) -> Result<(), BoxError> {
         let is_checked = true;
-        let encoded = Self::refusing_json(|| encode_reply(buffer, reply, is_checked))?;
-        encoded?;
+        let check_result = Self::refusing_json(|| encode_reply(buffer, reply, is_checked))?;
+        check_result?;
         Ok(())
     }
 }
 
-/// Runs `read` on the bytes. Fails if it needs more stack than this, or if it leaves bytes over.
+/// Runs `read` on the bytes. Fails if it needs more than `max_stack_bytes`, or leaves bytes unread.
 #[inline]
 fn read_with<T>(
     bytes: &[u8],
@@ -97,7 +102,7 @@ fn read_with<T>(
     let mut deserializer = Deserializer::from_flavor(source);
     let value = read(&mut deserializer);
     let rest = deserializer.finalize()?.len();
-    // This comes before the error of `read`, to which the limit looks like the end of the input.
+    // Check this first, because `read` reports the stack limit as an unexpected end of the input.
     if is_too_deep {
         return Err(Refusal::TooDeep.into());
     }

@@ -46,11 +46,11 @@ impl de::Error for Node {
     }
 }
 
-/// Describes the part of `T` to which `path` leads, which has the index of a field, a variant or an element
-/// for each level. The probe aborts the deserialization there, with the description as its error. So a
-/// success or a panic means that the part is unknown.
+/// Describes the part of `T` to which `path` leads. Each step of the path is the index of a field, a variant
+/// or an element.
 pub(super) fn node<T: DeserializeOwned>(path: &[usize]) -> Node {
     let probe = Probe { path: Some(path), outer: Vec::new() };
+    // The probe returns the description as an error. After a success or a panic, the part is unknown.
     catch(|| T::deserialize(probe).err()).ok().flatten().unwrap_or_else(Node::unknown)
 }
 
@@ -71,32 +71,33 @@ struct Parts<'a> {
 }
 
 impl<'a> Probe<'a> {
-    /// Takes one step along the path, into a value of this `kind` whose fields or variants have these
-    /// `names`. If the path ends here, returns the value's description as the error, which ends the
-    /// deserialization. `container` is the type name of a struct or an enum, and reveals a type that contains
-    /// itself.
+    /// Takes one step along the path, into a value whose fields or variants have these `names`.
+    ///
+    /// If the path ends here, this stops the deserialization with an error that describes the value.
+    /// `container` is the value's type name, if the value is a struct or an enum.
     fn enter(
         mut self,
         kind: &str,
         names: Vec<String>,
         container: Option<&'static str>,
     ) -> Result<Parts<'a>, Node> {
-        let same_outer_type = self.outer.iter().rev().position(|outer| Some(*outer) == container);
+        // A type that contains itself is described by a reference to its outer occurrence.
+        let levels_to_same_type = self.outer.iter().rev().position(|outer| Some(*outer) == container);
         self.outer.push(container.unwrap_or_default());
         if self.outer.len() > MAX_DEPTH {
             return Err(Node::unknown());
         }
-        let (target, path) = match self.path {
+        let (target, rest_of_path) = match self.path {
             None => (None, None),
             Some([target, rest @ ..]) => (Some(*target), Some(rest)),
             Some([]) => {
-                return Err(match same_outer_type {
+                return Err(match levels_to_same_type {
                     Some(up) => Node { kind: format!("the type {} levels up", up + 1), names: vec![] },
                     None => Node { kind: kind.to_owned(), names },
                 });
             }
         };
-        Ok(Parts { target, inner: Self { path, outer: self.outer }, names, next: 0 })
+        Ok(Parts { target, inner: Self { path: rest_of_path, outer: self.outer }, names, next: 0 })
     }
 
     fn tuple<'de, V: Visitor<'de>>(
@@ -181,15 +182,17 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
+        // An option has one part, which has no name.
         let parts = self.enter("option", texts(&[""]), None)?;
-        if parts.target.is_some() { visitor.visit_some(parts.inner) } else { visitor.visit_none() }
+        let path_leads_inside = parts.target.is_some();
+        if path_leads_inside { visitor.visit_some(parts.inner) } else { visitor.visit_none() }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
         let parts = self.enter("sequence", texts(&["[]"]), None)?;
-        // Give the visitor one element if the path leads into the sequence. Otherwise, starting at index 1
-        // makes the sequence empty.
-        let next = usize::from(parts.target.is_none());
+        // The sequence has one element. Unless the path leads into it, start behind it, so that the visitor
+        // sees an empty sequence.
+        let next = if parts.target.is_some() { 0 } else { 1 };
         visitor.visit_seq(Parts { next, ..parts })
     }
 
@@ -230,7 +233,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 }
 
 impl Parts<'_> {
-    /// Gives the seed the name of the part into which the path leads, or else that of the first part.
+    /// Deserializes the name of the `target` field or variant. Without a target, it uses the first name.
     fn name<'de, S: DeserializeSeed<'de>>(&self, seed: S) -> Result<S::Value, Node> {
         let name = self.names.get(self.target.unwrap_or(0)).ok_or_else(Node::unknown)?;
         seed.deserialize(StrDeserializer::new(name))
@@ -248,11 +251,12 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
     type Error = Node;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
+        let index = self.next;
         self.next += 1;
-        if self.next > self.names.len() {
+        if index >= self.names.len() {
             return Ok(None);
         }
-        seed.deserialize(self.part(self.next - 1)).map(Some)
+        seed.deserialize(self.part(index)).map(Some)
     }
 }
 
@@ -278,7 +282,9 @@ impl<'de> MapAccess<'de> for Entries<'_> {
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
         self.0.next += 1;
-        if self.0.target.is_none() || self.0.next > 1 {
+        let path_leads_inside = self.0.target.is_some();
+        let is_first_key = self.0.next == 1;
+        if !path_leads_inside || !is_first_key {
             return Ok(None);
         }
         seed.deserialize(self.0.part(0)).map(Some)
