@@ -16,11 +16,15 @@ impl Clients {
     /// Returns the state that all connections from this address share.
     pub(crate) fn get(&self, address: IpAddr) -> Arc<Client> {
         let mut clients = lock(&self.0);
-        // Removing stale entries only when the map would grow keeps the amortized cost per new address
-        // constant.
-        if clients.len() == clients.capacity() && !clients.contains_key(&address) {
+        let would_grow = clients.len() == clients.capacity() && !clients.contains_key(&address);
+        if would_grow {
+            // Remove stale entries only now, and leave room for as many new entries as are kept. The
+            // amortized cost of a new address is then constant.
             let now = Instant::now();
-            clients.retain(|_, client| Arc::strong_count(client) > 1 || client.has_called_at(now));
+            clients.retain(|_, client| {
+                let has_connection = Arc::strong_count(client) > 1;
+                has_connection || client.has_called_at(now)
+            });
             let kept = clients.len();
             clients.reserve(kept);
         }
@@ -64,11 +68,12 @@ impl Client {
         self.second.load(Ordering::Relaxed) == self.second_of(now)
     }
 
-    /// Counts requests, and returns how many of them the limit for the current second allows.
+    /// Adds `requests` to this second's count, and returns how many of them fit within `per_second`.
     pub(crate) fn allow(&self, now: Instant, per_second: u32, requests: u32) -> u32 {
         let second = self.second_of(now);
         // Relaxed: a request that is counted for the wrong second does no harm.
-        if self.second.fetch_max(second, Ordering::Relaxed) < second {
+        let previous_second = self.second.fetch_max(second, Ordering::Relaxed);
+        if second > previous_second {
             self.requests.store(0, Ordering::Relaxed);
         }
         let earlier_requests = self.requests.fetch_add(requests, Ordering::Relaxed);

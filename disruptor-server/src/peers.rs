@@ -32,10 +32,10 @@ impl Connections {
         *lock(&self.0) = None;
     }
 
-    /// Returns the pool, or why the certificates in `ca_file` can't be used.
+    /// Returns the pool, and creates it on first use. Fails if the certificates in `ca_file` can't be used.
     pub(crate) fn pool(&self, ca_file: Option<&Path>) -> Result<Pool, String> {
-        let mut pool = lock(&self.0);
-        if let Some(pool) = &*pool {
+        let mut cached = lock(&self.0);
+        if let Some(pool) = &*cached {
             return Ok(pool.clone());
         }
         let mut tcp = HttpConnector::new();
@@ -50,6 +50,6 @@ impl Connections {
         let connector = HttpsConnector::from((tcp, tls_config(&certificates)));
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT);
-        Ok(pool.insert(builder.build(connector)).clone())
+        Ok(cached.insert(builder.build(connector)).clone())
     }
 }

@@ -55,15 +55,17 @@ impl Signals {
         let mut terminate = signal(SignalKind::terminate())?;
         drop(context);
         let (sender, requests) = mpsc::channel();
+        // Nothing is ever sent: dropping `Signals` drops `_alive`, which ends the thread.
         let (_alive, dropped) = oneshot::channel();
         let watch = async move {
             loop {
                 tokio::select! {
                     _ = interrupt.recv() => break,
                     _ = terminate.recv() => break,
-                    _ = hang_up.recv() => {}
+                    _ = hang_up.recv() => {
+                        let _ = sender.send(Request::Reload);
+                    }
                 }
-                let _ = sender.send(Request::Reload);
             }
             let _ = sender.send(Request::Stop);
             let timeout = limit.saturating_add(CLOSE_TIMEOUT);

@@ -25,8 +25,12 @@ const MIN_TRIM_BYTES: usize = 4 << 20;
 
 /// Validates the setting `server.memory`, and returns the error if there is one.
 pub(crate) fn check(setting: Option<ByteSize>) -> Option<Problem> {
-    let bytes = setting.filter(|bytes| bytes.0 < MIN_LIMIT_BYTES)?;
+    let bytes = setting?;
+    if bytes.0 >= MIN_LIMIT_BYTES {
+        return None;
+    }
     let help = format!("choose at least {}, or remove the key", ByteSize(MIN_LIMIT_BYTES));
+    // The empty JSON pointer stands for the setting itself.
     Some(Problem::new(format!("a memory budget of {bytes} is too small")).at("").help(help))
 }
 
@@ -48,20 +52,19 @@ pub(crate) fn set_limit(budget: &Budget, setting: Option<ByteSize>) {
 }
 
 /// Returns the options with `account` set, so that the stream's memory counts against it. Fails if the queue
-/// of a new stream would exceed the budget's share for pipelines. `existing` is the pipeline's name if it
-/// exists already. It then gets a smaller queue and a warning instead, because stored events must stay
-/// available.
+/// of a new pipeline would exceed the budget's share for pipelines. `existing_name` is `None` for a new one.
 pub(crate) fn attach(
     mut options: Options,
     account: Account,
-    existing: Option<&str>,
+    existing_name: Option<&str>,
 ) -> Result<Options, Problem> {
     let needed = options.running_bytes();
     let share = account.share(Use::Pipelines);
     if needed <= share {
         return Ok(options.memory(account));
     }
-    if let Some(name) = existing {
+    if let Some(name) = existing_name {
+        // An existing pipeline's events must stay available, so shrink its queue instead of failing.
         let fits = |slots: &usize| options.clone().ring(*slots).running_bytes() <= share;
         let powers_of_two = (0..usize::BITS).map(|bits| 1 << bits);
         let slots = powers_of_two.rev().find(fits).unwrap_or(1);

@@ -33,15 +33,15 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
         }
     };
     Document::parse(&name, &bytes).and_then(|document| document.get()).map_err(|error| {
-        // The error is in the server's stored file rather than in the user's definition, so put the file and
-        // line into the message text.
-        let named = |problem| api::Problem::new(Problem { help: None, ..problem }.to_string()).help(help);
-        error.problems.into_iter().map(named).collect()
+        // The error is in the server's stored file rather than in the user's definition. So put the file and
+        // line into the message text, and replace the parser's help.
+        let to_api = |problem| api::Problem::new(Problem { help: None, ..problem }.to_string()).help(help);
+        error.problems.into_iter().map(to_api).collect()
     })
 }
 
 /// Returns the stored definition, or `None` if it is missing or unusable, so that the caller may replace it.
-/// A limit of the OS says nothing about the file, and is an error.
+/// Fails if the read hits a limit of the OS, such as too many open files, because the file may be intact.
 pub(super) fn read_usable_definition(directory: &Path) -> Result<Option<api::Definition>, Vec<api::Problem>> {
     let lacks_room = |problem: &api::Problem| problem.cause == api::ProblemCause::NoRoom;
     match read_definition(directory) {
@@ -66,17 +66,17 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
     let old_metadata = fs::metadata(&path).ok();
     let old_bytes = fs::read(&path).unwrap_or_default();
     let has_mode = old_metadata.as_ref().is_some_and(|it| it.permissions().mode() & 0o777 == mode);
-    // Skip the write if nothing has changed. Its two syncs add up when a server opens thousands of pipelines.
+    // Write only after a change, because the two syncs add up when a server opens thousands of pipelines.
     if !has_mode || old_bytes != new_bytes {
         files::replace_with_mode(&path, &new_bytes, mode)?;
-        // Backups date a definition by its file, so the file keeps its time if only the seal or the mode is
-        // new. The seal is trailing whitespace.
+        // Backups take the file's time as the time of the definition's last change. So keep the old time if
+        // only the mode or the checksum is new. `seal` writes the checksum as trailing whitespace.
         let is_same_definition = old_bytes.trim_ascii_end() == new_bytes.trim_ascii_end();
         if is_same_definition && let Some(old_metadata) = old_metadata {
             fs::File::open(&path)?.set_modified(old_metadata.modified()?)?;
         }
     } else if !files::witness(&path).exists() {
-        // The first write may have ended before it had synced the file's name.
+        // The witness is added last, so the earlier write may have ended before it synced the directory.
         files::sync_parent(&path)?;
     }
     // The witness is an empty file that lets `check_definition_exists` notice a lost definition.

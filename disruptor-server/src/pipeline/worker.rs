@@ -147,9 +147,7 @@ impl Stage {
     }
 
     /// Reserves memory for the handler's copy of an event. Returns false if the memory isn't available at
-    /// once, so that the event must wait for the next batch. If the batch is still empty, this blocks until
-    /// the memory is reserved or the stage is told to stop. It returns false even then, and the next batch
-    /// uses the reservation.
+    /// once. The event must then wait for the next batch.
     #[inline]
     fn make_room(&mut self, event_bytes: usize, stopper: &Stopper) -> bool {
         let needed = self.batch_bytes + event_bytes + EVENT_OVERHEAD_BYTES;
@@ -166,8 +164,14 @@ impl Stage {
         }
         self.view.free_large_result();
         if self.batch_bytes == 0 {
+            // Not even an empty batch has room. Block until the memory is reserved for the next batch.
             self.release();
-            while !self.memory.resize_within(wanted, STOP_CHECK_INTERVAL) && !stopper.is_stopped() {}
+            loop {
+                let is_reserved = self.memory.resize_within(wanted, STOP_CHECK_INTERVAL);
+                if is_reserved || stopper.is_stopped() {
+                    break;
+                }
+            }
         }
         false
     }
@@ -214,10 +218,15 @@ impl Stage {
     }
 
     /// Returns the failure for an event on which an upstream filter or map now fails, although the event
-    /// passed that stage under an earlier definition. `stage` is that stage's index in the view. A replay
-    /// halts, and any other event becomes a dead letter.
-    fn upstream_failure(&self, event: &Event<'_>, stage: usize, reason: &str, is_replay: bool) -> Failure {
-        let stage = self.view.name(stage);
+    /// passed under an earlier definition. A replay halts, and any other event becomes a dead letter.
+    fn upstream_failure(
+        &self,
+        event: &Event<'_>,
+        stage_index: usize,
+        reason: &str,
+        is_replay: bool,
+    ) -> Failure {
+        let stage = self.view.name(stage_index);
         if is_replay {
             return Failure::Halt(format!(
                 "event {} can't be replayed, because the current definition of `{stage}` fails on it: \
@@ -266,6 +275,7 @@ impl Task for Worker {
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let handler = self.stage.handler.as_mut().expect(STARTED);
         let loaded = self.guard.perform(Activity::Load, &self.stopper, || Ok(handler.load(snapshot)));
+        // The outer error is the crash guard's, and the inner error is the handler's.
         loaded.unwrap_or_else(|failure| Err(failure.reason().into()))
     }
 
@@ -281,9 +291,9 @@ impl Task for Worker {
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
         let Self { guard, stopper, stage, lease, .. } = self;
-        // At the start of a batch, check that this server still leads, because only the leader's stages may
-        // cause effects.
-        if stage.batch.is_none() && !is_replay {
+        let starts_batch = stage.batch.is_none() && !is_replay;
+        if starts_batch {
+            // Only the leader's stages may cause effects, so check that this server still leads.
             lease.check()?;
         }
         let taken = guard.handle(event.sequence, stopper, || stage.take(event, is_replay, stopper));
@@ -339,8 +349,7 @@ impl Task for Worker {
         if let Some(handler) = &mut self.stage.handler {
             handler.stored();
         }
-        // Free large buffers here. This method runs soon after a stage's last event, so an idle stage doesn't
-        // keep them.
+        // An idle stage shouldn't keep large buffers, and this method runs soon after its last event.
         self.stage.release();
     }
 }

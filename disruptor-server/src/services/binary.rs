@@ -30,9 +30,9 @@ impl<D: Declaration> BinaryFormat<D> {
         }
     }
 
-    /// Turns the postcard body of a call into the bytes that the log stores. The body is always parsed, to
-    /// validate it. It is then stored unchanged if the input's type has `stored_as_binary!(unchecked: …)`,
-    /// and is otherwise encoded again. An input that is stored as JSON is refused.
+    /// Validates the postcard body of a call, and returns the bytes for the log. These are the body itself if
+    /// the input's type has `stored_as_binary!(unchecked: …)`. Otherwise the parsed input is encoded again,
+    /// which fails if the log would store it as JSON.
     #[inline]
     pub(super) fn encode<'a>(
         &self,
@@ -49,7 +49,7 @@ impl<D: Declaration> BinaryFormat<D> {
             return Ok(body);
         }
         match Binary::refusing_json(|| connection.encode(&input)) {
-            Ok(encoded) => Ok(encoded?),
+            Ok(encode_result) => Ok(encode_result?),
             Err(reason) => Err(RequestError::Invalid(format!("the input can't be binary, because {reason}"))),
         }
     }

@@ -19,8 +19,9 @@ pub(crate) fn find_last_calls(log: &Stream, calls: u64) -> Result<Sequence, Cons
     while end > search_limit {
         let start = search_limit.max(end - step);
         let found = calls_between(log, start, end)?;
-        if let Some(surplus) = (found.len() as u64).checked_sub(missing) {
-            return Ok(found[surplus as usize]);
+        if found.len() as u64 >= missing {
+            // The last `missing` calls of this range complete the count.
+            return Ok(found[found.len() - missing as usize]);
         }
         missing -= found.len() as u64;
         end = start;

@@ -56,13 +56,13 @@ impl SavedChannels {
     }
 
     pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
-        let name = |fields: &mut Fields<'_>| Some(str::from_utf8(fields.bytes()?).ok()?.to_owned());
+        let read_name = |fields: &mut Fields<'_>| Some(str::from_utf8(fields.bytes()?).ok()?.to_owned());
         let mut saved = Self::default();
         for _ in 0..fields.u64()? {
-            saved.inboxes.insert(name(fields)?, Position::decode(fields)?);
+            saved.inboxes.insert(read_name(fields)?, Position::decode(fields)?);
         }
         for _ in 0..fields.u64()? {
-            saved.outboxes.insert(name(fields)?, Outbox::decode(fields)?);
+            saved.outboxes.insert(read_name(fields)?, Outbox::decode(fields)?);
         }
         Some(saved)
     }
@@ -150,7 +150,8 @@ impl ChannelPorts {
         lock(&self.deliveries).push_back((target.to_owned(), delivered));
     }
 
-    /// Removes the messages of the oldest queued delivery from their outbox.
+    /// Takes the oldest delivery that `queue_delivery` has queued, and removes the delivered messages from
+    /// the target's outbox.
     pub(crate) fn apply_delivery(&self) {
         let (target, delivered) = lock(&self.deliveries).pop_front().expect("the sequencer has queued it");
         if let Some(outbox) = lock(&self.outboxes).get_mut(&target) {
@@ -158,13 +159,14 @@ impl ChannelPorts {
         }
     }
 
-    /// Returns the deliveries that the leader has yet to log: each target that has confirmed messages which
-    /// are still in its outbox, and how many messages it has confirmed in total.
+    /// Returns the deliveries that the leader has yet to log. Each is a target's name, and the total number
+    /// of messages that the target has confirmed.
     pub(crate) fn confirmations(&self) -> Vec<(String, u64)> {
         let outboxes = lock(&self.outboxes);
         let mut confirmations = Vec::new();
         for (target, progress) in lock(&self.progress).iter() {
-            if progress.confirmed > outboxes[target].start().next {
+            let logged_as_delivered = outboxes[target].start().next;
+            if progress.confirmed > logged_as_delivered {
                 confirmations.push((target.clone(), progress.confirmed));
             }
         }
@@ -197,11 +199,13 @@ impl ChannelPorts {
         for (target, outbox) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, targets)) {
             let Progress { confirmed, problem } = progress.get(target).cloned().unwrap_or_default();
             let sent = outbox.end().next;
+            let logged_as_delivered = outbox.start().next;
+            let delivered = confirmed.max(logged_as_delivered);
             channels.push(ChannelStatus {
                 target: target.clone(),
                 state: problem.as_ref().map_or(ChannelState::Running, |it| it.state),
                 sent,
-                backlog: sent - confirmed.max(outbox.start().next),
+                backlog: sent - delivered,
                 is_full: is_full(outbox, max_backlog),
                 stalled: problem.as_ref().map_or(Duration::ZERO, |it| it.since.elapsed()),
                 problem: problem.map(|it| it.reason),

@@ -41,15 +41,16 @@ pub trait Query: Serialize + DeserializeOwned + Send + Sync + 'static {
 /// Returns a type's name without its module path. The path can differ between two programs that include the
 /// same file.
 fn name<Q>() -> String {
+    // A generic type has several paths: `a::Get<b::Key>` becomes `Get<Key>`.
     let paths = type_name::<Q>().split_inclusive(['<', ',', '(', '[', '&']);
     paths.filter_map(|path| path.rsplit("::").next()).collect()
 }
 
 /// Decodes a query from JSON, runs it on the state, and returns its result as JSON.
 fn run<Q: Query>(state: &dyn Any, query: &[u8]) -> Result<Vec<u8>, QueryError> {
-    let differs = |error: &dyn fmt::Display| QueryError::Invalid(differs::<Q>(error));
-    let state = state.downcast_ref().ok_or_else(|| differs(&"it expects a different state type"))?;
-    let query: Q = serde_json::from_slice(query).map_err(|error| differs(&error))?;
+    let mismatch = |error: &dyn fmt::Display| QueryError::Invalid(differs::<Q>(error));
+    let state = state.downcast_ref().ok_or_else(|| mismatch(&"it expects a different state type"))?;
+    let query: Q = serde_json::from_slice(query).map_err(|error| mismatch(&error))?;
     let encoded = catch(|| serde_json::to_vec(&query.run(state))).map_err(QueryError::Panicked)?;
     encoded.map_err(|error| QueryError::Invalid(format!("the result can't be encoded as JSON: {error}")))
 }
@@ -74,14 +75,14 @@ pub(super) fn queue(
         let reason = format!("the state's process doesn't know this query: add `.answers::<{name}>()` there");
         return uplink.tell(ports, &Up::Answer { id, outcome: Err(QueryError::Invalid(reason)) }, &[]);
     };
-    let answers = Arc::clone(uplink);
+    let uplink = Arc::clone(uplink);
     // The ports own the query, so a strong reference from the query to the ports would create a cycle.
-    let weak = Arc::downgrade(ports);
+    let weak_ports = Arc::downgrade(ports);
     ports.workers[worker].desk.push(Box::new(move |state, sequence| {
-        let Some(ports) = weak.upgrade() else { return };
+        let Some(ports) = weak_ports.upgrade() else { return };
         match run(state, &query) {
-            Ok(result) => answers.tell(&ports, &Up::Answer { id, outcome: Ok(sequence) }, &result),
-            Err(error) => answers.tell(&ports, &Up::Answer { id, outcome: Err(error) }, &[]),
+            Ok(result) => uplink.tell(&ports, &Up::Answer { id, outcome: Ok(sequence) }, &result),
+            Err(error) => uplink.tell(&ports, &Up::Answer { id, outcome: Err(error) }, &[]),
         }
     }));
     ports.workers[worker].desk.serve();

@@ -82,12 +82,13 @@ impl<'a, D: Declaration> Request<'a, D> {
         self.caller.map(Caller::as_str)
     }
 
-    /// Returns the call's id as the log stores it, or `None` if the call has no id. For a user, that is
-    /// `LENGTH user:NAME ID`, where the length of the name keeps the ids of two users from colliding. An
-    /// `Idempotency-Key` has no space, so that header can't name a user's id.
+    /// Returns the call's id as the log stores it, or `None` if the call has no id.
     fn logged_id(&self) -> Option<Cow<'a, str>> {
         let id = self.id?;
         Some(match self.caller {
+            // Each user has its own ids, stored as `LENGTH user:NAME ID`. The length of the name keeps the
+            // ids of two users from colliding. A caller who isn't a user can't forge such an id over HTTP,
+            // because an `Idempotency-Key` can't contain a space.
             Some(user) if user.is_user() => Cow::Owned(format!("{} {user} {id}", user.name().len())),
             _ => Cow::Borrowed(id),
         })
@@ -120,7 +121,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     pub fn send(self, input: &D::Input) -> Result<Pending<D::Reply>, CallError> {
         BUFFER.with_borrow_mut(|buffer| {
             let input = encode_input::<D>(buffer, input).map_err(invalid)?;
-            // This fast path reads no clock. If it fails, `retry` tries again, and finds the reason.
+            // The fast path, which reads no clock. If the gate refuses the call, `retry` below handles that.
             if self.id.is_none()
                 && let Ok(pending) = self.shared.gate.admit(
                     input,
@@ -147,14 +148,17 @@ impl<'a, D: Declaration> Request<'a, D> {
         self.call_checked_async(input).await
     }
 
+    /// Makes a call whose encoded input is known to be valid.
     async fn call_checked_async(self, input: &[u8]) -> Result<Answer<D::Reply>, CallError> {
         self.check_own_effect()?;
         self.retry_async(|deadline| self.try_send(Ok(input), None, deadline)).await?.answer().await
     }
 
     /// Tries once to send the input that a server has parsed from a body, without blocking. The returned
-    /// future has no timeout. If the body didn't parse, `input` is the parser's error. That error is returned
-    /// only if the log doesn't know the call's id, because an earlier build may have accepted the body.
+    /// future has no timeout.
+    ///
+    /// If the body didn't parse, `input` is the parser's error. The call may still be the retry of a call
+    /// that an earlier build has accepted, so the error is returned at once only if the id isn't in the log.
     #[doc(hidden)]
     pub fn send_parsed(
         self,
@@ -162,8 +166,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         input: Result<&D::Input, &str>,
     ) -> Result<impl Future<Output = Result<Answer<D::Reply>, CallError>> + Send + use<D>, CallError> {
         let sent = BUFFER.with_borrow_mut(|buffer| {
-            let input = input.map_err(str::to_owned).and_then(|input| encode_input::<D>(buffer, input));
-            self.try_send(input.as_deref().map_err(String::as_str), Some(body), None)
+            let encoded = input.map_err(str::to_owned).and_then(|input| encode_input::<D>(buffer, input));
+            let deadline = None;
+            self.try_send(encoded.as_deref().map_err(String::as_str), Some(body), deadline)
         });
         sent.map(Sent::answer)
     }
@@ -269,8 +274,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     }
 
     /// Tries once to send a call, without blocking. `input` is the encoded input, or the reason why this
-    /// build can't make an input of the request. Even then the call may be the retry of one that an earlier
-    /// build has accepted, so the missing input is an error here only if the log doesn't know the call's id.
+    /// build can't make an input of the request.
     fn try_send(
         &self,
         input: Result<&[u8], &str>,
@@ -283,6 +287,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         let encoded = match input {
             Ok(encoded) => encoded,
             Err(reason) => {
+                // An earlier build may have accepted the same request. If so, the log knows the call's id.
                 let retry = self.try_send_again(input, body, deadline)?;
                 return retry.ok_or_else(|| invalid(reason.to_owned()));
             }
@@ -299,23 +304,24 @@ impl<'a, D: Declaration> Request<'a, D> {
         match admitted {
             Ok((pending, admission)) => {
                 if let Admission::Retry = admission {
+                    // The collector answers retries, and the marker makes it run.
                     self.shared.send_marker();
                 }
                 Ok(Sent { pending, doubt: None })
             }
-            // The log has this id with other bytes. Those may still encode the same input, so the call is
-            // admitted as a possible retry. `Busy` is returned only if the log has forgotten the id by then,
-            // and the next attempt is then a new call.
+            // The log has this id with different bytes, which may still encode the same input.
             Err(CallError::IdReused { .. }) => {
-                self.try_send_again(input, body, deadline)?.ok_or(CallError::Busy)
+                let retry = self.try_send_again(input, body, deadline)?;
+                // If the log has just forgotten the id, `Busy` leads to another attempt, as a new call.
+                retry.ok_or(CallError::Busy)
             }
             Err(error) => Err(self.shared.explain(error)),
         }
     }
 
-    /// Registers the caller for the reply to the logged call with the same id, and logs nothing. The result
-    /// has a `doubt`, because the two calls have yet to be compared. Returns `None` if the call has no id, or
-    /// the log doesn't know the id.
+    /// Treats the call as a retry: it logs nothing, and will get the reply of the logged call with the same
+    /// id. The result has a `doubt`, because the two calls have yet to be compared. Returns `None` if the
+    /// call has no id, or the log doesn't know the id.
     #[cold]
     fn try_send_again(
         &self,
@@ -328,6 +334,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         let gate = &self.shared.gate;
         let admitted = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain(error))?;
         let Some(sequence) = admitted else { return Ok(None) };
+        // The collector answers retries, and the marker makes it run.
         self.shared.send_marker();
         let log = self.shared.log().ok_or_else(|| self.shared.refusal())?;
         let claim = Claim {
@@ -348,7 +355,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         deadline: Option<Instant>,
     ) -> Result<Pending<Vec<D::Reply>>, CallError> {
         let gate = &self.shared.gate;
-        let inputs = ends.windows(2).map(|ends| &bytes[ends[0]..ends[1]]);
+        let inputs = ends.windows(2).map(|bounds| &bytes[bounds[0]..bounds[1]]);
         if inputs.len() == 0 {
             let (promise, pending) = promise(deadline);
             promise.complete(Ok(Answer::new(gate.processed(), Vec::new())));
@@ -359,19 +366,18 @@ impl<'a, D: Declaration> Request<'a, D> {
     }
 
     /// Returns when the request was first tried: the time that was passed to `arrived`, or else the deadline
-    /// minus the timeout. Returns `None` if neither is known, which the gate takes for now.
+    /// minus the timeout. Returns `None` if neither is known, and the gate then uses the current time.
     fn arrival(&self, deadline: Option<Instant>) -> Option<Instant> {
         self.arrived.or_else(|| deadline?.checked_sub(self.timeout))
     }
 
-    /// Prevents a deadlock when an effect calls its own service. The effect holds its slot while it waits for
-    /// the reply, so the new call may never get into the ring. Fails if this thread runs such an effect, and
-    /// the entries from that slot on already fill half of the ring.
+    /// Fails if this thread runs one of the service's own effects, and waiting for a reply could deadlock.
+    /// The effect holds its slot while it waits, so a call behind a long backlog would never enter the ring.
     fn check_own_effect(&self) -> Result<(), CallError> {
         let Some(held_from) = acting_effect(&self.shared.signals) else { return Ok(()) };
         let current = lock(&self.shared.current);
         let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - held_from);
-        // The feeder waits until up to half of the ring is free.
+        // Only half of the ring counts, because the feeder may wait for that many free slots.
         let has_room =
             current.run.as_ref().is_none_or(|run| backlog < (run.monitor.ring_size() / 2) as Sequence);
         if has_room {
@@ -430,24 +436,26 @@ impl<'a, D: Declaration> Request<'a, D> {
 
     /// Returns when a refused request must try again even if the service hasn't changed, or `None` if never.
     fn next_attempt_at(&self, deadline: Option<Instant>) -> Option<Instant> {
-        let effect_check = acting_effect(&self.shared.signals).map(|_| EFFECT_CHECK_INTERVAL);
+        // An effect that waits for its own service must keep checking for a deadlock.
+        let is_own_effect = acting_effect(&self.shared.signals).is_some();
+        let effect_check = is_own_effect.then_some(EFFECT_CHECK_INTERVAL);
         let Some(interval) = self.shared.gate.retry_interval().or(effect_check) else { return deadline };
         let retry_at = Instant::now() + interval;
         Some(deadline.map_or(retry_at, |deadline| deadline.min(retry_at)))
     }
 
-    /// Repeats the attempt while the service is busy or recovering, until the deadline. An effect that would
+    /// Repeats `try_once` while the service is busy or recovering, until the deadline. An effect that would
     /// deadlock by waiting for its own service fails instead.
     pub(crate) fn retry<T>(
         &self,
-        mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
+        mut try_once: impl FnMut(Option<Instant>) -> Result<T, CallError>,
     ) -> Result<T, CallError> {
         let deadline = Instant::now().checked_add(self.timeout);
         let mut attempt = |deadline| {
             // A service that is expected to start counts as recovering. Read the flag before the attempt,
-            // because a start right after a refusal clears it.
+            // because the service may start right after the refusal, and that clears the flag.
             let is_expected = self.shared.signals.is_expected.get();
-            match attempt(deadline) {
+            match try_once(deadline) {
                 Err(CallError::Closed | CallError::NotLeader) if is_expected => Err(CallError::Recovering),
                 result => result,
             }
@@ -480,15 +488,15 @@ impl<'a, D: Declaration> Request<'a, D> {
         let mut listener = None::<Changed<D::Reply>>;
         let mut timer = None::<Delay>;
         loop {
-            // The block ends the result's life, so that the future needn't hold it while it waits.
+            // This block drops `result` before the `await`, so that the future needn't store it.
             {
                 let result = attempt(deadline);
                 if !must_wait(&result, deadline) {
                     return result;
                 }
             }
-            // Listening costs an allocation, so it begins only after the first refusal. The second attempt
-            // then follows without a wait, so that no change since the first one is missed.
+            // The first attempt has no listener, because listening allocates. A change may therefore have
+            // been missed, so the second attempt follows without a wait.
             if let Some(mut changed) = listener.take() {
                 if timer.is_none()
                     && let Some(deadline) = deadline

@@ -28,8 +28,8 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    /// Returns true if the failure is a standby's verdict on its build, and something that the verdict
-    /// depends on has changed since. A standby's build may fit the data that the leader stores later.
+    /// Returns true if a standby has found that its build doesn't fit the stored data, but may now find that
+    /// it does, because the manifest, a snapshot or the standby's role has changed.
     fn may_get_other_verdict<D: Declaration>(
         &self,
         shared: &Shared<D>,
@@ -37,7 +37,8 @@ impl Attempt {
         failure: &Failure,
     ) -> bool {
         let is_verdict = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
-        is_verdict && !self.judged.leads && Judged::now(shared, streams) != self.judged
+        let was_standby = !self.judged.leads;
+        is_verdict && was_standby && Judged::now(shared, streams) != self.judged
     }
 }
 
@@ -71,7 +72,7 @@ pub(super) fn wait<D: Declaration>(
     attempt: &Attempt,
     backoff: &mut Backoff,
 ) -> Next {
-    let retries = may_pass_by_itself(shared, &failure);
+    let may_retry = may_pass_by_itself(shared, &failure);
     let refused_call = refusal(shared, streams, &mut failure);
     let is_refused = refused_call.is_some();
     if failure.kind == FailureKind::Input
@@ -79,19 +80,19 @@ pub(super) fn wait<D: Declaration>(
     {
         failure.is_answered = checks::is_handled(shared, streams, sequence) == Ok(true);
     }
-    let retry_at = if retries { Some(Instant::now() + backoff.next_delay()) } else { None };
+    let retry_at = if may_retry { Some(Instant::now() + backoff.next_delay()) } else { None };
     let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
     let has_new_decision = || Decisions::load(&streams.log) != attempt.decisions;
     loop {
-        let restarts = lock(&shared.commands).restart;
+        let must_restart = lock(&shared.commands).restart;
         // A service that is stopping records no decision of the operator, but does record its own refusal.
         let may_decide = !shared.is_stopping() || is_refused;
         let decided = if may_decide { decide(shared, streams, &failure, is_refused) } else { Ok(()) };
-        // Read this after the decision, because a stop ends the wait for its replication. The next leader may
-        // then apply the call, so its caller must not hear of a refusal.
-        let stops = shared.is_stopping();
+        // Check again, because a stop makes `decide` return before the decision is replicated. The next
+        // leader may then apply the call, so the caller must not be told that the call was refused.
+        let is_stopping = shared.is_stopping();
         match decided {
-            Ok(()) if !stops && has_new_decision() => {
+            Ok(()) if !is_stopping && has_new_decision() => {
                 interrupt_after_decision(shared, &failure, refused_call);
                 return Next::Run;
             }
@@ -100,10 +101,10 @@ pub(super) fn wait<D: Declaration>(
         }
         // Notify callers only now, so that the status already shows the failure when they check it.
         shared.gate.interrupt(&failure, None);
-        if stops {
+        if is_stopping {
             return Next::Stop;
         }
-        if restarts || attempt.may_get_other_verdict(shared, streams, &failure) || is_retry_due() {
+        if must_restart || attempt.may_get_other_verdict(shared, streams, &failure) || is_retry_due() {
             return Next::Run;
         }
         shared.signals.supervisor.wait(DECISION_POLL_INTERVAL);
@@ -135,12 +136,9 @@ fn interrupt_after_decision<D: Declaration>(
     }
 }
 
-/// Returns the sequence of the failed call if the service may skip that call without an operator. That
-/// requires a client's call whose output can't be stored, and no sign that an earlier run has answered it.
-///
-/// A call that another leader may have logged never qualifies: that leader's last answers leave no trace in
-/// the log, and its build or its limits may differ. This function then adds an explanation to
-/// `failure.reason`.
+/// Returns the sequence of the failed call if the service may refuse it, which skips it without an operator.
+/// It must be a client's call whose output can't be stored, with no sign that an earlier run answered it. If
+/// another leader may have answered the call, this says so in `failure.reason`.
 fn refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &mut Failure) -> Option<Sequence> {
     if !failure.is_refusal {
         return None;
@@ -149,6 +147,7 @@ fn refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &mut 
     let may_be_from_other_leader =
         streams.log.has_quorum() && lock(&shared.current).live_from.is_none_or(|from| sequence < from);
     if may_be_from_other_leader {
+        // That leader's build or limits may differ, and its last answers leave no trace in the log.
         failure.reason += "; the call arrived before this server last became the leader, and may \
                            have been answered, so first check that all servers have the same build and \
                            the same `max_event`";
@@ -170,7 +169,7 @@ fn is_allowed_by_operator<D: Declaration>(shared: &Shared<D>, failure: &Failure,
     if failure.kind == FailureKind::Diverged {
         return commands.accepted_divergences.contains(&sequence);
     }
-    // An answered call can't be skipped. It passes here only so that `decide` can say why.
+    // An answered call can't be skipped. It counts as allowed only so that `decide` can report the obstacle.
     (failure.can_be_skipped() || failure.is_answered) && commands.skips.contains(&sequence)
 }
 
@@ -197,8 +196,8 @@ fn decide<D: Declaration>(
         let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
         return Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() });
     }
-    // A new leader undoes a decision by sending its own note, and on NATS it removes no note that it lacks.
-    // So the standbys get the note before it has its first decision.
+    // Before the first decision, replicate the note while it is still empty. A new leader that missed the
+    // decision can then undo it, by sending its own note. On NATS, a leader without the note couldn't.
     if streams.log.has_quorum() && streams.log.note(decisions::NOTE).map_err(Failure::storage)?.is_none() {
         decisions.save(&streams.log)?;
         if !shared.wait_for_standbys(&streams.log) {
@@ -215,6 +214,7 @@ fn decide<D: Declaration>(
         commands.accepted_divergences.retain(|allowed| *allowed != sequence);
     });
     if shared.wait_for_standbys(&streams.log) {
+        // The operator's command reads this to learn that the decision is replicated.
         shared.update(|current| current.decided_recovery = current.status.recoveries);
     }
     Ok(())

@@ -133,6 +133,7 @@ impl Manifest {
     /// Returns a manifest under which no stateful stage handles any call.
     pub(crate) fn unstarted(stages: &[StageInfo]) -> Self {
         let is_effect = false;
+        // Each stage's first sequence is `UNRECORDED`, which lies after every entry.
         let stages = stages.iter().map(|info| Stage::new(info.name, is_effect, UNRECORDED)).collect();
         Self::unrecorded(stages, Vec::new())
     }
@@ -151,7 +152,7 @@ impl Manifest {
     }
 
     pub(crate) fn save(&self, log: &Stream) -> Result<(), Failure> {
-        // `recorded_at` would change the manifest only if it still had an `UNRECORDED` sequence.
+        // No sequence may still be `UNRECORDED`. `recorded_at` would lower such a sequence, and no other.
         assert_eq!(*self, self.clone().recorded_at(UNRECORDED - 1), "a change has no sequence");
         log.save_note(NOTE, &self.encode()).map_err(Failure::storage)
     }
@@ -171,7 +172,9 @@ impl Manifest {
     /// Returns the sequence at which `reshard` last moved states to other workers, or 0 if it never has. A
     /// replay from an earlier snapshot doesn't lead to the current states.
     pub(crate) fn moved_at(&self) -> Sequence {
-        self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0).min(self.replays_from)
+        let last_resharded_at = self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0);
+        // A change of workers always sets `resharded_at`, but raises `replays_from` only if it moves states.
+        last_resharded_at.min(self.replays_from)
     }
 
     /// Returns true if a run whose first entry was `first` must have the same states as the leader. It
@@ -209,11 +212,11 @@ impl Manifest {
 
     /// Returns true if stages that were started under this manifest would run the same under the other.
     pub(crate) fn runs_like(&self, other: &Self) -> bool {
-        let same = |(one, other): (&Stage, &Stage)| {
-            if one.is_effect {
-                other.is_effect && one.id == other.id && one.name == other.name
+        let runs_the_same = |(ours, theirs): (&Stage, &Stage)| {
+            if ours.is_effect {
+                theirs.is_effect && ours.id == theirs.id && ours.name == theirs.name
             } else {
-                one == other
+                ours == theirs
             }
         };
         self.rebuilt_at == other.rebuilt_at
@@ -221,6 +224,6 @@ impl Manifest {
             && self.messages_from == other.messages_from
             && self.schemas == other.schemas
             && self.stages.len() == other.stages.len()
-            && self.stages.iter().zip(&other.stages).all(same)
+            && self.stages.iter().zip(&other.stages).all(runs_the_same)
     }
 }

@@ -105,10 +105,12 @@ impl Replica {
         notes: NoteWatch,
     ) -> io::Result<()> {
         assert!(vote.is_won && vote.leader == self.id, "only an elected replica proposes");
+        // There is no need to wait for this commit, because the log commits its entries in order.
         drop(self.propose(vote, Change::Begin(consumers)).await?);
-        let is_drained = Notify::new();
-        let events = async { self.propose_events(vote).await.map(|()| is_drained.notify_one()) };
-        futures_util::future::try_join(events, self.propose_consumers(vote, notes, &is_drained))
+        // `propose_consumers` makes its last round once all events are committed.
+        let events_committed = Notify::new();
+        let events = async { self.propose_events(vote).await.map(|()| events_committed.notify_one()) };
+        futures_util::future::try_join(events, self.propose_consumers(vote, notes, &events_committed))
             .await
             .map(drop)
     }
@@ -126,6 +128,7 @@ impl Replica {
                 committed = async { wait_for_commit(&mut flights[0].flight).await }, if has_flights => {
                     committed?;
                     let BatchFlight { proposed, .. } = flights.pop_front().expect("it has landed");
+                    // The commit shows that a majority still followed this leader when it proposed the batch.
                     self.renew_lease(proposed);
                     self.machine.wait_for_journal().await;
                 }
@@ -145,12 +148,17 @@ impl Replica {
     }
 
     /// Keeps proposing the consumers' changes, and confirms the saved notes once they are committed.
-    /// `is_drained` signals that the last events are committed, and this then makes one last round and
-    /// returns. Positions and states refer only to committed events, so they needn't wait for any batch.
-    async fn propose_consumers(&self, vote: Ballot, notes: NoteWatch, is_drained: &Notify) -> io::Result<()> {
+    /// Once `events_committed` is notified, this makes one last round and returns. Positions and states refer
+    /// only to committed events, so they needn't wait for any batch.
+    async fn propose_consumers(
+        &self,
+        vote: Ballot,
+        notes: NoteWatch,
+        events_committed: &Notify,
+    ) -> io::Result<()> {
         let mut backlog = Backlog::new(self.machine.state().applied.dead_letters);
         let mut previous: Option<Versions> = None;
-        let mut is_last = false;
+        let mut is_last_round = false;
         let mut interval = PROGRESS_INTERVAL;
         loop {
             let current = Versions {
@@ -158,16 +166,16 @@ impl Replica {
                 consumers: self.machine.stream.consumers_version(),
                 committed: self.machine.stream.committed(),
             };
-            let has_news = previous
+            let has_changes_to_propose = previous
                 .is_none_or(|it| it.saved_notes != current.saved_notes || it.consumers != current.consumers);
             let is_idle = previous == Some(current);
             previous = Some(current);
-            if has_news {
+            if has_changes_to_propose {
                 backlog = self.propose_backlog(vote, backlog).await?;
                 assert!(backlog.is_empty(), "a note is confirmed only after its commit");
                 notes.confirm(current.saved_notes);
             }
-            if is_last {
+            if is_last_round {
                 return Ok(());
             }
             // The interval doubles for as long as nothing happens.
@@ -175,8 +183,9 @@ impl Replica {
                 if is_idle { (2 * interval).min(self.turns.idle_interval()) } else { PROGRESS_INTERVAL };
             tokio::select! {
                 biased;
-                () = is_drained.notified() => is_last = true,
+                () = events_committed.notified() => is_last_round = true,
                 () = notes.wait(current.saved_notes) => {}
+                // Any activity in the log cuts a lengthened interval short.
                 () = self.machine.log.activity().proposals.notified(), if interval > PROGRESS_INTERVAL => {}
                 () = tokio::time::sleep_until(self.turns.next(interval)) => {}
             }
@@ -189,7 +198,7 @@ impl Replica {
         let mut flights = VecDeque::<ChangeFlight>::new();
         loop {
             let filling = self.machine.unblock(|machine| {
-                // Unlike a log on NATS, this one takes states of any size.
+                // Unlike a log on NATS, Raft's log takes states of any size.
                 let log_retention_bytes = u64::MAX;
                 let filled = machine.read(|source| match backlog.is_empty() {
                     true => backlog.gather(source, PART_BYTES, log_retention_bytes),
@@ -198,7 +207,9 @@ impl Replica {
                 filled.map(|()| backlog)
             });
             backlog = filling.await?;
-            while let Some(change) = backlog.take(Sequence::MAX).map(into_change) {
+            // The updates refer only to committed events, so none has to wait for events to reach the log.
+            let events_in_log = Sequence::MAX;
+            while let Some(change) = backlog.take(events_in_log).map(into_change) {
                 while flights.iter().map(|it| it.bytes).sum::<usize>() >= MAX_IN_FLIGHT_BYTES {
                     wait_for_commit(&mut flights[0].flight).await?;
                     flights.pop_front();

@@ -201,23 +201,24 @@ impl Queue {
         (self.capacity as usize).saturating_mul(SLOT_BYTES)
     }
 
-    /// Whether this many further events fit although the queue has too few free slots. That is allowed only
-    /// while events linger, and only if the queued events are small enough to leave one slot's worth of
-    /// memory for each new event.
+    /// Whether the queue may take `events` more events although it has too few free slots. While events
+    /// linger, only the queue's memory limits them, and each new event counts as `SLOT_BYTES`.
     fn fits_by_size(&self, inner: &Inner, events: usize) -> bool {
         let free_bytes = self.capacity_bytes().saturating_sub(inner.taken_bytes + inner.waiting.bytes());
         inner.is_lingering && events <= free_bytes / SLOT_BYTES
     }
 
-    /// Whether the unsynced events take half of the slots. While events linger, the waiting ones must also
-    /// take half of the queue's memory.
+    /// Whether the queue is at least half full, by its number of events. Lingering events may exceed the
+    /// slots, so while events linger, the queue must be half full by its bytes too.
     #[inline]
     fn is_half_full(&self, inner: &Inner) -> bool {
         let unsynced_events = inner.next - inner.released;
-        if 2 * unsynced_events < self.capacity {
-            return false;
+        let fills_half_of_slots = 2 * unsynced_events >= self.capacity;
+        if inner.is_lingering {
+            fills_half_of_slots && 2 * inner.waiting.bytes() >= self.capacity_bytes()
+        } else {
+            fills_half_of_slots
         }
-        !inner.is_lingering || 2 * inner.waiting.bytes() >= self.capacity_bytes()
     }
 
     /// Starts the sync of the waiting events now, even if a linger or a cork was delaying it.
@@ -254,10 +255,11 @@ impl Queue {
         drop(lost);
     }
 
-    /// Makes the journal's thread take what is waiting.
+    /// Makes the journal's thread take the waiting events, or notice that the queue is closed.
     #[inline]
     fn wake(&self, inner: MutexGuard<'_, Inner>) {
-        if inner.waiting.since.is_some() || !inner.is_open {
+        let has_events = inner.waiting.since.is_some();
+        if has_events || !inner.is_open {
             // Relaxed: the flag only tells the journal's thread to take the lock.
             self.is_urgent.store(true, Ordering::Relaxed);
             self.unpark(inner);
@@ -286,10 +288,11 @@ impl Queue {
         let has_passed = |time: Option<Instant>| time.is_some_and(|time| time <= Instant::now());
         let mut polls = 0;
         loop {
-            let parks = !is_urgent() && matches!(wait.idle(polls), Idle::Park(_));
-            // The count wraps to a high value, so that the strategy doesn't return to its first phase.
+            let should_park = !is_urgent() && matches!(wait.idle(polls), Idle::Park(_));
+            // On overflow, go on from a high count, so that the wait strategy doesn't start over.
             polls = polls.checked_add(1).unwrap_or(1 << 31);
-            let keeps_polling = !parks && !is_urgent() && polls % POLLS_PER_CLOCK_READ != 0;
+            // While polling, take the lock only now and then, to check the linger and the deadline.
+            let keeps_polling = !should_park && !is_urgent() && polls % POLLS_PER_CLOCK_READ != 0;
             if keeps_polling {
                 continue;
             }
@@ -310,7 +313,7 @@ impl Queue {
             if has_passed(deadline) {
                 return Taken::Nothing;
             }
-            if parks {
+            if should_park {
                 self.park(inner, deadline);
             }
         }
@@ -333,16 +336,18 @@ impl Queue {
     /// Like [`take`](Self::take), for a task. If there is nothing to take, the task is woken once there is.
     pub(super) fn try_take(&self, empty: &mut Waiting, taker: &Waker) -> Taken {
         let mut inner = lock(&self.inner);
+        let has_events = inner.waiting.since.is_some();
         // Taking the events ends the urgency, unless the queue is closed.
+        let stays_urgent = !inner.is_open;
         // Relaxed: as in `wake`.
-        let is_due = inner.waiting.since.is_some() && self.is_urgent.swap(!inner.is_open, Ordering::Relaxed);
+        let is_due = has_events && self.is_urgent.swap(stays_urgent, Ordering::Relaxed);
         if !is_due {
             inner.taker = Some(taker.clone());
             return if inner.is_open { Taken::Nothing } else { Taken::End };
         }
         std::mem::swap(&mut inner.waiting, empty);
         let taken = empty;
-        // The next batch is likely as large, and shouldn't grow under the lock.
+        // Preallocate the next batch at the last one's size, so that it needn't grow under the lock.
         if let Some(last) = taken.batches.last()
             && last.size() < FULL_BATCH_BYTES
         {
@@ -359,7 +364,7 @@ impl Queue {
         inner.released = next;
     }
 
-    /// Makes room, because the events below this sequence are on the disk.
+    /// Records that the events below `next` are on the disk, so they no longer count against the capacity.
     pub(super) fn release(&self, next: Sequence) {
         let mut inner = lock(&self.inner);
         assert!(next <= inner.next, "only published events can be on the disk");

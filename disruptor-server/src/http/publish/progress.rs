@@ -53,10 +53,8 @@ impl Progress {
     }
 }
 
-/// Waits until the receipt's event is committed, and returns its sequence. Replication can stall
-/// indefinitely, so a replicated pipeline has a timeout. A failure says how many events of the receipt's
-/// batch are stored. If the events may still be committed, and repeating the request could store them twice
-/// (`is_idempotent` is false), the failure is `outcome_unknown`, so that clients don't retry.
+/// Waits until the receipt's event is committed, and returns its sequence. A failure says how many events of
+/// the receipt's batch are stored.
 pub(super) async fn committed(
     hosted: &Hosted,
     receipt: &Receipt,
@@ -64,6 +62,7 @@ pub(super) async fn committed(
 ) -> Result<i64, ApiError> {
     let is_replicated = hosted.pipeline.spec().is_replicated();
     let result = if is_replicated {
+        // Replication can stall indefinitely.
         let waited = tokio::time::timeout(REPLICATION_TIMEOUT, receipt.committed()).await;
         waited.unwrap_or(Err(CommitError::Timeout))
     } else {
@@ -82,6 +81,7 @@ pub(super) async fn committed(
         ApiError::from(error)
     };
     if may_still_commit && !is_idempotent {
+        // A retry could store the events twice. Clients don't retry an unknown outcome.
         let help = "the events may be stored: look for them before you send them again";
         failure = failure.into_unknown_outcome().help(help);
     }

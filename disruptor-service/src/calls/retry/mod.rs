@@ -47,29 +47,27 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Returns true if this call repeats the first call, whose entry has this `payload` and this `hash` of
-    /// its body. Either the two bodies must have the same hash, or the two inputs must decode to the same
-    /// value.
-    fn matches(&self, payload: &[u8], hash: Option<u32>) -> bool {
-        // An earlier release stored no hash. If this build has no input to compare either, the hash of the
-        // stored payload stands in, because a JSON payload is often the same JSON as its body.
-        let hash = match hash {
-            None if self.input.is_err() => Some(Body::json(payload).hash()),
-            hash => hash,
+    /// Returns true if this call repeats the first call: their HTTP bodies have the same hash, or their
+    /// inputs decode to the same value.
+    fn matches(&self, first_input: &[u8], first_body_hash: Option<u32>) -> bool {
+        // An earlier release stored no hash. If this call has no valid input either, hash the first call's
+        // input in place of its body, because the two are often the same JSON.
+        let first_body_hash = match first_body_hash {
+            None if self.input.is_err() => Some(Body::json(first_input).hash()),
+            stored => stored,
         };
         let is_same_body =
-            self.body.as_ref().zip(hash).is_some_and(|(body, hash)| body::has_hash(body, hash));
-        is_same_body || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, payload))
+            self.body.as_ref().zip(first_body_hash).is_some_and(|(body, hash)| body::has_hash(body, hash));
+        is_same_body || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, first_input))
     }
 
-    /// Returns true if the first call and this one both name a caller, and the callers differ. A call without
-    /// a caller matches any other: only the program itself calls without one, and a logged call may be from
-    /// before callers were recorded.
+    /// Returns true if the first call and this one name different callers. A missing caller is no mismatch,
+    /// because such a call comes from the program itself, or was logged before callers were recorded.
     fn has_other_caller(&self, first_caller: Option<&str>) -> bool {
         first_caller.zip(self.caller.as_ref()).is_some_and(|(first, own)| first != own.as_str())
     }
 
-    /// Reads the first call's entry, and fails unless it matches. It waits for the entry's commit.
+    /// Waits until the first call's entry is committed, and fails unless this call repeats the first call.
     fn verify(&self, log: &Stream, timeout: Duration) -> Result<(), CallError> {
         let sequence = self.sequence;
         let mut consumer = log.consumer(Start::At(sequence));
@@ -85,6 +83,7 @@ impl Claim {
         if entry.sequence != sequence || entry.id() != Some(&self.id) {
             return Err(CallError::interrupted("the log has lost the first call with this id"));
         }
+        // The entry stores the caller as its key, and the hash of the body as its version.
         if self.has_other_caller(entry.key()) {
             return Err(CallError::IdReused { sequence });
         }
@@ -118,34 +117,37 @@ impl<R> Sent<R> {
     #[inline]
     pub(crate) fn verified(self) -> Result<Pending<R>, CallError> {
         if let Some(doubt) = self.doubt {
-            let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
-            let timeout = doubt.deadline.map_or(NO_TIMEOUT, left).min(NO_TIMEOUT);
+            let timeout = match doubt.deadline {
+                Some(deadline) => deadline.saturating_duration_since(Instant::now()).min(NO_TIMEOUT),
+                None => NO_TIMEOUT,
+            };
             doubt.claim.verify(&doubt.log, timeout)?;
         }
         Ok(self.pending)
     }
 
-    /// Waits for the reply. If the call claims to be a retry, this then compares it with the first call's
-    /// entry, and fails if they differ. Another thread reads the log for that, so the task's thread doesn't
-    /// block.
+    /// Waits for the reply. If the call claims to be a retry, this then verifies the claim. Another thread
+    /// does that, because reading the log would block the task.
     pub(crate) async fn answer(self) -> Result<Answer<R>, CallError> {
         let outcome = self.pending.await;
         let Some(doubt) = self.doubt else { return outcome };
-        // Only these outcomes come from the first call. They also mean that its entry is committed.
-        if matches!(outcome, Ok(_) | Err(CallError::Skipped { .. } | CallError::ReplyUnavailable { .. })) {
-            let (promise, verified) = promise(doubt.deadline);
+        let is_from_first_call =
+            matches!(outcome, Ok(_) | Err(CallError::Skipped { .. } | CallError::ReplyUnavailable { .. }));
+        if is_from_first_call {
+            let (promise, verification) = promise(doubt.deadline);
             let doubt = Arc::<Doubt>::from(doubt);
             // The job holds only a weak reference. So if the caller gives up, its input is freed at once, and
             // the job does nothing.
             let weak = Arc::downgrade(&doubt);
             doubt.reader.run(move || {
                 let Some(doubt) = weak.upgrade() else { return };
+                // The first call has an outcome, so its entry is committed, and `verify` needn't wait.
                 let verified = doubt.claim.verify(&doubt.log, Duration::ZERO);
                 drop(doubt);
                 // Nobody reads the sequence of this answer.
                 promise.complete(verified.map(|()| Answer::new(-1, ())));
             });
-            verified.await?;
+            verification.await?;
         }
         outcome
     }

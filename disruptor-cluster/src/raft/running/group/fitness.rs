@@ -54,10 +54,10 @@ fn track_host_problem(run: &mut Run<'_>, problem: Option<&str>) -> io::Result<()
 impl Group {
     /// Returns how fit the replica is to lead, judging by its host, its disk and its files, and updates the
     /// report that the leader gets. Fails once the host has had a problem for [`HOST_RETRY_DELAY`], so that
-    /// the next run offers it the stream again.
+    /// the replica starts over, and offers the stream to the host again.
     pub(super) fn assess(&mut self, run: &mut Run<'_>) -> io::Result<Fitness> {
-        let before = run.replica.report.borrow().clone();
-        let host = self.ask_host(before.is_complete);
+        let last_report = run.replica.report.borrow().clone();
+        let host = self.ask_host(last_report.is_complete);
         track_host_problem(run, host.problem.as_deref())?;
         let journal_problem = run.store.stream.unavailable();
         let has_room = journal_problem.is_none();
@@ -81,13 +81,13 @@ impl Group {
             host.readiness
         };
         let report = Report {
-            replica: before.replica,
+            replica: last_report.replica,
             is_ready: readiness == Readiness::Ready,
             is_complete: host.is_complete && run.is_restored,
             has_room,
             leaves,
         };
-        if report != before {
+        if report != last_report {
             run.replica.report.send_replace(report);
         }
         Ok(Fitness { readiness, problem: host.problem.or(disk_problem) })
@@ -110,22 +110,23 @@ impl Group {
         }
     }
 
-    /// Returns whether damaged files keep the replica from leading. If there is damage, this also starts a
-    /// task that waits until it can be repaired.
+    /// Returns how fit the replica is to lead, judging only by its files. If a file is damaged, this also
+    /// starts a task that waits until the file can be repaired.
     fn assess_damage(&mut self, run: &mut Run<'_>) -> Readiness {
         let damage = run.store.stream.damage();
-        if damage.as_ref() != self.case.as_ref().map(|case| &case.damage) {
+        let known_damage = self.case.as_ref().map(|case| &case.damage);
+        if damage.as_ref() != known_damage {
             run.healing = None;
         }
-        let opens = true;
-        self.note_damage(damage, opens);
+        let stream_opens = true;
+        self.note_damage(damage, stream_opens);
         let Some(case) = &self.case else { return Readiness::Ready };
         if run.healing.is_none() {
             let awaiting = self.healer().await_cure(case.clone(), Arc::clone(&run.replica));
             run.healing = Some(Task(tokio::spawn(awaiting)));
         }
-        // A damaged consumer bars the replica, because as the leader it would replace the other replicas'
-        // intact states with its own. A file that a crash may have torn has a second copy, so it doesn't.
+        // As the leader, this replica would replace the other replicas' intact consumer states with its own
+        // damaged one. A file that may be torn is no such risk, because the stream uses a second copy.
         let is_consumer = matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_));
         let reason = case.damage.message.clone();
         if is_consumer && !case.damage.may_be_torn {
@@ -136,12 +137,12 @@ impl Group {
     }
 
     /// Records the damage that the stream has now, and whether the stream `opens` in spite of it. If the same
-    /// file was damaged before, the time at which that was first found is kept.
+    /// file was already damaged, the case keeps its `since`.
     pub(super) fn note_damage(&mut self, damage: Option<Damage>, opens: bool) {
         self.status_publisher.publish_damage(damage.as_ref());
-        let known =
+        let case_of_same_file =
             self.case.take().filter(|case| Some(&case.damage.path) == damage.as_ref().map(|it| &it.path));
-        let since = known.map_or_else(Instant::now, |case| case.since);
+        let since = case_of_same_file.map_or_else(Instant::now, |case| case.since);
         self.case = damage.map(|damage| Case { damage, opens, since });
     }
 }
