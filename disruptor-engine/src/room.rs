@@ -12,7 +12,7 @@ use crate::PublishError;
 const MIN_DELAY: Duration = Duration::from_micros(50);
 const MAX_DELAY: Duration = Duration::from_millis(1);
 
-/// Repeats `attempt` until it returns a value.
+/// Repeats `attempt` until it returns a value. The pauses grow with the time already waited.
 pub(crate) async fn wait_for_room<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
     let mut waited = Duration::ZERO;
     loop {

@@ -157,11 +157,11 @@ impl<M: MessageType> Task for Durable<M> {
 
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.agent.as_mut().expect("it was started").load(snapshot)?;
-        // An agent may report no state while it is empty, and so pass the check in `start`. A single worker
-        // gets every message, so its state is right all the same.
+        // A single worker gets every message, so its state is right with any route.
         if self.setup.route.is_alone() {
             return Ok(());
         }
+        // Repeat the check of `start`, because an agent may report no state while it is empty.
         let has_state = true;
         self.setup.route.check(has_state)
     }
@@ -170,12 +170,12 @@ impl<M: MessageType> Task for Durable<M> {
     fn begin(&mut self) -> Result<Plan, Failure> {
         self.setup.output.flush().map_err(|error| Failure::Wait(error.to_string()))?;
         // While the agent is paused, scan the later events for the message that resumes it.
-        while let Some((pause, later)) = &mut self.pause {
-            let Some(event) = later.try_next().map_err(|error| Failure::Wait(error.to_string()))? else {
-                return Ok(Plan::Pause(later.next_sequence()));
+        while let Some((paused_at, reader)) = &mut self.pause {
+            let Some(event) = reader.try_next().map_err(|error| Failure::Wait(error.to_string()))? else {
+                return Ok(Plan::Pause(reader.next_sequence()));
             };
             if control_for(&event, &self.setup.settings.name) == Some(Control::Resume) {
-                self.resumed = Some(*pause);
+                self.resumed = Some(*paused_at);
                 self.pause = None;
             }
         }
@@ -209,7 +209,7 @@ impl<M: MessageType> Task for Durable<M> {
             return Err(self.fail_message(sequence, reason, is_replay));
         }
         if is_replay {
-            // The supervisor counts only new messages as handled.
+            // Count the replayed message as handled, because the supervisor counts only new messages.
             shared.progress.add(1, 0);
         }
         Ok(Taken::Passed)

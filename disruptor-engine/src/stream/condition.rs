@@ -33,8 +33,10 @@ pub struct Condition<'a> {
 
 impl<'a> Condition<'a> {
     /// The last event with this key must have the sequence `last`. With `None`, the key must never have had
-    /// an event. Once retention has removed any event of the stream, that can't be checked, and the append
-    /// fails with [`PublishError::HistoryRemoved`].
+    /// an event.
+    ///
+    /// The condition can't be checked if the key has no retained event, and retention has removed some of the
+    /// stream's events. The append then fails with [`PublishError::HistoryRemoved`].
     pub fn key(key: &'a str, last: Option<Sequence>) -> Self {
         Self { key: Some(key), last, ignores_removed: false }
     }
@@ -77,21 +79,24 @@ impl<'a> Check<'a> {
     ) -> Result<Self, PublishError> {
         let queue = Arc::clone(inlet.open_queue(core)?);
         let tracked_from = core.in_flight.track(|| queue.next_sequence());
+        // The check may have to wait for the commit of events that linger.
         core.hurry();
         let mut records = core.in_flight.records();
         let committed = core.signal.committed();
         records.begin_check(committed);
         drop(records);
-        // The keys of the events below `tracked_from` weren't recorded, so a check of a key must wait for
-        // their commit. A journal failure may have lost some of these events. The next queue then begins
-        // below `tracked_from`, so the bound is limited to the events that exist.
-        let untracked_end = tracked_from.min(queue.next_sequence()).max(queue.base);
+        // The keys of the events below `tracked_from` weren't recorded. A journal failure may have lost some
+        // of these events, so count only those that exist.
+        let unrecorded_end = tracked_from.min(queue.next_sequence());
+        // A check of a key must wait for the commit of these events, and of all events before this queue.
+        let untracked_end = unrecorded_end.max(queue.base);
         let has_untracked = committed < untracked_end;
         let actual = if committed > 0 { Some(committed - 1) } else { None };
         // The value is built before the lookup, so that its `drop` ends the check if the lookup fails.
         let mut check = Self { core, queue, condition, committed, actual, first_retained: 0, has_untracked };
         if let Some(key) = condition.key {
-            let found = core.find_last(key, committed, 1);
+            let count = 1;
+            let found = core.find_last(key, committed, count);
             let found = found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
             check.actual = found.sequence;
             check.first_retained = found.first_retained;
@@ -110,7 +115,7 @@ impl<'a> Check<'a> {
     fn compare_with_committed(&self) -> Result<(), PublishError> {
         let Condition { last, ignores_removed, .. } = self.condition;
         if last.is_some_and(|last| (self.committed..self.queue.next_sequence()).contains(&last)) {
-            // The expected event isn't committed yet.
+            // The expected event isn't committed yet. `Full` makes the caller repeat the check.
             return Err(PublishError::Full);
         }
         let may_have_expired = self.actual.is_none() && self.first_retained > 0;

@@ -209,8 +209,8 @@ impl Feed {
         let mut outcomes = Vec::new();
         let mut parts: VecDeque<_> = events.parts(self.max_batch_events).collect();
         while let Some(part) = parts.pop_front() {
-            let names = ids.map(|ids| ids.of_next(part.len())).unwrap_or_default();
-            let outcome = self.send(part, &names)?;
+            let event_ids = ids.map(|ids| ids.of_next(part.len())).unwrap_or_default();
+            let outcome = self.send(part, &event_ids)?;
             let is_refused = matches!(outcome, Outcome::Refused(_));
             if is_refused && part.len() > 1 {
                 // One event caused the rejection, so retry the events individually.
@@ -246,7 +246,8 @@ impl Feed {
                 Err(error) if error.is_lasting() => return Ok(Outcome::Refused(error.to_string())),
                 Err(error) => {
                     self.progress.wait(error.to_string());
-                    if self.progress.sleep(RETRY_INTERVAL) {
+                    let should_stop = self.progress.sleep(RETRY_INTERVAL);
+                    if should_stop {
                         return Err(Stop::Asked);
                     }
                     self.progress.resume();

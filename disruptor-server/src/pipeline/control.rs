@@ -38,6 +38,7 @@ impl Pipeline {
             return;
         }
         match self.read_stop_note() {
+            // An operator has stopped the stages.
             Ok(true) => {}
             Ok(false) => self.stages.start(&self.stream),
             Err(error) => self.stages.fail_start(&self.stream, &system::explain(&error)),

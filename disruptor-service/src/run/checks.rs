@@ -15,9 +15,10 @@ use crate::stored::manifest::Manifest;
 use crate::stored::outputs::Written;
 use crate::stored::source::Source;
 
-/// Returns the name of an effect that has acted on the call with this sequence, if there is one. Returns
-/// `None` for any call before the manifest's `strict_from`: there, an effect could get ahead of a failing
-/// stage, and such a call must remain skippable.
+/// Returns the name of an effect that has acted on the call with this sequence, if there is one.
+///
+/// Returns `None` for any call before the manifest's `strict_from`. In that part of the log, an effect could
+/// get ahead of a failing stage, and the failed call must remain skippable.
 pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Option<String>, Failure> {
     let Some(manifest) = Manifest::load(log)?.filter(|it| sequence >= it.strict_from) else {
         return Ok(None);
@@ -25,11 +26,12 @@ pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Opt
     let positions = log.effect_positions()?;
     let is_beyond =
         |id: &str| positions.iter().any(|(name, at)| *name == position_name(id) && *at > sequence);
+    // An effect that was added after the call is beyond it without having acted on it.
     Ok(manifest.effects().find(|it| it.first <= sequence && is_beyond(&it.id)).map(|it| it.name.clone()))
 }
 
-/// Returns true if a hash or a delivery in the log, or an effect, shows that the stages have handled this
-/// entry.
+/// Returns true if the log shows that the stages have handled the entry with this sequence. The proof is a
+/// later record of hashes or of a delivery, or an effect's position.
 pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result<bool, Failure> {
     let is_proof = |_, entry: Entry<'_>| match entry {
         Entry::Hashes(record) => hashes::end_of(record.bytes) > sequence,
@@ -53,7 +55,7 @@ pub(super) fn is_handled<D: Declaration>(
     sequence: Sequence,
 ) -> Result<bool, Failure> {
     let has_output = matches!(Written::find(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
-    // A run with a forced skip that was undone has written later outputs without handling the entry.
+    // The outputs prove nothing if a run has skipped the entry, even if that skip was undone later.
     let was_skipped = lock(&shared.current).followed_skips.contains(&sequence);
     let is_shown_by_outputs = has_output && !was_skipped;
     Ok(is_shown_by_outputs || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)

@@ -46,7 +46,7 @@ pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
 impl Decisions {
     pub(crate) fn load(log: &impl Source) -> Result<Self, Failure> {
         let Some(note) = log.note(NOTE).map_err(Failure::storage)? else {
-            // This equals a note without decisions, so that saving one doesn't count as a new decision.
+            // Set `format` as `save` does. Otherwise a save without decisions would look like a new decision.
             return Ok(Self { format: FORMAT, ..Self::default() });
         };
         let decisions = serde_json::from_slice::<Self>(&note).ok().filter(|it| it.format == FORMAT);
@@ -67,10 +67,11 @@ impl Decisions {
         sequences
     }
 
-    /// Records the decision, by the operator or by the service itself, to continue after a failure. If that
-    /// is a divergence, or has no sequence, the hashes that were logged before `end`, the end of the log, are
-    /// no longer compared. Otherwise the input, timer or effect that has failed is skipped,
-    /// tentatively.
+    /// Records that the operator, or the service itself, has decided to continue after a failure. `end` is
+    /// the end of the log.
+    ///
+    /// The input, timer or effect that has failed gets a tentative skip. A divergence, or a failure without a
+    /// sequence, is accepted instead: the hashes that were logged before `end` are no longer compared.
     pub(crate) fn allow(&mut self, failure: &Failure, manifest: Option<&Manifest>, end: Sequence) {
         if let Some(sequence) = failure.sequence
             && failure.kind != FailureKind::Diverged

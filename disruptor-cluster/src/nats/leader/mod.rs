@@ -269,6 +269,10 @@ impl<'a> Leading<'a> {
             source.hold(MAX_PENDING_EVENTS);
         }
         notes.save_whole_groups(term.voters.has_earlier_version());
+        // Delay the first check after a failover, because the NATS servers may not have detected yet which of
+        // their peers are down.
+        let is_first_epoch = term.ballot.epoch == 1;
+        let leader_check_delay = if is_first_epoch { Duration::ZERO } else { LEADER_CHECK_INTERVAL / 2 };
         Self {
             sent: checkpoint.mark(),
             is_lost: checkpoint.is_interrupted,
@@ -306,10 +310,7 @@ impl<'a> Leading<'a> {
             storing: None,
             stored_log: 0,
             ticked: Tick { at: now, log: 0, committed: 0 },
-            // Delay the first check after a failover, because the NATS servers may not have detected yet
-            // which of their peers are down.
-            next_leader_check: now
-                + if term.ballot.epoch == 1 { Duration::ZERO } else { LEADER_CHECK_INTERVAL / 2 },
+            next_leader_check: now + leader_check_delay,
             batch: Batch::default(),
             term,
             node,
@@ -334,11 +335,15 @@ impl<'a> Leading<'a> {
             // restart with a different maximum message size.
             self.source.limit_event_size(self.max_message_bytes().saturating_sub(OVERHEAD_BYTES));
             self.refuse_events_without_room();
-            if self.is_lost && !self.recover().await? {
-                return Ok(self.after_end());
+            if self.is_lost {
+                let still_leads = self.recover().await?;
+                if !still_leads {
+                    return Ok(self.after_end());
+                }
             }
             self.commit().await?;
-            if self.hand_over().await {
+            let must_step_down_now = self.hand_over().await;
+            if must_step_down_now {
                 return Ok(self.after_end());
             }
             let may_send = if !self.event_parts.is_empty() {
@@ -362,9 +367,11 @@ impl<'a> Leading<'a> {
         }
     }
 
+    /// Whether a record of events may be sent now. Once `MAX_PARTIAL_RECORDS` are in flight, it must be full.
     fn may_send_events(&self) -> bool {
+        let is_stream_exhausted = self.has_all;
         self.has_room()
-            && !self.has_all
+            && !is_stream_exhausted
             && (self.event_flights() < MAX_PARTIAL_RECORDS || self.has_full_record())
     }
 
@@ -436,16 +443,18 @@ impl<'a> Leading<'a> {
         None
     }
 
-    /// Handles a command, or `None` if the channel is closed. A resolve and a closed channel end the
-    /// leadership at once, and the result then says what this node does next. Any other command returns
-    /// `None`, and at most begins a step-down.
+    /// Handles a command. If that ends the leadership at once, returns what this node does next. `command` is
+    /// `None` if the channel is closed.
     fn handle_command(&mut self, command: Option<Command>) -> Option<Next> {
+        let next_leader = None;
         match command {
             Some(Command::Promote(_) | Command::Scrub) => {}
-            Some(Command::Stop(limit) | Command::Restart(limit)) => self.begin_end(None, limit, Next::Stop),
+            Some(Command::Stop(limit) | Command::Restart(limit)) => {
+                self.begin_end(next_leader, limit, Next::Stop);
+            }
             Some(Command::Leave(limit)) => {
                 self.node.handle_command(command);
-                self.begin_end(None, limit, Next::Open);
+                self.begin_end(next_leader, limit, Next::Open);
             }
             Some(Command::Resolve(_)) | None => {
                 let stops = self.node.handle_command(command);
@@ -455,11 +464,12 @@ impl<'a> Leading<'a> {
         None
     }
 
-    /// Does one of the two jobs that are safe only while no record is in flight. If the periodic check is
-    /// due, this moves the log's leadership away from the local NATS server. Otherwise a change of the voters
-    /// is waiting, and this begins the epoch that makes the change.
+    /// Does one of the two jobs that are safe only while no record is in flight: changing the voters, or
+    /// moving the log's leadership away from the local NATS server.
     async fn use_quiet_moment(&mut self, timeout: Duration) {
-        if Instant::now() < self.next_leader_check {
+        let is_check_due = Instant::now() >= self.next_leader_check;
+        if !is_check_due {
+            // The waiting job is then a change of the voters, which takes a new epoch.
             return self.begin_epoch().await;
         }
         self.next_leader_check = Instant::now() + LEADER_CHECK_INTERVAL;
@@ -528,8 +538,10 @@ impl<'a> Leading<'a> {
         let message = self.encoder.events(&self.batch);
         let end = self.batch.end();
         let exceeds_record_size = self.batch.size() > record_size && message.len() > record_size;
+        // Several events exceed the size only with a conditional append, which is always read whole.
         let is_large_append = self.batch.ends().len() > 1 && exceeds_record_size;
-        // A single event may have been accepted before NATS lowered its message size limit.
+        // A single event is split only if it doesn't fit into a NATS message. That happens if NATS has
+        // lowered its limit since the event was accepted.
         if is_large_append || message.len() + OVERHEAD_BYTES / 2 > self.max_message_bytes() {
             self.event_parts = split_events(message.into(), end, record_size);
         } else {
@@ -561,10 +573,9 @@ impl<'a> Leading<'a> {
 
     /// Whether the next record would be full, assuming the same event size as in the previous record.
     fn has_full_record(&self) -> bool {
-        let waiting = (self.source.limit() - self.source.next_sequence()).max(0) as usize;
-        let size = self.batch.size();
-        let events = self.batch.ends().len().max(1);
-        waiting.saturating_mul(size / events) >= self.record_size()
+        let waiting_events = (self.source.limit() - self.source.next_sequence()).max(0) as usize;
+        let bytes_per_event = self.batch.size() / self.batch.ends().len().max(1);
+        waiting_events.saturating_mul(bytes_per_event) >= self.record_size()
     }
 
     /// Sends a record. If a term is given, the record starts the next epoch.
@@ -664,6 +675,7 @@ impl<'a> Leading<'a> {
         if self.backlog.is_empty() && !self.has_all {
             self.gather()?;
         }
+        // If JetStream has sent no response for half a lease, check that the log is intact.
         if self.probe.is_none() && !self.is_lost && self.contact.elapsed() >= self.node.lease() / 2 {
             self.probe = Some(Probe { last: self.log.probe().boxed_local(), known: self.checkpoint.log });
         }
@@ -692,12 +704,10 @@ impl<'a> Leading<'a> {
     }
 
     fn store_if_due(&mut self) {
-        // Also store the checkpoint once a quarter of the log's retention has been written. After a crash,
-        // the log must still hold all records since the stored checkpoint.
-        let bytes = self.unstored_bytes;
-        let is_due = self.stored_at.elapsed() >= CHECKPOINT_INTERVAL && bytes > 0
-            || bytes > self.node.cluster.settings().keep / 4;
-        if is_due {
+        let is_due_by_time = self.stored_at.elapsed() >= CHECKPOINT_INTERVAL && self.unstored_bytes > 0;
+        // After a crash, the log must still hold all records since the stored checkpoint. So don't wait for
+        // the interval once a quarter of the log's retention has been written.
+        if is_due_by_time || self.unstored_bytes > self.node.cluster.settings().keep / 4 {
             self.begin_storing();
         }
     }
@@ -706,6 +716,7 @@ impl<'a> Leading<'a> {
     fn begin_storing(&mut self) {
         if self.storing.is_none() {
             self.stored_at = Instant::now();
+            // The checkpoint doesn't cover the records in flight.
             self.unstored_bytes = self.bytes as u64;
             let checkpoint = self.checkpoint.clone();
             let directory = self.node.directory().to_owned();

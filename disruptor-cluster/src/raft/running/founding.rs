@@ -21,14 +21,17 @@ const DIAL_TIME: Duration = Duration::from_secs(1);
 
 /// Returns the history with which this node founds the list of pipelines.
 ///
-/// A list that begins again after damage keeps the cluster of its pipelines, because no new replica would
-/// follow them otherwise. It keeps its generation too, so that it doesn't replace an absent server's list.
+/// A list that begins again after damage keeps its cluster id. With another id, no new replica would follow
+/// the existing pipelines. The list also keeps its generation, so that it doesn't replace the list of an
+/// absent server.
 async fn history_of_list(node: &Node, own: &Standing) -> io::Result<History> {
     if let Some(former) = own.lineage() {
         return Ok(History::begin(former.cluster, former.generation));
     }
-    let listed = if own.has_past() { node.listed_cluster().await? } else { None };
-    Ok(History::begin(listed.unwrap_or_else(|| fastrand::u64(..)), 0))
+    let known_cluster = if own.has_past() { node.listed_cluster().await? } else { None };
+    let cluster = known_cluster.unwrap_or_else(|| fastrand::u64(..));
+    let generation = 0;
+    Ok(History::begin(cluster, generation))
 }
 
 impl Replica {
@@ -58,13 +61,14 @@ impl Replica {
         waited: Duration,
     ) -> io::Result<()> {
         let settings = &self.endpoint.settings;
-        // Two nodes that are joining a cluster must not found another one with each other.
+        // Count only the peers that the settings name. Otherwise two nodes that are joining a cluster could
+        // found a second cluster together.
         let named: Vec<_> =
             others.iter().filter(|it| settings.peers.contains_key(&it.member.name)).cloned().collect();
         let expected = settings.bootstrap_expect.unwrap_or(settings.peers.len());
         if expected == 1 && self.turns.started.elapsed() < DIAL_TIME {
             tokio::time::sleep_until(self.turns.started + DIAL_TIME).await;
-            // The search then repeats its survey at once.
+            // Make the search for a leader repeat its survey at once.
             self.has_company.notify_one();
             return Ok(());
         }
@@ -74,8 +78,8 @@ impl Replica {
         self.begin(&Founding { history, voters }, own, &named).await
     }
 
-    /// Founds a pipeline's group as the list records it, and first records a founding if the list has none.
-    /// An empty group needs as many nodes as are a majority of the list's voters.
+    /// Founds a pipeline's group, with the founders that the list of pipelines names. If the list names none
+    /// yet, this first chooses the founders, and records them in the list.
     async fn found_pipeline(
         &self,
         node: &Node,
@@ -87,8 +91,10 @@ impl Replica {
         if let Some(founding) = node.registry.founding(&self.key) {
             return self.begin(&founding, own, others).await;
         }
-        let all = node.replica(&Key::REGISTRY)?.members().voting().count();
-        let census = self.census(all, all / 2 + 1, waited);
+        let list_voters = node.replica(&Key::REGISTRY)?.members().voting().count();
+        // An empty group needs this many founders.
+        let majority = list_voters / 2 + 1;
+        let census = self.census(list_voters, majority, waited);
         let Some(voters) = self.choose_founders(own, others, census)? else { return Ok(()) };
         let history = History::begin(node.cluster_id().ok_or_else(lost)?, 0);
         let founding = node.record_founding(&self.key, Founding { history, voters }).await?;
@@ -106,8 +112,8 @@ impl Replica {
         }
     }
 
-    /// Returns the group's first voters, or `None` if this replica must wait. Fails if too few nodes respond,
-    /// though a pipeline first gives them time to open their replicas.
+    /// Returns the group's first voters, or `None` if this replica must wait. Fails if too few nodes respond.
+    /// For a pipeline, it fails only after `PATIENCE`, so that the nodes have time to open their replicas.
     fn choose_founders(
         &self,
         own: &Standing,
@@ -171,8 +177,10 @@ impl Replica {
             self.order(Order::Reopen(Repair::Seed(seed)));
             return std::future::pending().await;
         }
-        if self.machine.log.adopt_with_first_entry(founding.history) == founding.history {
-            // It fails if another founder's vote has arrived first.
+        // A log that already has another history keeps it.
+        let log_history = self.machine.log.adopt_with_first_entry(founding.history);
+        if log_history == founding.history {
+            // `initialize` fails if another founder's vote has arrived first.
             let _ = self.raft.initialize(founding.voters.clone()).await;
             let _ = tokio::time::timeout(PATIENCE, self.wait_until(|| self.vote().is_won)).await;
         }

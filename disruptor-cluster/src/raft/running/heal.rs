@@ -79,6 +79,7 @@ impl Healer {
             Cure::Nothing => return Ok(None),
             Cure::Cut(gap) => {
                 let start = gap.events().start;
+                // A cut is a patch that fills in no events, and so needs no donors.
                 self.patch(&diagnosis, gap.extended_to_end(), start, &[]).await?;
                 format!("gets the events from {start} on again; it keeps the old ones as *.cut")
             }
@@ -103,7 +104,7 @@ impl Healer {
         let started = Instant::now();
         loop {
             sleep(backoff.next_delay()).await;
-            // A leader gets the time to hand over, which interrupts its clients less.
+            // Give a leader time to hand over first, which interrupts its clients less than a reopening.
             if replica.leading().is_some() && started.elapsed() < PATIENCE {
                 continue;
             }
@@ -120,6 +121,7 @@ impl Healer {
                 break;
             }
         }
+        // The order needn't name the repair, because the opening calls `heal`.
         replica.order(Order::Reopen(Repair::Nothing));
     }
 
@@ -144,6 +146,7 @@ impl Healer {
         }
         let no_cure = || io::Error::other("no other server has an intact copy now");
         let awaits_donor = is_curable && !checkpoint.is_blank() && case.since.elapsed() < PATIENCE;
+        // A file that may be torn never gets the last resort, because the stream uses its second copy.
         if case.damage.may_be_torn || awaits_donor {
             return Err(no_cure());
         }
@@ -153,11 +156,13 @@ impl Healer {
     /// Returns the repair that meets `need` and loses nothing, if it is possible now.
     async fn find_lossless_cure(&self, case: &Case, diagnosis: &Diagnosis, need: Need) -> Option<Cure> {
         match (need, diagnosis.gap.clone()) {
+            // Doing nothing is no cure for a stream that doesn't open.
             (Need::Nothing, _) => case.opens.then_some(Cure::Nothing),
             (Need::Cut, Ok(Some(gap))) => Some(Cure::Cut(gap)),
             (Need::Patch(end), Ok(Some(gap))) => {
                 let donors = self.find_donors(diagnosis, &gap, end).await;
-                let can_fill = gap.events().start >= end || !donors.is_empty();
+                let is_nothing_missing = gap.events().start >= end;
+                let can_fill = is_nothing_missing || !donors.is_empty();
                 if can_fill { Some(Cure::Patch { gap, end, donors }) } else { None }
             }
             (Need::Files(name), _) => match self.fetch_files(&diagnosis.checkpoint, &name).await {
@@ -172,8 +177,8 @@ impl Healer {
     /// replicas can do without it, or if an operator has permitted it.
     async fn find_last_resort(&self, case: &Case, diagnosis: &Diagnosis) -> Option<Cure> {
         let Diagnosis { part, checkpoint, .. } = diagnosis;
-        let is_first = false;
-        let others = self.endpoint.survey(&self.site.key, checkpoint.history, is_first).await;
+        let prompts_leader_search = false;
+        let others = self.endpoint.survey(&self.site.key, checkpoint.history, prompts_leader_search).await;
         if checkpoint.is_blank() || is_dispensable(checkpoint.lineage(), &others) {
             return Some(Cure::GiveUp { is_recovery: false });
         }
@@ -273,8 +278,8 @@ impl Healer {
         diagnosis.part.journal(&self.site.directory).expect("only a journal has a gap")
     }
 
-    /// Fills a gap up to `end` with what the peers have. Returns the words that follow "this replica" in the
-    /// line for the application's log.
+    /// Fills a gap up to `end` with what the peers have. Returns what was done, as the rest of a log message
+    /// after "this replica".
     async fn patch(
         &self,
         diagnosis: &Diagnosis,

@@ -88,7 +88,7 @@ impl Replica {
 
 /// Fails if continuing from the `best` survivor may drop acknowledged events that another survivor has.
 fn check_choice(key: &Key, all: &[Standing], best: &Standing) -> io::Result<()> {
-    // The servers put their pipelines back into a list that lacks them.
+    // The list of pipelines needs no check, because the servers add their missing pipelines to it again.
     if *key == Key::REGISTRY {
         return Ok(());
     }
@@ -105,11 +105,11 @@ fn check_choice(key: &Key, all: &[Standing], best: &Standing) -> io::Result<()> 
 type Survivors = BTreeSet<String>;
 
 impl Node {
-    /// Whether a group has a leader that serves, or is about to. Raft may elect a replica that can't, such as
-    /// one with a damaged consumer of which no other survivor has a current copy.
+    /// Whether a group has a leader that serves, or is about to. Raft may elect a replica that can't serve:
+    /// for example, one of its consumers is damaged, and no other survivor has a current copy.
     fn is_served(&self, key: &Key, all: &[Standing]) -> bool {
-        let is_ready = all.iter().any(|it| it.is_leader && it.is_ready);
-        is_led(all) && (is_ready || self.replica(key).is_ok_and(|it| it.knows_serving_leader()))
+        let is_leader_ready = all.iter().any(|it| it.is_leader && it.is_ready);
+        is_led(all) && (is_leader_ready || self.replica(key).is_ok_and(|it| it.knows_serving_leader()))
     }
 
     /// Sends a request to each survivor, and returns the replies that aren't refusals, each with its sender's
@@ -143,18 +143,21 @@ impl Node {
         }
         if let Ok(replica) = self.replica(key) {
             let own = replica.standing();
-            all.retain(|it| {
-                it.history.zip(own.history).is_none_or(|(theirs, own)| theirs.cluster == own.cluster)
+            all.retain(|it| match (it.history, own.history) {
+                (Some(theirs), Some(ours)) => theirs.cluster == ours.cluster,
+                // Without both histories, the clusters can't be compared.
+                _ => true,
             });
             all.push(own);
         }
         Ok(all)
     }
 
-    /// Fails if a node that counts as lost is here after all, with its replica. It may be acknowledging
-    /// events.
+    /// Fails if a node that counts as lost responds, and has a replica of the group. Such a node may be
+    /// acknowledging events.
     async fn check_lost(&self, key: &Key, lost: &[String]) -> io::Result<()> {
         for name in lost {
+            // An error only means that the node doesn't respond.
             let found = self.open_replicas(key, &Survivors::from([name.clone()])).await.unwrap_or_default();
             if found.iter().any(|it| it.member.name == *name && it.history.is_some()) {
                 return Err(io::Error::other(format!(
@@ -213,18 +216,18 @@ impl Node {
     }
 
     /// Returns the groups that will exist once the list of pipelines is recovered. If that list has a leader,
-    /// they are this node's groups. Otherwise they are the groups of the survivors, and of this node, whose
-    /// copies of the list aren't behind.
+    /// they are this node's groups. Otherwise this node and the survivors each add their groups, unless their
+    /// copy of the list is behind.
     async fn surviving_groups(&self, survivors: &Survivors) -> io::Result<BTreeSet<Key>> {
         let lists = self.open_replicas(&Key::REGISTRY, survivors).await?;
         let mut groups = BTreeSet::from_iter(self.undeleted_groups().await);
         if lists.is_empty() || is_led(&lists) {
             return Ok(groups);
         }
-        let committed = lists.iter().map(|it| it.committed).max().unwrap_or(0);
+        let max_committed = lists.iter().map(|it| it.committed).max().unwrap_or(0);
         // A node whose list is behind has missed new pipelines, and still has deleted ones.
         let is_behind =
-            |name: &str| lists.iter().any(|it| it.member.name == name && it.committed < committed);
+            |name: &str| lists.iter().any(|it| it.member.name == name && it.committed < max_committed);
         if is_behind(&self.endpoint.settings.node) {
             groups = BTreeSet::from([Key::REGISTRY]);
         }
@@ -238,7 +241,7 @@ impl Node {
         Ok(groups)
     }
 
-    /// Whether the survivor with this name is a member of a group, or this node's replica can't tell.
+    /// Whether the survivor with this name is a member of a group. Also true if this node can't tell.
     fn may_have_replica(&self, key: &Key, name: &str) -> bool {
         let Ok(replica) = self.replica(key) else { return true };
         let Some(peer) = self.endpoint.peers.named(name) else { return true };
@@ -251,11 +254,13 @@ impl Node {
     /// election. Fails if a replica stays closed, or an elected one can't serve.
     async fn open_all_replicas(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<Standing>> {
         site.let_give_up();
-        let told = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
-        let mut holders: Vec<_> = told.into_iter().map(|(name, _)| name).collect();
+        let accepted = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
+        // The nodes whose replicas must open.
+        let mut holders: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
         holders.push(self.endpoint.settings.node.clone());
-        // A survivor also refuses if it hasn't started its replica yet, as after a disk error at its start.
-        // One that has lost its replica opens an empty one once the list of pipelines has a leader.
+        // Wait also for members that have refused the request. Such a member may not have started its replica
+        // yet, as after a disk error. If it has lost its replica, it opens an empty one once the list of
+        // pipelines has a leader.
         holders.extend(survivors.iter().filter(|name| self.may_have_replica(&site.key, name)).cloned());
         let deadline = Instant::now() + HEALING_TIME;
         sleep(ELECTION_TIME).await;
@@ -363,7 +368,7 @@ impl Node {
             }
             self.check_lost(&key, &plan.lost).await?;
             let Some(best) = best_survivor(&all) else {
-                // An empty plan would say that every group has a leader.
+                // No replica of the group is open. Without this flag, the group would seem to have a leader.
                 plan.has_closed = true;
                 continue;
             };

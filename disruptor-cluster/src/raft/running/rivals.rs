@@ -15,8 +15,8 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// Returns a conflicting history, if one concerns this replica. A pipeline's leader returns the rival
-    /// that its own surveys have found. Failing that, the result is the rival of the list of pipelines, but
-    /// only if that rival prevails, so that this node must take no events.
+    /// that its own surveys have found, if any. Otherwise this returns the rival of the list of pipelines, if
+    /// that rival prevails. This node must then take no events.
     pub(crate) fn rival(&self, node: &Node) -> Option<Rival> {
         let own = lock(&self.rival).clone();
         if own.is_some() && self.key != Key::REGISTRY && self.leading().is_some() {
@@ -27,8 +27,9 @@ impl Replica {
     }
 
     /// Keeps `self.rival` up to date. While some connected node doesn't follow this replica, it surveys the
-    /// nodes repeatedly, because that node may have another history. On a replica of the list, this runs for
-    /// as long as the replica does. On any other replica, it runs for as long as the replica leads.
+    /// nodes repeatedly, because that node may have another history.
+    ///
+    /// Every replica of the list of pipelines runs this. A pipeline's replica runs it only while it leads.
     pub(crate) async fn keep_looking_for_rivals(self: Arc<Self>) {
         let mut peers = self.endpoint.peers.connected.subscribe();
         let mut watchers = self.watchers.subscribe();
@@ -36,7 +37,8 @@ impl Replica {
             peers.mark_unchanged();
             let follows =
                 |disk| watchers.borrow().values().any(|it| it.member.disk == disk && it.left.is_none());
-            if self.endpoint.peers.all().iter().all(|peer| follows(peer.member.disk)) {
+            let is_followed_by_all = self.endpoint.peers.all().iter().all(|peer| follows(peer.member.disk));
+            if is_followed_by_all {
                 *lock(&self.rival) = None;
                 tokio::select! {
                     biased;
@@ -61,7 +63,7 @@ impl Replica {
         let others = self.survey().await;
         let own = self.standing();
         let mut histories = others.iter().filter_map(|it| it.history);
-        if own.history.is_some_and(|own| histories.any(|theirs| theirs.supersedes(own))) {
+        if own.history.is_some_and(|ours| histories.any(|theirs| theirs.supersedes(ours))) {
             self.order(SUPERSEDED);
         }
         *lock(&self.rival) = find(&self.key, &own, &others);

@@ -32,22 +32,22 @@ impl Site {
         Ok(Diagnosis { part, checkpoint, gap })
     }
 
-    /// Drops the damaged part of the replica, as the last resort. Returns the words that follow "this
-    /// replica" in the line for the application's log. `is_recovery` says that an operator has allowed the
-    /// loss.
+    /// Drops the damaged part of the replica, as the last resort. `is_recovery` says that an operator has
+    /// allowed the loss. Returns what was done, as the rest of a log message after "this replica".
     pub(crate) fn give_up(&self, diagnosis: &Diagnosis, is_recovery: bool) -> io::Result<String> {
         let path = match &diagnosis.part {
             Part::Events => return self.cut(is_recovery),
             // A catch-up copies the leader's timers only into an empty stream, so the whole stream must go.
-            // With a blank checkpoint that isn't needed, because the replica's own log still has all timers.
+            // The stream stays in a recovery, where it may have the most events. It also stays if the
+            // checkpoint is blank, because the replica's own log then has all timers.
             Part::Timers if !is_recovery && !diagnosis.checkpoint.is_blank() => return self.begin_again(),
             Part::Timers => self.directory.join("timers"),
             Part::DeadLetters => self.directory.join("dead"),
             Part::Consumer(name) => self.directory.join("consumers").join(name),
         };
-        // Give up the vote first, by taking a new id, because nothing else shows afterwards that the part is
-        // missing. Before the first checkpoint, the replica keeps its id: its log brings the part back, and
-        // may have entries that a majority needs.
+        // First take a new id, which gives up the vote. Nothing else would show later that the part is
+        // missing. A replica with a blank checkpoint keeps its id: its log brings the part back, and may have
+        // entries that a majority needs.
         if !diagnosis.checkpoint.is_blank() {
             self.write_checkpoint(&diagnosis.checkpoint.renewed())?;
         }
@@ -58,11 +58,12 @@ impl Site {
         Ok(format!("does without it until it has caught up; it is now in {}", move_aside(&path)?.display()))
     }
 
-    /// Cuts the journal at its damage, and returns words for the log as `give_up` does. If the journal then
-    /// lacks events that the checkpoint covers, [`Site::open`] gives the replica a new id, so it loses its
-    /// vote. If the oldest events are lost, the whole stream is moved aside instead, unless `may_begin_later`
-    /// is set.
-    fn cut(&self, may_begin_later: bool) -> io::Result<String> {
+    /// Cuts the journal at its damage, or moves the whole stream aside if a cut isn't enough. Returns what
+    /// was done, as `give_up` does.
+    ///
+    /// If the cut journal lacks events that the checkpoint covers, [`Site::open`] gives the replica a new id,
+    /// so the replica loses its vote.
+    fn cut(&self, may_lose_oldest: bool) -> io::Result<String> {
         let journal = self.directory.join("journal");
         let truncation = match Truncation::plan(&journal, None) {
             Err(JournalError::Damaged(_) | JournalError::NoJournal { .. }) => return self.begin_again(),
@@ -73,9 +74,9 @@ impl Site {
         };
         // The oldest events are lost if the damage is a missing file that sorts before the cut segment.
         let (cut_segment, _) = truncation.place();
-        let lacks_start =
+        let has_lost_oldest =
             truncation.damage().is_some_and(|damage| *damage.path < *cut_segment && !damage.path.exists());
-        if lacks_start && !may_begin_later {
+        if has_lost_oldest && !may_lose_oldest {
             return self.begin_again();
         }
         let end = truncation.end();
@@ -83,8 +84,8 @@ impl Site {
         Ok(format!("gets the events from {end} on again; it keeps the old ones as *.cut"))
     }
 
-    /// Moves the whole stream aside, so that the replica is empty when it next opens. Returns words for the
-    /// log as `give_up` does.
+    /// Moves the whole stream aside, so that the replica is empty when it next opens. Returns what was done,
+    /// as `give_up` does.
     fn begin_again(&self) -> io::Result<String> {
         Ok(format!("is fetched again; the old one is in {}", move_aside(&self.directory)?.display()))
     }

@@ -33,7 +33,7 @@ impl std::fmt::Debug for Cork {
 /// Returns the result of `publish`, and the cork. The cork is `None` if an earlier caller holds the queue's
 /// cork, or if no sync was delayed. `publish` must not wait for its events to be committed.
 pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
-    /// Also ends the scope after a panic.
+    /// Resets the thread's flag and cork, even if `publish` panics.
     struct Scope;
 
     impl Drop for Scope {
@@ -48,14 +48,14 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     (publish(), CORK.take())
 }
 
-/// Returns true if a cork will start the sync of the events that were just appended. `has_cork` is the
-/// queue's flag that someone holds a cork for it. If nobody does, this creates the cork that [`corked`]
-/// returns, unless the thread already has one.
+/// Returns true if the sync of the events that were just appended waits until a cork is dropped. That happens
+/// only inside [`corked`]. `has_cork` says whether the queue has a cork, and is set if this creates one.
 #[inline]
 pub(super) fn holds_back(has_cork: &mut bool, queue: impl FnOnce() -> Option<Arc<Queue>>) -> bool {
     if !IS_CORKED.get() {
         return false;
     }
+    // One cork is enough for the queue, and `corked` can return only one.
     if !*has_cork && CORK.with_borrow(Option::is_none) {
         CORK.set(queue().map(Cork));
         *has_cork = CORK.with_borrow(Option::is_some);

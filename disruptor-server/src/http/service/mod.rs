@@ -125,7 +125,8 @@ pub(super) async fn call(
 ) -> Result<Response, ApiError> {
     let options = QueryOptions { timeout: options.timeout, ..QueryOptions::default() };
     let target = Target { service: &pipeline, route: Route::Call };
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &|| ()).await
+    let on_logged = || ();
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &on_logged).await
 }
 
 /// Query a service
@@ -153,8 +154,10 @@ pub(super) async fn query(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let target = Target { service: &pipeline, route: Route::Query(None) };
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &|| ()).await
+    let query_name = None;
+    let target = Target { service: &pipeline, route: Route::Query(query_name) };
+    let on_logged = || ();
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &on_logged).await
 }
 
 /// Run a named query of a service
@@ -186,7 +189,8 @@ pub(super) async fn named_query(
     body: Body,
 ) -> Result<Response, ApiError> {
     let target = Target { service: &pipeline, route: Route::Query(Some(&name)) };
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &|| ()).await
+    let on_logged = || ();
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &on_logged).await
 }
 
 /// A call or a query, without its body.
@@ -233,6 +237,7 @@ pub(super) async fn respond(
             }
         }
         Route::Query(query) => {
+            // The sequence -1 is before the first call, so by default a query waits for no call.
             let mut limits = QueryLimits { after: options.after.unwrap_or(-1), timeout, arrived };
             if options.linearizable {
                 let confirmed = read_index(app, &service, limits).await?;
@@ -248,9 +253,11 @@ pub(super) async fn respond(
 }
 
 /// Tries once to append a call to the service's log, for a request whose head has passed all checks. Returns
-/// a future with the body of the response, which has the default timeout, or `None` if the call wasn't
-/// appended. `id` is the idempotency key. `may_call` checks the rate limit and counts the call against it, so
-/// it runs only after the other checks.
+/// `None` if the call wasn't appended. Otherwise the future gives the body of the response, and has the
+/// default timeout.
+///
+/// `id` is the idempotency key. `may_call` checks the rate limit. It also counts the call, so it runs only
+/// after the other checks.
 pub(super) fn try_call(
     app: &App,
     name: &str,

@@ -97,12 +97,14 @@ impl<D: Declaration> Courier<'_, D> {
                     fitting_position = Some(position);
                     halted_at = None;
                     self.note_delivery(position);
-                    self.sleep(IDLE_INTERVAL, || self.outbox(Outbox::end) != position);
+                    let has_undelivered = || self.outbox(Outbox::end) != position;
+                    self.sleep(IDLE_INTERVAL, has_undelivered);
                 }
                 Err(mismatch) => {
                     halted_at = Some(position);
                     self.note_problem(ChannelState::Halted, self.explain(mismatch, position));
-                    self.sleep(IDLE_INTERVAL, || self.progress(|it| it.problem.is_none()));
+                    let is_resumed = || self.progress(|it| it.problem.is_none());
+                    self.sleep(IDLE_INTERVAL, is_resumed);
                 }
             }
         }
@@ -119,6 +121,7 @@ impl<D: Declaration> Courier<'_, D> {
 
     /// Describes why the channel has halted, and what a resume would do.
     fn explain(&self, mismatch: Mismatch, receiver: Position) -> String {
+        // How many of the outbox's messages the receiver has applied already.
         match self.outbox(|outbox| outbox.resume_at(receiver).next - outbox.start().next) {
             0 => mismatch.to_string(),
             applied => format!("{mismatch}; a resume drops {applied} waiting messages, which it has applied"),
@@ -126,14 +129,15 @@ impl<D: Declaration> Courier<'_, D> {
     }
 
     /// Sends the messages that follow the receiver's position, and returns its new position. If the position
-    /// isn't known, it asks for that first.
+    /// isn't known, this first asks for it with an empty batch.
     fn deliver(&self, receiver: Option<Position>) -> Answer {
         let start = match receiver {
             Some(position) => position,
             None => self.ask(Action::Deliver(Batch::default()))?,
         };
         let messages = self.outbox(|outbox| outbox.batch(start));
-        if messages.is_empty() && receiver.is_none() {
+        let has_just_asked = receiver.is_none();
+        if messages.is_empty() && has_just_asked {
             return Ok(start);
         }
         self.ask(Action::Deliver(Batch::new(start, &messages)))
