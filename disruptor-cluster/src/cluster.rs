@@ -211,7 +211,7 @@ impl Cluster {
         self.nats().map_or(1 << 20, Nats::max_request_bytes)
     }
 
-    /// Asks a stream's leader how many events are committed, and has a majority confirm that it still leads.
+    /// Returns how many of a stream's events are committed, according to a leader that a majority confirms.
     /// A read that waits for these events is linearizable. The future needs no particular executor.
     ///
     /// # Errors
@@ -232,8 +232,8 @@ impl Cluster {
     /// committed, this returns at once.
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if no majority confirms that within 2 s, and [`Error::Refused`] on
-    /// NATS.
+    /// Returns [`Error::Unavailable`] if no majority confirms this node as the leader within 2 s, and
+    /// [`Error::Refused`] on NATS.
     pub fn confirm_lead(&self, name: &str, id: u64) -> Result<Instant, Error> {
         self.raft("confirm the leader")?.confirm_lead(&Key::new(name, id))
     }
@@ -261,13 +261,16 @@ impl Cluster {
         self.raft("recover the cluster")?.recover(None)
     }
 
-    /// After a majority of the nodes is lost for good, continues each stream that has no leader from the best
-    /// replica of the other nodes. **Events that only the lost nodes had are dropped.** This covers the list
+    /// Recovers after a majority of the nodes is lost for good. **Events that only the lost nodes had are
+    /// dropped.**
+    ///
+    /// Each stream that has no leader continues from its best remaining replica. The recovery covers the list
     /// of pipelines, and the streams that this node replicates.
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if any other node doesn't respond, the best replica can't be told, or a
-    /// chosen one can't lead. Repeating the call is harmless. Returns [`Error::Refused`] on NATS.
+    /// Returns [`Error::Unavailable`] if a remaining node doesn't respond, if it is unclear which replica is
+    /// best, or if the chosen replica can't lead. Repeating the call is harmless. Returns [`Error::Refused`]
+    /// on NATS.
     pub fn recover_without(&self, lost: &[String]) -> Result<Vec<Recovered>, Error> {
         self.raft("recover the cluster")?.recover(Some(lost))
     }
@@ -299,8 +302,8 @@ impl Cluster {
         if let Backend::Raft(raft) = &self.0 { raft.list_details() } else { None }
     }
 
-    /// On Raft, begins a check of this node's replica of the list of pipelines, which repairs itself if the
-    /// check finds damage.
+    /// On Raft, begins a check of this node's replica of the list of pipelines. The replica repairs itself if
+    /// the check finds damage.
     ///
     /// The files beside the list's stream are checked in the background. To check the stream itself, the
     /// caller must run the returned `Scrub`. Returns `None` on NATS, or while the replica is closed.
@@ -318,8 +321,8 @@ impl Cluster {
         if let Backend::Raft(raft) = &self.0 { raft.check_leave() } else { Ok(()) }
     }
 
-    /// Like [`check_leave`](Self::check_leave), and safe while other nodes leave, too. Once it has succeeded,
-    /// their checks no longer count on this node.
+    /// Like [`check_leave`](Self::check_leave), but safe even if other nodes leave at the same time. After
+    /// this call succeeds, their checks assume that this node is gone.
     ///
     /// # Errors
     /// As [`check_leave`](Self::check_leave). The node then stays.

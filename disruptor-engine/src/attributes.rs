@@ -62,6 +62,7 @@ impl Attributes {
     }
 
     /// Removes the content type from the result of [`stored_correlation`](crate::Event::stored_correlation).
+    /// Returns `None` if neither another attribute nor a correlation id remains.
     #[doc(hidden)]
     #[must_use]
     pub fn remove_content_type(stored: &str) -> Option<String> {

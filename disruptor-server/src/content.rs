@@ -60,10 +60,10 @@ fn is_cloud_event(data: &[u8]) -> bool {
             .is_ok_and(|it| [it.specversion, it.id, it.source, it.r#type].iter().all(Option::is_some))
 }
 
-/// Returns the media type of an event's data, or `None` if its publisher declared none. A map, a program or a
-/// corrected dead letter replaces the data but keeps the attributes, so the declared type may no longer fit.
-/// The result is then `application/json` for JSON data, and `None` for other data that was declared as a
-/// CloudEvent.
+/// Returns the media type of an event's data, or `None` if the type is unknown.
+///
+/// The type that the publisher declared may no longer fit, because a map, a program or a corrected dead
+/// letter replaces the data but keeps the attributes.
 pub(crate) fn content_type<'a>(event: &Event<'a>) -> Option<&'a str> {
     let declared = event.attribute(Attributes::CONTENT_TYPE)?;
     let is_former_cloud_event = declared == CLOUD_EVENT && !is_cloud_event(event.payload());
@@ -93,15 +93,17 @@ impl<'a> Data<'a> {
     #[cold]
     pub(crate) fn of_unmarked(event: &Event<'a>) -> Self {
         let bytes = event.payload();
-        let is_specific = |media: &&str| !declares_json(media) && !essence(media).eq_ignore_ascii_case(FORM);
-        let Some(media) = content_type(event).filter(is_specific) else { return Self::guess(bytes) };
-        // Other charsets agree with UTF-8 only on ASCII, and UTF-16 shows by its zero bytes.
+        // Data that is declared as JSON may not be JSON, and `curl -d` declares any body as a form.
+        let is_reliable = |media: &&str| !declares_json(media) && !essence(media).eq_ignore_ascii_case(FORM);
+        let Some(media) = content_type(event).filter(is_reliable) else { return Self::guess(bytes) };
+        // Text in another charset can be read as UTF-8 only if it is ASCII. Zero bytes are a sign of UTF-16.
         if has_foreign_charset(media) && (!bytes.is_ascii() || bytes.contains(&0)) {
             return Self::Binary(bytes);
         }
-        // `fetch` and `sendBeacon` label any string as `text/plain`, so an object or an array still counts as
-        // JSON. The sender of a CloudEvent has chosen its type on purpose.
-        if matches!(bytes.trim_ascii_start(), [b'{' | b'[', ..]) && !has_attributes(event) {
+        let looks_like_json = matches!(bytes.trim_ascii_start(), [b'{' | b'[', ..]);
+        // `fetch` and `sendBeacon` label even JSON as `text/plain`, so ignore the declared type. But trust
+        // the type of an event with attributes, such as a CloudEvent, whose sender has chosen it on purpose.
+        if looks_like_json && !has_attributes(event) {
             return Self::guess(bytes);
         }
         str::from_utf8(bytes).map_or(Self::Binary(bytes), Self::Text)

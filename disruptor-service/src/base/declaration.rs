@@ -47,6 +47,7 @@ pub trait Declaration: 'static {
     /// Decodes a stored reply.
     #[doc(hidden)]
     fn decode_reply(bytes: &[u8]) -> Result<Self::Reply, BoxError> {
+        // `decode` overwrites an existing value, so take one from a new event.
         let mut reply = Self::reply(&mut Self::event()).clone();
         reply.decode(bytes).map(|()| reply)
     }

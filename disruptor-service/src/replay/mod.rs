@@ -100,10 +100,11 @@ impl<D: Declaration> Replay<D> {
         let mut stored = self.open()?;
         let manifest = self.plan(stored.survey.clone())?.manifest;
         let recovery = self.recover(&mut stored, &manifest)?;
-        // Replay once more from the oldest start whose results this build can reproduce, if that lies before
-        // the start of the recovery above.
+        // The recovery hasn't checked the entries before `recovery.first`, so replay again from the oldest
+        // possible start. This build can't reproduce the results before `replays_from`.
         let mut earlier = self.earlier_starts(&stored, &manifest);
         earlier.retain(|(first, _)| (manifest.replays_from..recovery.first).contains(first));
+        // The list has the latest start first.
         let Some((_, oldest)) = earlier.pop() else { return Ok(recovery) };
         let from_oldest = self.check(&stored, &oldest, &manifest)?;
         let difference = from_oldest.difference.or(recovery.difference);
@@ -114,7 +115,7 @@ impl<D: Declaration> Replay<D> {
     /// service refuses, and applies the skips and accepted divergences of the builder's settings. Each such
     /// decision is added to `stored`, in memory only, and the replay then begins again.
     fn recover(&self, stored: &mut Stored, manifest: &Manifest) -> Result<Verification, Failure> {
-        let end = stored.survey.log.end;
+        let log_end = stored.survey.log.end;
         let mut unused_skips = self.shared.config.skips.clone();
         let mut unused_acceptances = self.shared.config.accepted_divergences.clone();
         loop {
@@ -124,7 +125,7 @@ impl<D: Declaration> Replay<D> {
                     if !self.would_skip(stored, &failure, &mut unused_skips)? {
                         return Err(failure);
                     }
-                    stored.decisions.allow(&failure, Some(manifest), end);
+                    stored.decisions.allow(&failure, Some(manifest), log_end);
                     continue;
                 }
             };
@@ -135,7 +136,8 @@ impl<D: Declaration> Replay<D> {
             if !is_accepted {
                 return Ok(Verification { starts: false, ..verified });
             }
-            stored.decisions.accepted_below = end;
+            // Accepting one divergence turns off the comparison of all hashes that are in the log so far.
+            stored.decisions.accepted_below = log_end;
         }
     }
 
@@ -150,6 +152,7 @@ impl<D: Declaration> Replay<D> {
             Some(sequence) if failure.can_be_skipped() => sequence,
             _ => return Ok(false),
         };
+        // The leader skips a call whose output can't be stored, unless an earlier run has handled the call.
         if failure.is_refusal && !self.is_handled(stored, sequence)? {
             return Ok(true);
         }
@@ -167,7 +170,8 @@ impl<D: Declaration> Replay<D> {
         if last < 0 {
             return Err(unreadable("the log is empty"));
         }
-        // A start already has the state after the entry before its first one.
+        // A replay that starts at `first` begins with the state after the entry `first - 1`. `starts` has the
+        // latest start first.
         let oldest = starts.last().map_or(0, |(first, _)| (first - 1).max(0));
         let survey = match starts.into_iter().find(|(first, _)| *first <= sequence + 1) {
             Some((_, survey)) if (oldest..=last).contains(&sequence) => survey,
@@ -178,7 +182,12 @@ impl<D: Declaration> Replay<D> {
             }
         };
         let mut pass = self.start(&stored, survey)?;
-        while pass.machine.next() <= sequence && pass.step()?.is_some() {}
+        while pass.machine.next() <= sequence {
+            let has_log_ended = pass.step()?.is_none();
+            if has_log_ended {
+                break;
+            }
+        }
         Ok(StateAt { saved: pass.machine.snapshot()?, machine: pass.machine })
     }
 
@@ -212,15 +221,17 @@ impl<D: Declaration> Replay<D> {
         for sequence in &config.forced_skips {
             decisions.force_skip(*sequence);
         }
-        let survey = survey(&log, &lock(&self.shared.recipe), config, &decisions, None);
+        let written_outputs = None;
+        let survey = survey(&log, &lock(&self.shared.recipe), config, &decisions, written_outputs);
         Ok(Stored { survey: survey.map_err(as_unreadable)?, log, decisions })
     }
 
-    /// Returns true if an earlier run may have handled this entry. It also returns true if the outputs can't
-    /// be read, whereas [`may_skip`](Self::may_skip) then assumes that there are none.
+    /// Returns true if an earlier run may have handled this entry.
     fn is_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
         let outputs = recorded_outputs(&self.outputs, sequence..Sequence::MAX);
-        Ok(outputs.is_none_or(|it| !it.is_empty()) || self.is_handled_without_outputs(stored, sequence)?)
+        // If the outputs can't be read, assume that there are some. `may_skip` assumes the opposite.
+        let may_have_output = outputs.is_none_or(|it| !it.is_empty());
+        Ok(may_have_output || self.is_handled_without_outputs(stored, sequence)?)
     }
 
     /// Returns true if the operator may skip the failure at this sequence. An input may be skipped unless the
@@ -235,10 +246,11 @@ impl<D: Declaration> Replay<D> {
         Ok(!has_output && !self.is_handled_without_outputs(stored, sequence)?)
     }
 
-    /// Returns true if a snapshot, the log or an effect shows that the stages have handled this entry.
+    /// Returns true if a snapshot, the log or an effect shows that the stages have handled this entry. The
+    /// output stream isn't checked.
     fn is_handled_without_outputs(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
-        let is_saved = stored.survey.snapshots.iter().any(|it| it.snapshot.cursor.next > sequence);
-        Ok(is_saved || is_handled_in_log(&stored.log, sequence)?)
+        let is_in_snapshot = stored.survey.snapshots.iter().any(|it| it.snapshot.cursor.next > sequence);
+        Ok(is_in_snapshot || is_handled_in_log(&stored.log, sequence)?)
     }
 
     /// Judges the surveyed data as a leader would, and returns how this build starts on that data.
@@ -252,10 +264,13 @@ impl<D: Declaration> Replay<D> {
     /// survey that makes `plan` start there.
     fn earlier_starts(&self, stored: &Stored, manifest: &Manifest) -> Vec<(Sequence, Survey)> {
         let snapshots = stored.survey.snapshots.iter().map(|it| (it.snapshot.cursor.next, Some(it)));
-        let starts =
-            snapshots.chain([(0, None)]).map(|(first, it)| (first, stored.survey.with_only(it, manifest)));
-        let starts_at = |plan: Plan| plan.snapshot.map_or(0, |snapshot| snapshot.cursor.next);
-        starts.filter(|(first, survey)| self.plan(survey.clone()).map(starts_at) == Ok(*first)).collect()
+        let whole_log = (0, None);
+        let candidates = snapshots
+            .chain([whole_log])
+            .map(|(first, snapshot)| (first, stored.survey.with_only(snapshot, manifest)));
+        let start_of = |plan: Plan| plan.snapshot.map_or(0, |snapshot| snapshot.cursor.next);
+        // A candidate is usable if `plan` accepts its survey, and really starts there.
+        candidates.filter(|(first, survey)| self.plan(survey.clone()).map(start_of) == Ok(*first)).collect()
     }
 
     fn start(&self, stored: &Stored, survey: Survey) -> Result<Pass<D>, Failure> {
@@ -266,8 +281,8 @@ impl<D: Declaration> Replay<D> {
         Ok(Pass { entries: stored.log.journal.replay(machine.next()).map_err(unreadable)?, machine })
     }
 
-    /// Replays from the snapshot that is chosen among those of `survey`, and compares the results. After a
-    /// divergence, it replays again to describe the difference.
+    /// Replays from the start that `plan` chooses for `survey`, and compares the results with the recorded
+    /// ones. After a divergence, it replays again to describe the difference.
     fn check(&self, stored: &Stored, survey: &Survey, manifest: &Manifest) -> Result<Verification, Failure> {
         let pass = self.start(stored, survey.clone())?;
         let compared = Compared {
@@ -311,9 +326,9 @@ impl<D: Declaration> StateAt<D> {
 impl<D: Declaration> fmt::Display for StateAt<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "after sequence {}", self.saved.cursor.next - 1)?;
-        for saved in &self.saved.states {
-            let WorkerState { timers, state, .. } = WorkerState::decode(&saved.bytes).unwrap_or_default();
-            let name = self.machine.name_of(&saved.stage);
+        for worker in &self.saved.states {
+            let WorkerState { timers, state, .. } = WorkerState::decode(&worker.bytes).unwrap_or_default();
+            let name = self.machine.name_of(&worker.stage);
             write!(f, "\n{name}: {}", show(state))?;
             if timers.len() > 0 {
                 write!(f, "\n{name}: {} pending timers", timers.len())?;
@@ -338,21 +353,21 @@ impl<D: Declaration> fmt::Debug for Replay<D> {
 impl fmt::Display for Verification {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { first, calls, unverified, .. } = self;
-        let Some(it) = &self.difference else {
+        let Some(difference) = &self.difference else {
             write!(f, "no difference in {} calls, from sequence {first} on", calls - unverified)?;
             return match unverified {
                 0 => Ok(()),
                 _ => write!(f, "; the log has no hashes yet for {unverified} more calls"),
             };
         };
-        write!(f, "first difference at sequence {}: {}", it.sequence, it.reason)?;
-        for (name, bytes) in [("input", &it.input), ("reply of this build", &it.reply)] {
+        write!(f, "first difference at sequence {}: {}", difference.sequence, difference.reason)?;
+        for (name, bytes) in [("input", &difference.input), ("reply of this build", &difference.reply)] {
             if let Some(bytes) = bytes {
                 write!(f, "\n  {name}: {}", show(bytes))?;
             }
         }
-        write!(f, "\n  outputs of this build: {}", show_all(&it.outputs))?;
-        if let Some(outputs) = &it.recorded_outputs {
+        write!(f, "\n  outputs of this build: {}", show_all(&difference.outputs))?;
+        if let Some(outputs) = &difference.recorded_outputs {
             write!(f, "\n  recorded outputs: {}", show_all(outputs))?;
         }
         if self.starts {

@@ -86,11 +86,13 @@ impl<S> fmt::Debug for Workers<S> {
 }
 
 impl<D: Declaration> Builder<D> {
-    /// Lets the stage that keeps an `S` change its shard key or its number of workers. `divide` gets the
-    /// state of each old worker, and moves every part and every timer to the worker of its key. The old build
-    /// must have stopped gracefully. Ids continue after the highest id so far.
+    /// Lets the stage that keeps an `S` change its shard key or its number of workers. The old build must
+    /// have stopped gracefully.
     ///
-    /// This setting has no effect while the key and the number of workers are the stored ones.
+    /// `divide` is called with the state of each old worker. It must move each part of that state, and each
+    /// timer, to the new worker for its key. Afterwards, `next_id` continues above the highest id so far.
+    ///
+    /// This setting has no effect unless the key or the number of workers has changed.
     pub fn reshard<S: State, const STAGE: usize>(
         mut self,
         divide: impl Fn(S, &mut Workers<S>) + Send + Sync + 'static,
@@ -108,7 +110,8 @@ impl<D: Declaration> Builder<D> {
     }
 }
 
-/// Divides what the old workers have saved among the new workers, and returns what those would save.
+/// Divides the old workers' saved states among the new workers. Returns each new worker's state, encoded like
+/// those in `saved`.
 fn convert<S: State>(
     initial: &S,
     saved: &[Vec<u8>],
@@ -117,6 +120,7 @@ fn convert<S: State>(
 ) -> Result<Vec<Vec<u8>>, String> {
     let new = vec![NewWorker { state: initial.clone(), timers: Timers::default() }; new_workers];
     let mut workers = Workers { new, timers: Timers::default(), collision: None };
+    let old_workers = saved.len() as u64;
     let mut highest_id = 0;
     for bytes in saved {
         let WorkerState { ids, timers, state } = WorkerState::decode(bytes)?;
@@ -125,10 +129,11 @@ fn convert<S: State>(
         workers.timers = timers;
         // `ids` is this worker's counter for `next_id`. The workers' ids interleave, so no id of this worker
         // exceeds that counter times the number of workers.
-        highest_id = highest_id.max(ids * saved.len() as u64);
+        highest_id = highest_id.max(ids * old_workers);
         catch(|| divide(old, &mut workers)).map_err(|panic| format!("`reshard` {panic}"))?;
         workers.check_moved_timers()?;
     }
+    // With this counter, every id that a new worker issues is above `highest_id`.
     let ids = highest_id.div_ceil(new_workers as u64);
     let encode =
         |NewWorker { state, timers }| Ok(WorkerState { ids, timers, state: &save_state(&state)? }.encode());

@@ -35,13 +35,13 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Says that an input of bytes or text holds this type as JSON, for a service whose stage parses it.
+    /// Declares that the input's bytes or text hold a `T` as JSON. Use this if a stage parses the input.
     pub fn raw_input_schema<T: JsonSchema>(mut self) -> Self
     where
         D::Input: AsRef<[u8]>,
     {
         self.config.contract.raw_input = Some(SchemaGenerator::subschema_for::<T>);
-        // Clients have written these bytes, so they may be anything that the type accepts.
+        // Clients have written these bytes, so they may hold anything that `T` can read.
         self.config.contract.add(RAW_INPUT, |_| as_json::<T>(Direction::Read));
         self
     }
@@ -49,8 +49,9 @@ impl<D: Declaration> Builder<D> {
     /// Adds the type of the [outputs](crate::Context::emit) to the contract. For several types, use an enum.
     pub fn output_schema<T: StoredSchema>(mut self) -> Self {
         self.config.contract.output = Some(SchemaGenerator::subschema_for::<T>);
-        let is_json = matches!(T::stored_type(Direction::Written), StoredType::Json(_));
-        self.config.contract.output_as_json = if is_json { None } else { Some(T::write_json) };
+        let is_stored_as_json = matches!(T::stored_type(Direction::Written), StoredType::Json(_));
+        // Only outputs in another format need a conversion to JSON.
+        self.config.contract.output_as_json = if is_stored_as_json { None } else { Some(T::write_json) };
         self.config.contract.add("output", T::stored_type);
         self
     }
@@ -62,7 +63,7 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Adds a stage's state to the contract, as in `state_schema::<Lots, _>()`. It isn't published.
+    /// Adds a stage's state to the contract, as in `state_schema::<Lots, _>()`. Its schema isn't published.
     pub fn state_schema<S: State + JsonSchema, const STAGE: usize>(mut self) -> Self
     where
         D: Keeps<S, STAGE>,
@@ -72,17 +73,19 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Confirms a change that the contract refuses, with the path that the refusal quotes. Use it if the
-    /// build does read the old data, as with `#[serde(alias)]`, or if no such data is stored. Later builds
-    /// don't need this setting.
+    /// Allows a change of a type that the contract would refuse. `path` is the path in the error message.
+    ///
+    /// Use this if the build can read the old data after all, as with `#[serde(alias)]`, or if no such data
+    /// is stored. Later builds don't need this setting.
     pub fn accept_type_change(mut self, path: impl Into<String>) -> Self {
         self.config.contract.accepted_paths.push(path.into());
         self
     }
 
     /// Checks in a test that this build's types can read those in a file, which you keep in version control.
-    /// It creates the file, and adds each compatible change. If the environment variable `CI` is set, a
-    /// missing or outdated file fails instead.
+    ///
+    /// The check creates the file if it is missing, and adds each compatible change to it. If the environment
+    /// variable `CI` is set, the check fails instead of writing the file.
     ///
     /// # Panics
     /// Panics with the path of each field that can't be read.
@@ -94,8 +97,8 @@ impl<D: Declaration> Builder<D> {
         }
     }
 
-    /// Checks this build's types against those in the file. If the file lacks them, they are added if
-    /// `may_write`, and otherwise that is an error.
+    /// Checks that this build's types can read those in the file, and adds any new types to the file. Without
+    /// `may_write`, a new type is an error instead.
     fn check_contract(&self, file: &Path, may_write: bool) -> Result<(), String> {
         if self.config.contract.parts.is_empty() {
             return Err("the service has no contract: call `schemas` on its builder".to_owned());
@@ -113,7 +116,8 @@ impl<D: Declaration> Builder<D> {
             Err(error) => return Err(format!("the file can't be read: {error}")),
         };
         let mut history = stored.clone();
-        history.admit(&self.config.contract, str::to_owned, Rollback::JudgedByTypes)?;
+        let name_as_key = str::to_owned;
+        history.admit(&self.config.contract, name_as_key, Rollback::JudgedByTypes)?;
         if history == stored {
             return Ok(());
         } else if !may_write {

@@ -19,7 +19,7 @@ pub(crate) trait Source {
     /// Returns the names and the values of the effects' positions.
     fn effect_positions(&self) -> Result<Vec<(String, Sequence)>, Failure>;
 
-    /// Returns the first entry from the sequence `from` on that meets the condition.
+    /// Returns the sequence of the first entry, at or after `from`, for which `meets` is true.
     fn find(
         &self,
         from: Sequence,
@@ -32,7 +32,8 @@ pub(crate) trait Source {
         Ok(note.map(|note| String::from_utf8_lossy(&note).lines().map(str::to_owned).collect()))
     }
 
-    /// Returns the name of each effect's position, and the first call that the effect hasn't handled.
+    /// Lists the effects that have calls left to handle. Each item has the name of the effect's position, and
+    /// the sequence of the first such call.
     fn pending_effects(&self) -> Result<Vec<(String, Sequence)>, Failure> {
         let end = self.sequences()?.end;
         let mut pending = Vec::new();

@@ -19,12 +19,13 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 impl Replica {
     /// Makes this replica the only voter of a history that replaces all others.
     pub(crate) async fn resolve(&self, node: &Node) -> io::Result<()> {
-        // The operator's request also lets a copied disk vote without its peers.
+        // The operator's request implies that the absent peers are lost. A node on a copied disk then no
+        // longer waits for those peers before it votes.
         self.endpoint.identity.note_lost_peers();
-        // The deadline comes first, because reading the list can hang on the disk.
+        // Set the deadline before reading the list of pipelines, because that read can hang on the disk.
         let deadline = Some(Instant::now() + REOPEN_TIMEOUT);
-        // A replica that has lost its checkpoint has forgotten its cluster, whose histories it must replace.
-        // The other replicas may remember that cluster, and the list's own edits may name it.
+        // The new history needs the id of the cluster whose histories it replaces. A replica that has lost
+        // its checkpoint has forgotten that id. The other replicas or the list may still have the id.
         let is_list = self.key == Key::REGISTRY;
         let must_read_list = is_list && self.standing().lineage().is_none();
         let listed_cluster = if must_read_list { node.listed_cluster().await? } else { None };
@@ -37,6 +38,7 @@ impl Replica {
         } else {
             node.cluster_id().or(remembered_cluster).ok_or_else(lost)?
         };
+        // The new history must come after every generation and every term that these replicas know.
         standings.push(own);
         let latest_generation = standings.iter().filter_map(Standing::lineage).map(|it| it.generation).max();
         let generation = latest_generation.unwrap_or(0) + 1;

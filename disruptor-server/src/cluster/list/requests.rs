@@ -39,9 +39,8 @@ impl From<Error> for Refusal {
 }
 
 impl Cluster {
-    /// Creates a pipeline on all servers, unless the name is taken, and waits for its leader. The result says
-    /// whether the pipeline is new, existed with the same definition, or is another one. A local pipeline
-    /// with this name counts as another one.
+    /// Creates a pipeline on all servers, unless the name is taken, and waits for its leader. A taken name
+    /// gives `Known` if its pipeline is replicated and has the same definition, and otherwise `Other`.
     pub(crate) fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
         let name = &definition.name;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
@@ -76,11 +75,11 @@ impl Cluster {
         let name = &definition.name;
         let new = self.new_listing(&stored(definition)?);
         loop {
-            // Reconcile the name first. If this server has a replica whose entry is missing from the list,
-            // that restores the entry.
+            // If this server has a replica whose entry is missing from the list, `settle` restores the entry.
             let slot = self.settle(name)?;
-            if let Some(known) = slot.listing() {
-                return Ok(Declared { listing: known.clone(), is_new: known.id == new.id });
+            if let Some(listed) = slot.listing() {
+                // The ids are equal if an earlier iteration has written this entry.
+                return Ok(Declared { listing: listed.clone(), is_new: listed.id == new.id });
             }
             self.ensure_bootstrapped(definition, creator)?;
             self.ensure_unused(name, &slot)?;
@@ -110,8 +109,8 @@ impl Cluster {
         listing
     }
 
-    /// Rejects the name if this server still has a replica with that name, or if the slot is vacant and an
-    /// active member has one. That server is about to restore the missing list entry.
+    /// Rejects a name that has no pipeline in the list, if a server still has a replica with that name. That
+    /// server is about to restore the missing entry.
     pub(super) fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let held_by = |holder: &str| {
             let text = format!(
@@ -125,6 +124,7 @@ impl Cluster {
         if self.has(name) {
             return Err(held_by(self.node()));
         }
+        // Other servers' replicas don't count if the list says that the pipeline was deleted.
         if slot.content == Content::Vacant
             && let Some(member) = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some())
         {
@@ -133,8 +133,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Changes a pipeline's definition on all servers, and waits for its leader. `original` is the pipeline
-    /// that the caller has edited, if known: the change fails if that has been changed or recreated since.
+    /// Changes a pipeline's definition on all servers, and waits for its leader. `original` is the version
+    /// that the caller has edited, if known. The change fails if that version is outdated.
     ///
     /// A local pipeline is converted to a replicated one, and its stages have up to `limit` to finish their
     /// current event.
@@ -169,8 +169,8 @@ impl Cluster {
         loop {
             let slot = self.settle(name)?;
             let known = slot.listing().ok_or_else(Refusal::deleted_meanwhile)?;
-            // The list takes the change only if the slot is as it was read, so these checks hold at the
-            // commit.
+            // The checks below still hold at the write, because `put_listing` stores nothing if the slot has
+            // changed since it was read.
             let instance = Some(Instance::Replicated(known.id));
             if original.is_some_and(|original| original.is_replaced_by(instance)) {
                 return Err(Refusal::Outdated);
@@ -178,8 +178,10 @@ impl Cluster {
             if known.definition == text {
                 return Ok(());
             }
-            let listed = definition_of(known).ok();
-            if original.is_some_and(|original| listed.as_ref() != Some(&original.definition)) {
+            let current = definition_of(known).ok();
+            let was_changed_meanwhile =
+                original.is_some_and(|original| current.as_ref() != Some(&original.definition));
+            if was_changed_meanwhile {
                 return Err(Refusal::Outdated);
             }
             if self.backend().put_listing(name, &known.changed_to(text), &slot)? {
@@ -195,15 +197,16 @@ impl Cluster {
         // Delete by the id of this server's replica rather than by name, because another server may have
         // created a new pipeline with the same name in the meantime.
         let Some(own) = self.record(name) else { return Ok(false) };
+        self.ensure_running()?;
         // Check with a read that the list responds. A deletion that is sent to an unresponsive list could
         // take effect later, after the client was told that it failed.
-        self.ensure_running()?;
         let list = self.backend().list(Some(name))?;
         let was_deleted = list.tombstones.contains(&(name.to_owned(), own.listing.id));
         let listed = list.slots.get(name).and_then(Slot::listing);
-        if was_deleted && listed.is_some_and(|listed| listed.id != own.listing.id) {
-            // This server is behind. A success would say that the name is free, although the new pipeline
-            // stays.
+        let was_recreated = was_deleted && listed.is_some_and(|listed| listed.id != own.listing.id);
+        if was_recreated {
+            // This server's replica is outdated. Reporting success would tell the client that the name is
+            // free, although the new pipeline has it.
             self.settle(name)?;
             return Err(Refusal::Later(Problem::new("the pipeline has just been recreated")));
         }
@@ -219,7 +222,9 @@ impl Cluster {
         // majority. Stop waiting for them after `VOTERS_TIMEOUT`, because a server may be slow.
         let alive = self.membership.members().iter().filter(|it| it.state == State::Alive).count();
         let voters_deadline = Instant::now() + VOTERS_TIMEOUT;
-        let has_voters = |it: Details| it.is_available && it.voters.len() >= alive.min(3);
+        // Three voters are enough to survive the loss of one server.
+        let wanted_voters = alive.min(3);
+        let has_voters = |it: Details| it.is_available && it.voters.len() >= wanted_voters;
         let is_done_with_voters =
             || self.details(name).is_some_and(has_voters) || Instant::now() >= voters_deadline;
         let is_ready = |status: &Status| status.leader.is_some() && is_done_with_voters();

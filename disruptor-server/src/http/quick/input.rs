@@ -38,9 +38,8 @@ impl Input {
         Self { read: BytesMut::new(), needs_more: true, next: None, enlarged: None, has_ended: false }
     }
 
-    /// Reads from the socket, and returns whether bytes have arrived. After false, `has_ended` tells whether
-    /// the fast path must stop reading. Otherwise the task is woken when there is more. `is_idle` says that
-    /// no request is in flight.
+    /// Reads from the socket, and returns whether bytes have arrived. If none have, either `has_ended` is now
+    /// true, or the task will be woken when bytes arrive. `is_idle` says that no request is in flight.
     pub(super) fn poll_read<S: AsyncRead + Unpin>(
         &mut self,
         stream: &mut S,
@@ -52,11 +51,11 @@ impl Input {
             return false;
         }
         if self.read.len() >= READ_BYTES && !self.enlarge(account) {
-            // Without memory for a larger buffer, the request waits for memory in hyper, like any large one.
+            // Leave the fast path. In hyper, the request can wait for memory, like any large request.
             self.has_ended = true;
             return false;
         }
-        // A request in flight shares the buffer, so more room would take a new allocation.
+        // Ask for little room while a request in flight shares the buffer, to avoid a new allocation.
         self.read.reserve(if is_idle { READ_BYTES } else { MIN_READ_BYTES });
         let Poll::Ready(bytes) = pin!(stream.read_buf(&mut self.read)).poll(context) else { return false };
         self.has_ended = matches!(bytes, Ok(0) | Err(_));
@@ -78,9 +77,11 @@ impl Input {
         self.needs_more = self.read.is_empty();
     }
 
-    /// Reserves memory for the largest request, unless that is done. Returns false if the budget has no room.
+    /// Reserves memory once for a buffer that holds the largest request. Returns false if the budget has no
+    /// room.
     fn enlarge(&mut self, account: impl Fn() -> Account) -> bool {
         if self.enlarged.is_none() {
+            // The buffer grows by doubling, so it can become twice as large as the request.
             self.enlarged = account().try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
         }
         self.enlarged.is_some()

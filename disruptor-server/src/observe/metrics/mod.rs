@@ -77,8 +77,10 @@ impl Observer {
                 }
             }
         }
-        let mut alerts = self.last_alerts(None);
+        let any_pipeline = None;
+        let mut alerts = self.last_alerts(any_pipeline);
         let includes_server = http.is_some();
+        // An alert without a pipeline is about the server.
         alerts.retain(|alert| alert.pipeline.as_deref().map_or(includes_server, is_wanted));
         let samples = self.samples(&self.outages(), is_wanted);
         let disk = lock(&self.disk).clone();
@@ -172,12 +174,14 @@ impl Scrape {
         family(out, "pipeline_disk_bytes", "Size of the pipeline's directory", sizes)?;
         for Metric { name, help, read } in GROUPS {
             let groups = pipelines().flat_map(|it| it.groups.iter().map(move |group| (&it.name, group)));
-            let values = groups.map(|(pipeline, it)| (labels(pipeline, [("group", &it.name)]), read(it)));
+            let values =
+                groups.map(|(pipeline, group)| (labels(pipeline, [("group", &group.name)]), read(group)));
             family(out, name, help, values)?;
         }
         for Metric { name, help, read } in INPUTS {
             let inputs = pipelines().flat_map(|it| it.inputs.iter().map(move |input| (&it.name, input)));
-            let values = inputs.map(|(pipeline, it)| (labels(pipeline, [("input", &it.name)]), read(it)));
+            let values =
+                inputs.map(|(pipeline, input)| (labels(pipeline, [("input", &input.name)]), read(input)));
             family(out, name, help, values)?;
         }
         let served = self.samples.iter().filter(|it| it.status.source.is_served() && !it.is_closed);
@@ -186,26 +190,30 @@ impl Scrape {
     }
 
     fn encode_services(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let all =
+        let all_services =
             || self.samples.iter().filter_map(|it| Some((&it.status.name, it.status.service.as_ref()?)));
-        if all().next().is_none() {
+        if all_services().next().is_none() {
             return Ok(());
         }
         for Metric { name, help, read } in services::METRICS {
-            let values = all().filter_map(|(service, it)| Some((labels(service, []), read(it)?)));
+            let values =
+                all_services().filter_map(|(service, status)| Some((labels(service, []), read(status)?)));
             family(out, name, help, values)?;
         }
-        let channels = || all().flat_map(|(name, it)| it.channels.iter().map(move |channel| (name, channel)));
+        let channels =
+            || all_services().flat_map(|(sender, status)| status.channels.iter().map(move |it| (sender, it)));
         if channels().next().is_some() {
             for Metric { name, help, read } in services::CHANNEL_METRICS {
-                let values =
-                    channels().map(|(sender, it)| (labels(sender, [("target", &it.target)]), read(it)));
+                let values = channels()
+                    .map(|(sender, channel)| (labels(sender, [("target", &channel.target)]), read(channel)));
                 family(out, name, help, values)?;
             }
         }
-        let phases = all().flat_map(|(name, it)| {
-            services::PHASES
-                .map(|phase| (labels(name, [("phase", &phase.to_string())]), u64::from(it.phase == phase)))
+        let phases = all_services().flat_map(|(service, status)| {
+            services::PHASES.map(|phase| {
+                let is_current = status.phase == phase;
+                (labels(service, [("phase", &phase.to_string())]), u64::from(is_current))
+            })
         });
         family(out, "service_phase", "1 for the service's current phase, and 0 for the other phases", phases)
     }
@@ -267,11 +275,11 @@ fn labels<const N: usize>(pipeline: &str, more: [(&'static str, &str); N]) -> La
     [("pipeline", pipeline)].into_iter().chain(more).map(|(name, value)| (name, value.to_owned())).collect()
 }
 
-/// Writes a counter, if the name ends with `_total`, or else a gauge.
+/// Writes a metric with all its values. Its type is counter if the name ends with `_total`, and otherwise
+/// gauge.
 ///
-/// Counter values are also encoded as gauges, so that each sample has exactly the name in its `TYPE` line.
-/// The library's counter encoding follows OpenMetrics, where the `TYPE` line omits the `_total` suffix. A
-/// parser of format 0.0.4 would treat such samples as untyped.
+/// Even a counter's values go through `encode_gauge`. `encode_counter` would append `_total` to each sample's
+/// name, but not to the name in the `TYPE` line. A parser of format 0.0.4 treats such samples as untyped.
 fn family<V: EncodeGaugeValue>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
@@ -301,15 +309,15 @@ fn single<V: EncodeGaugeValue>(
     family(out, name, help, value.map(|value| (Labels::new(), value)))
 }
 
-/// Returns each bucket's upper bound and its non-cumulative count. The library computes the cumulative
-/// counts.
+/// Returns each bucket's upper bound and its own count. The histogram's counts are cumulative, but
+/// `prometheus_client` adds the buckets up itself.
 fn buckets(histogram: &LatencyHistogram) -> Vec<(f64, u64)> {
-    let bounded = histogram.buckets().map(|(bound, count)| (bound.as_secs_f64(), count));
+    let bounded = histogram.buckets().map(|(bound, cumulative)| (bound.as_secs_f64(), cumulative));
     let mut buckets = Vec::new();
-    let mut below = 0;
-    for (bound, count) in bounded.chain([(f64::INFINITY, histogram.count())]) {
-        buckets.push((bound, count - below));
-        below = count;
+    let mut in_earlier_buckets = 0;
+    for (bound, cumulative) in bounded.chain([(f64::INFINITY, histogram.count())]) {
+        buckets.push((bound, cumulative - in_earlier_buckets));
+        in_earlier_buckets = cumulative;
     }
     buckets
 }

@@ -85,8 +85,9 @@ impl<'a> Kind<'a> for &'a ExecStage {
 impl Exec {
     fn new(stage: ExecStage, environment: &Environment, source: String) -> Self {
         let command = environment.permissions.programs[&stage.program].clone();
+        let is_bare = !stage.envelope;
         Self {
-            writer: Writer::new(Frame::Lines, !stage.envelope),
+            writer: Writer::new(Frame::Lines, is_bare),
             command: command.into(),
             program: None,
             starts_slowly: false,
@@ -107,8 +108,9 @@ impl Exec {
             None => {
                 let started = Program::start(&self.stage.program, &self.command)?;
                 let program = self.program.insert(started);
-                let limit = if self.starts_slowly { self.stage.timeout.0 } else { USUAL_START_TIME };
-                program.skip_banner(limit, self.starts_slowly)?;
+                let waits_full_timeout = self.starts_slowly;
+                let limit = if waits_full_timeout { self.stage.timeout.0 } else { USUAL_START_TIME };
+                program.skip_banner(limit, waits_full_timeout)?;
                 program
             }
         };
@@ -119,12 +121,12 @@ impl Exec {
     /// `None` if the response is a refusal, empty or `null`.
     fn record_answers(&mut self, answers: Vec<Vec<u8>>) -> Vec<Option<Replacement>> {
         let mut published = Vec::new();
-        let lines = self.lines[..].split(|byte| *byte == b'\n');
-        for ((sequence, answer), line) in self.events.iter().zip(answers).zip(lines) {
+        let sent_lines = self.lines[..].split(|byte| *byte == b'\n');
+        for ((sequence, answer), sent_line) in self.events.iter().zip(answers).zip(sent_lines) {
             let answer = answer.trim_ascii();
-            // If the program echoes the event, as `tee` does, treat the response as data even if it has a key
-            // such as `error`.
-            let may_be_data = self.stage.to.is_some() || answer == line.trim_ascii();
+            // A key such as `error` may be ordinary data if the stage publishes the responses, or if the
+            // program echoes the event, as `tee` does.
+            let may_be_data = self.stage.to.is_some() || answer == sent_line.trim_ascii();
             if let Some(refusal) = refusal(answer, may_be_data) {
                 self.refused.push((*sequence, refusal));
                 published.push(None);
@@ -149,6 +151,7 @@ impl Exec {
                 Failure::Wait(reason)
             }
             Trouble::Failed(reason) | Trouble::Terminated(reason) => Failure::Attempt(reason),
+            // The program's extra lines may be a late banner, so wait longer at its next start.
             Trouble::Early(reason) => {
                 self.starts_slowly = true;
                 Failure::Wait(reason)
@@ -157,13 +160,11 @@ impl Exec {
     }
 }
 
-/// Returns the outcome if the program's response rejects the event or reports an error, and otherwise `None`.
-/// The response `false` rejects the event, and so can an object with the key `reject`. The key `error` makes
-/// the event a dead letter.
+/// Returns the event's outcome if the program's response refuses the event. `false`, or an object with the
+/// key `reject`, rejects the event. An object with the key `error` makes it a dead letter.
 ///
-/// With `may_be_data`, the object may be ordinary data, so such a key counts only if it is the sole key and
-/// has a string. Without `may_be_data`, any value but `null`, `false`, `0` or an empty string counts as well,
-/// so that a stage that is used as a gate fails closed.
+/// With `may_be_data`, these keys may be ordinary data. They then count only if the object has just one key,
+/// and its value is a string.
 fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
     if answer == b"false" {
         return Some(Outcome::Rejected("the program answered `false`".to_owned()));
@@ -173,7 +174,7 @@ fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
         return None;
     }
     let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(answer).ok()?;
-    let reason = |key: &str| {
+    let reason_under = |key: &str| {
         let value = fields.get(key)?.get();
         let text = serde_json::from_str::<String>(value).ok();
         let is_sole_string = fields.len() == 1 && text.is_some();
@@ -184,9 +185,10 @@ fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
         if may_be_data || is_unset {
             return None;
         }
+        // Any other value is a refusal, so that a stage that guards later stages lets nothing doubtful pass.
         Some(text.unwrap_or_else(|| format!("the program answered `{key}`: {value}")))
     };
-    reason("error").map(Outcome::Dead).or_else(|| reason("reject").map(Outcome::Rejected))
+    reason_under("error").map(Outcome::Dead).or_else(|| reason_under("reject").map(Outcome::Rejected))
 }
 
 impl Handler for Exec {

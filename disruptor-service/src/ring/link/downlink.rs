@@ -181,8 +181,8 @@ impl Link {
             if !sent.is_live {
                 self.send_changed_status(ports, &mut sent);
             }
-            // This call only waits, for a message or for the next check of the status.
             let timeout = if sent.is_live { None } else { Some(STATUS_INTERVAL) };
+            // Wait until a message arrives, or until it is time to check the status again.
             is_readable(&self.stream, timeout);
             let mut inbox = lock(&self.inbox);
             // Poll again under the lock, because another thread may have read the bytes in the meantime. A
@@ -196,7 +196,7 @@ impl Link {
         }
     }
 
-    /// Sends the run's status unless it equals `sent`, which then becomes that status.
+    /// Sends the run's status if it differs from `sent`, and updates `sent`.
     fn send_changed_status(&self, ports: &Ports, sent: &mut Status) {
         let current = status(ports);
         if current != *sent {
@@ -208,6 +208,7 @@ impl Link {
     /// Adds all messages that have arrived to the ports, without waiting for more.
     fn receive(&self, ports: &Ports) {
         match self.read(&mut lock(&self.inbox), ports) {
+            // The link is broken once a send has failed, for example because the socket stayed full.
             Ok(_) if self.is_broken.get() => self.fail(ports, &"it doesn't read its messages"),
             Ok(_) => {}
             Err(error) => self.fail(ports, &error),
@@ -224,6 +225,7 @@ impl Link {
     /// Closes the connection, which makes the stage process drop its stages. Open queries fail.
     pub(crate) fn close(&self) {
         drop(self.stream.shutdown(Shutdown::Both));
+        // Drop the queries' callbacks only after the lock is released.
         let queries = lock(&self.queries).take();
         drop(queries);
     }

@@ -87,6 +87,7 @@ impl Peer {
 
     /// Converts the error with which the service ends an open connection.
     fn interruption(&self, error: CallError) -> End {
+        // If the service works, `Recovering` means only that the client must connect again.
         if error == CallError::Recovering && self.service.outage().is_none() {
             let detail = "a failover, a recovery, the end of the session or a newer connection of this \
                           client has ended the connection";
@@ -95,8 +96,8 @@ impl Peer {
         self.failure(error).into()
     }
 
-    /// Replaces the id that a client has chosen with a hash of that id and its verified identity, so that
-    /// nobody reaches another's replies or session with an id from the log.
+    /// Replaces the id that a client has chosen with a hash of that id and the client's verified identity.
+    /// Otherwise, anyone who reads a client's id in the log could get that client's replies or session.
     fn identify(&self, hello: Hello) -> Hello {
         let Some(identity) = &self.identity else { return hello };
         let hash =
@@ -149,12 +150,14 @@ pub(in crate::http) async fn connect(
     let memory = memory.ok_or_else(|| refuse(&app, "the server has no memory for another connection now"))?;
     let may_call = access.require(Role::Write);
     let identity = access.caller();
-    let max_request_bytes = usize::try_from(app.settings().limits.request.0).unwrap_or(usize::MAX);
-    let max_request_bytes =
-        max_request_bytes.min(BodyMemory::new(&app, &pipeline, caller).max_bytes() / COPIES);
+    let configured_max_bytes = usize::try_from(app.settings().limits.request.0).unwrap_or(usize::MAX);
+    // A body is in memory `COPIES` times, and all the copies must fit into the budget.
+    let affordable_bytes = BodyMemory::new(&app, &pipeline, caller).max_bytes() / COPIES;
+    let max_request_bytes = configured_max_bytes.min(affordable_bytes);
     let max_body_bytes = hosted.pipeline.stream().max_event_bytes().min(max_request_bytes);
     let peer = Peer { app, service, caller, identity, account, max_body_bytes };
     tokio::spawn(async move {
+        // Keep the connection counted, and its memory reserved, until this task ends.
         let _held = (connection, memory);
         // The upgrade fails if the client has disconnected.
         let Ok(stream) = on_upgrade.await else { return };
@@ -168,23 +171,25 @@ pub(in crate::http) async fn connect(
     Ok(upgrade::switch_protocols(&headers))
 }
 
-/// Waits for the client's hello, sends the welcome, and exchanges frames until the connection ends. `Ok` and
-/// `Err` both say why it has ended: the result exists only for `?`. `may_call` is an error if the client may
-/// only query, and each of its calls then gets that error.
+/// Waits for the client's hello, sends the welcome, and exchanges frames until the connection ends. Returns
+/// why the connection has ended. `Ok` and `Err` mean the same: the `Result` only allows the use of `?`.
+///
+/// `may_call` is an error if the client may only query.
 async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>) -> Result<End, End> {
     let mut inbox = Inbox::new(peer);
     let mut stops = peer.app.stops();
-    let mut stopped = std::pin::pin!(async move { drop(stops.wait_for(|stops| *stops).await) });
+    let mut stopped = std::pin::pin!(async move { drop(stops.wait_for(|is_stopping| *is_stopping).await) });
     let greet = async {
         let first_message = poll_fn(|context| socket.poll_message(peer, context));
         let waited = tokio::time::timeout(peer.app.settings().limits.pause.0, first_message).await;
         let message = waited.map_err(|_| End::Idle)??;
         let hello = peer.identify(inbox.begin(message)?);
-        // A token that may only query keeps its connection. The inner error is the response to its calls.
-        Ok::<_, End>(match may_call {
+        let calls = match may_call {
             Ok(()) => Ok(Box::pin(open(peer, hello)).await?),
+            // A client that may only query keeps its connection, and each of its calls gets this error.
             Err(forbidden) => Err(forbidden),
-        })
+        };
+        Ok::<_, End>(calls)
     };
     let calls = tokio::select! {
         biased;
@@ -202,8 +207,9 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
     Ok(end)
 }
 
-/// Appends the welcome to the outgoing message, and the state of the client's session, if it has one. Returns
-/// the connection's credit, and for how long each side may be silent.
+/// Appends the welcome to the outgoing message, followed by the state of the client's session, if any.
+/// Returns the connection's credit (how many calls may be unacknowledged), and how long each side may be
+/// silent. `calls` is an error if the client may only query.
 fn write_welcome(
     peer: &Peer,
     socket: &mut Socket,
@@ -233,9 +239,7 @@ fn write_welcome(
     (credit, silence)
 }
 
-/// Opens the client's connection to the service, and waits briefly if the service is recovering. A client
-/// abandons its unanswered calls if this fails with `outcome_unknown`. Only a client that the service has
-/// forgotten may get that error, so a timeout here is a 503 instead.
+/// Opens the client's connection to the service, and waits briefly if the service is recovering.
 async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, ApiError> {
     let backend = &peer.service.backend;
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
@@ -243,8 +247,11 @@ async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, ApiError> {
         let changed = backend.changed();
         let waited = tokio::select! {
             waited = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => waited,
+            // A session must not spend its grace period waiting for a server that may no longer lead.
             failure = leadership::doubt(peer), if hello.session.is_some() => return Err(failure),
         };
+        // A timeout is a 503, and not `outcome_unknown`, which would make the client abandon its unanswered
+        // calls. Only a client that the service has forgotten may get `outcome_unknown`.
         let opened = waited.map_err(|_| ApiError::later("the service hasn't finished its earlier calls"))?;
         let is_recovering = matches!(opened, Err(CallError::Recovering));
         let tries_again = is_recovering && wait_for_change(&peer.app, changed, deadline).await;

@@ -36,7 +36,8 @@ struct Opened<'a> {
 }
 
 impl Opened<'_> {
-    /// Whether the file still matches its fingerprint. It doesn't if it was truncated and rewritten.
+    /// Whether the file still matches its fingerprint. It doesn't if it was truncated and rewritten. A
+    /// compressed file isn't checked, and counts as intact.
     fn is_intact(&self) -> Result<bool, ReadError> {
         if self.content.is_compressed {
             return Ok(true);
@@ -54,22 +55,25 @@ impl Follower {
         self.known.get(number).expect("the scan has found it")
     }
 
-    /// Reads and publishes the new data in a file. Returns false if the file has changed since the scan,
-    /// which must then be repeated. An error blocks only this file, and the result is then true: the file is
-    /// retried after a delay, and after invalid content only once it has also changed.
+    /// Reads and publishes the new data in a file. Returns false if the scan must be repeated, because the
+    /// file has changed since then.
+    ///
+    /// An error in reading doesn't fail this call. It blocks only this file, which is retried after a delay.
+    /// A file with invalid content stays blocked until it has also changed.
     pub(super) fn follow(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
-        let is_blocked = |it: &Blocked| Instant::now() < it.retry || it.version == Some(entry.version);
+        let is_still_invalid = |blocked: &Blocked| blocked.version == Some(entry.version);
+        let is_blocked = |blocked: &Blocked| Instant::now() < blocked.retry || is_still_invalid(blocked);
         let is_finished = self.known(number).is_read() && !self.tails.contains_key(&number);
         if is_finished || self.blocked.get(&number).is_some_and(is_blocked) {
             return Ok(true);
         }
         let started = Instant::now();
         let (reason, is_invalid) = match self.read(number, entry) {
-            Ok(is_complete) => {
-                if is_complete {
+            Ok(matches_scan) => {
+                if matches_scan {
                     self.unblock(number);
                 }
-                return Ok(is_complete);
+                return Ok(matches_scan);
             }
             Err(ReadError::Io(Stop::Error(reason))) => (reason, false),
             Err(ReadError::Content(Stop::Error(reason))) => (reason, true),
@@ -82,19 +86,21 @@ impl Follower {
         Ok(true)
     }
 
-    /// Records a file's error, and has the positions stored at the end of this scan.
+    /// Records a file's error. The positions will then be stored at the end of this scan.
     fn block(&mut self, number: u64, blocked: Blocked) {
-        let is_invalid = blocked.version.is_some();
+        // After an I/O error, `blocked` has no version.
+        let has_invalid_content = blocked.version.is_some();
         self.blocked.insert(number, blocked);
-        self.known(number).is_invalid |= is_invalid;
+        self.known(number).is_invalid |= has_invalid_content;
         self.has_advanced = true;
         self.is_store_due = true;
     }
 
-    /// Forgets a file's error. The positions include `is_invalid`, so clearing it counts as an advance.
+    /// Forgets a file's error.
     fn unblock(&mut self, number: u64) {
         self.blocked.remove(&number);
         let was_invalid = std::mem::take(&mut self.known(number).is_invalid);
+        // `is_invalid` is stored with the positions, so they must be stored again if it has changed.
         self.has_advanced |= was_invalid;
     }
 
@@ -135,9 +141,10 @@ impl Follower {
     /// scan.
     fn begin_tail(&mut self, file: &Opened<'_>) -> Result<Option<Tail>, ReadError> {
         let Opened { number, entry, .. } = *file;
-        // A CSV schema that comes from the previous file affects this file's events. So store it before
-        // publishing any, to decode the file in the same way after a restart or a failover.
-        if self.known.inherit(number) {
+        // A file may inherit the previous file's CSV schema. Store that schema before publishing any event,
+        // so that the file is decoded in the same way after a restart or a failover.
+        let has_inherited_schema = self.known.inherit(number);
+        if has_inherited_schema {
             self.store().map_err(ReadError::Io)?;
             self.positions.wait_for_replicas(&self.feed.progress).map_err(ReadError::Io)?;
         }
@@ -147,7 +154,7 @@ impl Follower {
         let mut reading = Reading::new(name, Decoder::new(options.clone()), self.input.skip_mistakes);
         reading.id = Some(format!("{}/{number}", self.id));
         let tail = Tail::new(reading, options, known, entry, &file.content);
-        // Check this before the tail's error, which may come from bytes that have replaced the known ones.
+        // Check the file first. If it was rewritten, an error in `tail` may be about the new content.
         if !file.is_intact()? {
             return Ok(None);
         }
@@ -163,10 +170,11 @@ impl Follower {
     ) -> Result<bool, ReadError> {
         while tail.offset < file.fingerprint.length {
             let chunk = read_chunk(reader).map_err(io_error(file.entry))?;
-            // Check after each read, because the chunk of a rewritten file holds different lines.
+            // Check after each read. If the file was rewritten meanwhile, the chunk may be new content.
             if !file.is_intact()? {
                 return Ok(false);
             }
+            // Without a chunk, the file is shorter than it was at the scan.
             let Some(chunk) = chunk else { return Ok(false) };
             tail.offset += chunk.len() as u64;
             tail.changed = Instant::now();
@@ -183,22 +191,22 @@ impl Follower {
         Ok(true)
     }
 
-    /// Handles a file that has been read to its current end. An unterminated last line is published if the
-    /// file has been idle, or if no more data is expected because the file is compressed or the input runs
-    /// under `disruptor run`. If more data is expected, the tail is kept for the next scan while the file
-    /// stays open, or while a part of an event is buffered.
+    /// Handles a file that has been read to its current end. Publishes an unterminated last line if the file
+    /// has ended or is idle. Keeps the tail for the next scan if the file stays open, or if a part of an
+    /// event is still buffered.
     fn reach_end(&mut self, file: Opened<'_>, mut tail: Tail) -> Result<(), ReadError> {
         let Opened { number, entry, content, .. } = file;
+        // A compressed file doesn't grow, and `disruptor run` (`is_local`) doesn't wait for more data.
         let has_ended = content.is_compressed || self.is_local;
         if has_ended {
             tail.reading.decoder.finish();
             return self.publish(number, &mut tail);
         }
+        let unchanged_for = tail.changed.elapsed();
         // The file's modification time isn't reliable on its own, because it may come from another machine's
         // clock. So this input must also have seen no change for a while.
-        let unchanged_for = tail.changed.elapsed();
-        let is_old = || unchanged_for >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME;
-        let is_idle = unchanged_for >= IDLE_TIME || is_old();
+        let was_modified_long_ago = || unchanged_for >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME;
+        let is_idle = unchanged_for >= IDLE_TIME || was_modified_long_ago();
         if !tail.reading.decoder.is_settled() {
             // A row with an unclosed quote would never end, even while more rows are appended. After
             // `IDLE_TIME`, flush the decoder so that it reports the error.
@@ -212,10 +220,11 @@ impl Follower {
         }
         let is_single_file = entry.is_named() && self.selector.single_file().is_some();
         let may_open_another = self.tails.len() < MAX_OPEN_FILES;
-        let stays_open = is_single_file || !is_idle && may_open_another;
+        let stays_open = is_single_file || (!is_idle && may_open_another);
         if stays_open || !tail.reading.decoder.is_settled() {
-            // A held file can't be opened again by its name.
-            tail.file = (stays_open || entry.is_held()).then_some(content.file);
+            // A held file has no name that the input could open again, so its handle must be kept.
+            let keeps_handle = stays_open || entry.is_held();
+            tail.file = keeps_handle.then_some(content.file);
             self.tails.insert(number, tail);
         }
         Ok(())
