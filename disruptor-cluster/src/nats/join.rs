@@ -44,6 +44,18 @@ struct Page {
     bytes: Bytes,
 }
 
+/// What becomes of a replica's own events when it joins a leader.
+enum OwnEvents {
+    /// The leader has them all.
+    Keep,
+    /// Those that the leader lacks may be discarded.
+    Truncate,
+    /// The leader lacks some that must not be erased.
+    MoveAside,
+    /// The leader lacks some that are known to be acknowledged.
+    Diverged,
+}
+
 impl StreamCopy<'_> {
     /// Returns the error for a catch-up that can't continue now. The standby retries after a later heartbeat.
     fn gap(&self) -> Error {
@@ -57,20 +69,36 @@ impl StreamCopy<'_> {
         if self.checkpoint.next != snapshot.next {
             return self.copy_events(rpc, snapshot).await;
         }
-        let Some((next_letter, theirs)) = snapshot.next_letter.zip(snapshot.term.as_mut()) else {
-            return self.finish_join(snapshot).map(|()| Step::Joined);
-        };
-        // The snapshot holds one page of dead letters at a time, so store that page before fetching the next.
-        for letter in &theirs.dead_letters {
+        if let Some(from) = snapshot.next_letter
+            && let Some(theirs) = &mut snapshot.term
+        {
+            snapshot.next_letter =
+                self.turn_letter_page(rpc, theirs.term.id, &mut theirs.dead_letters, from).await?;
+            self.snapshot = Some(snapshot);
+            return Ok(Step::More);
+        }
+        self.finish_join(snapshot)?;
+        Ok(Step::Joined)
+    }
+
+    /// Stores a snapshot's `page` of dead letters, and replaces it with the leader's next page, which begins
+    /// at the number `from`. Returns where the page after that begins, or `None` if there is none.
+    async fn turn_letter_page(
+        &mut self,
+        rpc: &Rpc,
+        term: u64,
+        page: &mut Vec<Vec<u8>>,
+        from: Sequence,
+    ) -> Result<Option<Sequence>, Error> {
+        // A snapshot holds one page at a time, so store that page before fetching the next.
+        for letter in page.iter() {
             self.add_dead_letter(letter)?;
         }
-        let response = download(rpc, &Ask::DeadLetters { term: theirs.term.id, from: next_letter }).await;
-        let page: Letters =
+        let response = download(rpc, &Ask::DeadLetters { term, from }).await;
+        let next: Letters =
             response.and_then(|it| postcard::from_bytes(&it).ok()).ok_or_else(|| self.gap())?;
-        snapshot.next_letter = page.has_more.then_some(next_letter + page.stored.len() as Sequence);
-        theirs.dead_letters = page.stored;
-        self.snapshot = Some(snapshot);
-        Ok(Step::More)
+        *page = next.stored;
+        Ok(next.has_more.then_some(from + page.len() as Sequence))
     }
 
     /// Fetches and stores the next page of the events up to the snapshot. The snapshot is kept for the next
@@ -94,80 +122,127 @@ impl StreamCopy<'_> {
         Ok(Step::More)
     }
 
-    /// Fetches a snapshot, and finds out which of this replica's events the leader has too. If the leader has
-    /// them all, the replica accepts the leader's term, and the result is `More`. Otherwise the result asks
-    /// for a truncation or a reset, or reports that acknowledged events differ.
+    /// Fetches a snapshot, compares this replica's events with the leader's, and returns what must happen
+    /// next. If the leader has them all, the replica accepts the leader's term.
     async fn begin_join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let snapshot =
             Snapshot::fetch(rpc).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
         let own_end = self.replica.next_sequence();
-        let term = snapshot.term.as_ref().map(|it| &it.term);
         let common = self.common_end(rpc, &snapshot).await?;
+        match self.judge_own_events(common, own_end) {
+            OwnEvents::Keep => {
+                self.plan_copy(common, &snapshot);
+                self.accept_snapshot(snapshot)?;
+                Ok(Step::More)
+            }
+            OwnEvents::Truncate => {
+                self.plan_copy(common, &snapshot);
+                Ok(Step::After(Next::Cut(common)))
+            }
+            OwnEvents::MoveAside => Ok(Step::After(Next::Reset(0))),
+            OwnEvents::Diverged => Ok(self.step_after_divergence(common, snapshot, own_name)),
+        }
+    }
+
+    /// Decides what becomes of this replica's events. They end at `own_end`, and the leader has those below
+    /// `common`.
+    fn judge_own_events(&self, common: Sequence, own_end: Sequence) -> OwnEvents {
         let has_extra_events = common < own_end;
         let was_local_stream = self.checkpoint.leader.is_none() && own_end > 0;
         if has_extra_events && was_local_stream {
-            return Ok(Step::After(Next::Reset(0)));
+            OwnEvents::MoveAside
+        } else if common < self.promised() {
+            OwnEvents::Diverged
+        } else if !has_extra_events {
+            OwnEvents::Keep
+        } else if self.may_have_acknowledged_alone() {
+            OwnEvents::MoveAside
+        } else {
+            OwnEvents::Truncate
         }
-        if common < self.promised() {
-            // The histories have diverged. Only an operator's resolve lets this replica give up its events.
-            let nodes = [own_name.to_owned(), snapshot.leader.map(|leader| leader.node).unwrap_or_default()];
-            let divergence = Divergence { nodes, from: common, ballot: self.checkpoint.ballot() };
-            if term.is_some_and(|it| divergence.is_resolved_by(it.ballot)) {
-                return Ok(Step::After(Next::Reset(0)));
-            }
-            return Ok(Step::Diverged(term.map_or(0, |term| term.id), divergence));
-        }
-        // With fewer than three voters, a former leader may have acknowledged events that no other replica
-        // has. After a crash, it doesn't know which ones. Move its stream aside instead of truncating it.
-        let may_be_acknowledged = self.is_quorum
-            && self.checkpoint.is_leader()
-            && self.checkpoint.voters().len() < MIN_QUORUM_VOTERS;
-        if has_extra_events && may_be_acknowledged {
-            return Ok(Step::After(Next::Reset(0)));
-        }
-        self.checkpoint.next = common.min(snapshot.next);
-        self.checkpoint.needs_snapshot = true;
-        if has_extra_events {
-            return Ok(Step::After(Next::Cut(common)));
-        }
-        self.replica.add_timers(&snapshot.timers)?;
-        self.checkpoint.accept(snapshot.leader.clone(), term.cloned());
-        self.snapshot = Some(snapshot);
-        Ok(Step::More)
     }
 
-    /// Whether the snapshot comes from a leader that this replica may follow, which must be checked because a
-    /// former leader may still respond. The leader's term must be the one that this replica has accepted, or
-    /// a later one that a majority has accepted or that `is_admitted_by` allows.
+    /// Whether this replica may have acknowledged events that no other replica has. A former leader with
+    /// fewer than three voters may have, and after a crash it doesn't know which ones.
+    fn may_have_acknowledged_alone(&self) -> bool {
+        self.is_quorum && self.checkpoint.is_leader() && self.checkpoint.voters().len() < MIN_QUORUM_VOTERS
+    }
+
+    /// Notes in the checkpoint that a snapshot is needed, and where the copying of its events begins. The
+    /// replica already has the events below `common`.
+    fn plan_copy(&mut self, common: Sequence, snapshot: &Snapshot) {
+        self.checkpoint.next = common.min(snapshot.next);
+        self.checkpoint.needs_snapshot = true;
+    }
+
+    /// Takes over the snapshot's timers, leader and term, and keeps the snapshot for the next steps.
+    fn accept_snapshot(&mut self, snapshot: Snapshot) -> Result<(), Error> {
+        self.replica.add_timers(&snapshot.timers)?;
+        let term = snapshot.term.as_ref().map(|it| &it.term);
+        self.checkpoint.accept(snapshot.leader.clone(), term.cloned());
+        self.snapshot = Some(snapshot);
+        Ok(())
+    }
+
+    /// Returns the next step when acknowledged events differ from the leader's, beginning at `from`.
+    fn step_after_divergence(&self, from: Sequence, snapshot: Snapshot, own_name: &str) -> Step {
+        let nodes = [own_name.to_owned(), snapshot.leader.map(|leader| leader.node).unwrap_or_default()];
+        let divergence = Divergence { nodes, from, ballot: self.checkpoint.ballot() };
+        match snapshot.term {
+            // Only an operator's resolve lets this replica give up its events.
+            Some(theirs) if divergence.is_resolved_by(theirs.term.ballot) => Step::After(Next::Reset(0)),
+            Some(theirs) => Step::Diverged(theirs.term.id, divergence),
+            None => Step::Diverged(0, divergence),
+        }
+    }
+
+    /// Whether the snapshot comes from a leader that this replica may follow. This must be checked because a
+    /// former leader may still respond.
     fn may_follow(&self, snapshot: &Snapshot) -> bool {
-        // A leader of an earlier release sends no term.
         let Some(theirs) = &snapshot.term else {
+            // A leader of an earlier release sends no term. It must not be behind this replica's checkpoint.
             let epoch = snapshot.leader.as_ref().map_or(0, |leader| leader.epoch);
             return epoch >= self.checkpoint.epoch() && snapshot.next >= self.checkpoint.next;
         };
-        theirs.term.id == self.checkpoint.term_id()
-            || theirs.term.ballot > self.checkpoint.ballot()
-                && (theirs.is_established || self.is_admitted_by(&theirs.term))
+        let is_accepted_term = theirs.term.id == self.checkpoint.term_id();
+        if is_accepted_term {
+            return true;
+        }
+        let is_later_term = theirs.term.ballot > self.checkpoint.ballot();
+        if !is_later_term {
+            return false;
+        }
+        // A majority must have accepted the later term, or else this replica's own history must allow it.
+        theirs.is_established || self.is_admitted_by(&theirs.term)
     }
 
-    /// Returns the sequence up to which this replica has the same events as the leader. Each event includes
-    /// its publication time, so histories that have diverged never match again.
+    /// Returns the sequence up to which this replica has the same events as the leader.
+    ///
+    /// A binary search finds it: each event includes its publication time, so histories that have diverged
+    /// never match again.
     async fn common_end(&mut self, rpc: &Rpc, snapshot: &Snapshot) -> Result<Sequence, Error> {
-        let leader_end = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
-        let mut high = self.replica.next_sequence().min(leader_end);
-        let mut low = self.stream.first_sequence()?.min(high);
-        // This is a binary search that compares a few events below `probe_end` at each step.
-        // Invariant: the events below `low` match, and the event at `high` differs or is missing.
-        let mut probe_end = high;
-        while low < high {
-            let probe_start = low.max(probe_end - PROBE_EVENTS);
+        // The events before `unknown` match, and the first event after it differs or is missing.
+        let mut unknown = self.comparable_events(snapshot)?;
+        // Begin with the last few events. If they match, the search is over.
+        let mut probe_end = unknown.end;
+        while !unknown.is_empty() {
+            let probe_start = unknown.start.max(probe_end - PROBE_EVENTS);
             match self.compare_events(rpc, snapshot, probe_start..probe_end).await? {
-                Some(difference) => high = difference,
-                None => low = probe_end,
+                Some(difference) => unknown.end = difference,
+                None => unknown.start = probe_end,
             }
-            probe_end = low + (high - low + 1) / 2;
+            // Go on in the middle, rounded up so that the next probe isn't empty.
+            probe_end = unknown.start + (unknown.end - unknown.start + 1) / 2;
         }
-        Ok(high)
+        Ok(unknown.end)
+    }
+
+    /// Returns the sequences of this replica's events, without those beyond the leader's end.
+    fn comparable_events(&self, snapshot: &Snapshot) -> Result<Range<Sequence>, Error> {
+        let leader_end = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
+        let end = self.replica.next_sequence().min(leader_end);
+        let start = self.stream.first_sequence()?.min(end);
+        Ok(start..end)
     }
 
     /// Fetches the leader's events in this range, and returns the first that differs from this replica's.
@@ -218,17 +293,14 @@ impl StreamCopy<'_> {
     /// Applies the rest of a snapshot once its events are stored.
     fn finish_join(&mut self, snapshot: Snapshot) -> Result<(), Error> {
         let progress: Vec<Progress> = snapshot.progress.into_iter().map(Into::into).collect();
-        let positions = progress.iter().map(|it| (it.consumer.clone(), it.position)).collect();
-        let before = std::mem::replace(&mut self.checkpoint.positions, positions);
-        for removed in before.keys().filter(|consumer| !self.checkpoint.positions.contains_key(*consumer)) {
-            self.replica.remove_consumer(removed)?;
-        }
+        self.replace_consumers(&progress)?;
         for (consumer, next, bytes) in snapshot.states {
             self.replica.save_state(&SavedState { consumer, next, bytes })?;
         }
         for letter in snapshot.term.iter().flat_map(|it| &it.dead_letters) {
             self.add_dead_letter(letter)?;
         }
+        // Positions are written last, so that none passes a dead letter that the replica lacks.
         for progress in &progress {
             self.replica.apply(progress)?;
         }
@@ -236,6 +308,18 @@ impl StreamCopy<'_> {
         self.checkpoint.checksum = snapshot.term.and_then(|it| it.checksum);
         self.checkpoint.is_interrupted = snapshot.is_interrupted;
         self.checkpoint.needs_snapshot = false;
+        Ok(())
+    }
+
+    /// Replaces the checkpoint's consumers with the leader's, and removes the others from the stream.
+    fn replace_consumers(&mut self, progress: &[Progress]) -> Result<(), Error> {
+        let positions = progress.iter().map(|it| (it.consumer.clone(), it.position)).collect();
+        let before = std::mem::replace(&mut self.checkpoint.positions, positions);
+        for consumer in before.keys() {
+            if !self.checkpoint.positions.contains_key(consumer) {
+                self.replica.remove_consumer(consumer)?;
+            }
+        }
         Ok(())
     }
 }

@@ -109,6 +109,26 @@ struct Declined {
     has_stopped: bool,
 }
 
+/// A pull between its rounds.
+struct Pull {
+    max: usize,
+    /// `None` until the first round has got a lease from the group.
+    lease: Option<u64>,
+    /// The events that the worker gets.
+    taken: Vec<Offer>,
+}
+
+impl Pull {
+    /// Whether another round is useful after one that has declined these events.
+    fn wants_another_round(&self, declined: &Declined) -> bool {
+        if declined.has_stopped || self.taken.len() >= self.max {
+            return false;
+        }
+        // Go on if the pull is still empty, or to replace the declined events.
+        self.taken.is_empty() || !declined.returned.is_empty() || !declined.failed.is_empty()
+    }
+}
+
 /// Asks `choose` about each offer in order, and adds those that the worker gets to `taken`. Returns the other
 /// offers, which are still leased.
 fn choose_among(
@@ -178,14 +198,16 @@ impl Group {
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
     ) -> Result<Pulled, GroupError> {
         let mut pulled = self.lease_chosen(max, choose)?;
+        // A range lease names its events, so it proves their delivery even if the state isn't saved.
         if let Some(range_lease) = self.0.lease_range(pulled.lease, &pulled.offers) {
             pulled.lease = range_lease;
             return Ok(pulled);
         }
-        // Without a range lease, only the saved state shows what was delivered, and which worker has a key.
-        if !pulled.is_empty()
-            && let Err(error) = self.0.commit()
-        {
+        if pulled.is_empty() {
+            return Ok(pulled);
+        }
+        // Otherwise only the saved state shows what was delivered, and which worker has a key.
+        if let Err(error) = self.0.commit() {
             self.undo(&pulled);
             return Err(error);
         }
@@ -199,32 +221,41 @@ impl Group {
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
     ) -> Result<Pulled, GroupError> {
         let began = Instant::now();
-        let mut lease = None;
-        let mut taken = Vec::new();
+        let mut pull = Pull { max, lease: None, taken: Vec::new() };
         loop {
-            let mut offers = Vec::new();
-            let offered = self.0.change(|state| {
-                let lease = *lease.get_or_insert_with(|| state.new_lease());
-                state.offer(lease, max - taken.len(), &mut offers)
-            });
-            let Declined { returned, failed, has_stopped } = choose_among(offers, choose, &mut taken);
-            self.0.take_back(lease.unwrap_or(0), &returned);
-            let dead_lettered = self.0.fail(lease, &failed);
-            if let Err(error) = offered.and(dead_lettered) {
-                if taken.is_empty() {
-                    return Err(error);
-                }
+            let declined = match self.run_round(&mut pull, choose) {
+                Ok(declined) => declined,
+                Err(error) if pull.taken.is_empty() => return Err(error),
                 // The next pull reports the error, after the events before it have been delivered.
-                break;
-            }
-            // Another round is useful if the pull is still empty, or if declined events can be replaced.
-            let is_round_useful = taken.is_empty() || !returned.is_empty() || !failed.is_empty();
-            let is_complete = has_stopped || taken.len() >= max || !is_round_useful;
-            if is_complete || !self.is_ready() || began.elapsed() >= MAX_PULL_TIME {
+                Err(_) => break,
+            };
+            let goes_on =
+                pull.wants_another_round(&declined) && self.is_ready() && began.elapsed() < MAX_PULL_TIME;
+            if !goes_on {
                 break;
             }
         }
-        Ok(Pulled { lease: lease.unwrap_or(0), offers: taken })
+        Ok(Pulled { lease: pull.lease.unwrap_or(0), offers: pull.taken })
+    }
+
+    /// Leases more events, and adds those that `choose` takes to the pull. Returns the others, after it has
+    /// given them back to the group or turned them into dead letters.
+    fn run_round(
+        &self,
+        pull: &mut Pull,
+        choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
+    ) -> Result<Declined, GroupError> {
+        let mut offers = Vec::new();
+        let offered = self.0.change(|state| {
+            let lease = *pull.lease.get_or_insert_with(|| state.new_lease());
+            state.offer(lease, pull.max - pull.taken.len(), &mut offers)
+        });
+        // Events may have been leased before an error, so they are dealt with before the error is returned.
+        let declined = choose_among(offers, choose, &mut pull.taken);
+        self.0.take_back(pull.lease.unwrap_or(0), &declined.returned);
+        let dead_lettered = self.0.fail(pull.lease, &declined.failed);
+        offered.and(dead_lettered)?;
+        Ok(declined)
     }
 
     /// Makes events available again that were pulled but never reached a worker. This costs no attempt.
@@ -353,9 +384,11 @@ impl Group {
     pub fn retry(&self, number: Sequence) -> Result<(), GroupError> {
         let unknown = || GroupError::invalid(format!("there is no dead letter {number}"));
         let letters = DeadLetters::existing(&self.0.core)?.ok_or_else(unknown)?;
-        letters
-            .get(number, |letter| self.0.change_durably(|state| state.retry(letter)))?
-            .ok_or_else(unknown)?
+        let retried = letters.get(number, |letter| self.0.change_durably(|state| state.retry(letter)))?;
+        match retried {
+            Some(result) => result,
+            None => Err(unknown()),
+        }
     }
 
     /// Moves the group to an earlier or a later event. All leases end, and every event from `start` on is

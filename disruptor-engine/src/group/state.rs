@@ -65,6 +65,53 @@ struct NewEvent {
     payload_bytes: usize,
 }
 
+/// One round of a pull: what it may lease and read, and how much it has so far.
+struct Round<'a> {
+    lease: u64,
+    /// When the lease ends.
+    until: Millis,
+    max_offers: usize,
+    upstream: Option<&'a Named>,
+    /// The sequence below which the group may read.
+    read_limit: Sequence,
+    offers: &'a mut Vec<Offer>,
+    offered_bytes: usize,
+    read_events: usize,
+    read_bytes: usize,
+}
+
+impl Round<'_> {
+    fn may_offer_more(&self) -> bool {
+        self.offers.len() < self.max_offers && self.offered_bytes < MAX_ROUND_BYTES
+    }
+
+    fn may_read_more(&self) -> bool {
+        self.read_events < MAX_ROUND_EVENTS && self.read_bytes < 4 * MAX_ROUND_BYTES
+    }
+}
+
+/// The event that a round has read or leased in its last step.
+#[derive(Clone, Copy, Default)]
+struct LastEvent {
+    /// The hash of its key.
+    key: Option<u64>,
+    /// Its sequence, if that step has read it.
+    just_read: Option<Sequence>,
+}
+
+/// Which `Run` the lease of a worker's report comes from.
+#[derive(Clone, Copy)]
+enum LeaseOrigin {
+    CurrentRun,
+    /// The lease counts only below `end`, because later sequences may belong to other events by now.
+    EndedRun {
+        lease: u64,
+        end: Sequence,
+    },
+    /// The lease counts for no event.
+    Unknown,
+}
+
 /// A failed event, copied for its dead letter.
 struct Letter {
     sequence: Sequence,
@@ -82,6 +129,10 @@ impl Letter {
 fn decode(batch: &Batch, sequence: Sequence) -> Result<Event<'_>, ConsumeError> {
     let event = batch.get(sequence).and_then(|stored| Event::decode(sequence, stored));
     event.ok_or(ConsumeError::Envelope { sequence })
+}
+
+fn refuse_retry(letter: &DeadLetter<'_>, reason: &str) -> Result<(), GroupError> {
+    Err(GroupError::invalid(format!("dead letter {} {reason}", letter.number)))
 }
 
 #[derive(Debug)]
@@ -160,14 +211,19 @@ impl GroupState {
         self.dispatcher.next_due().map(|due| self.origin + Duration::from_millis(due))
     }
 
-    /// Ends the run that was loaded from the group's files, so that its leases count only for the events
-    /// below `end`. Does nothing if the group has begun a new run since, or if the run is already sealed at
-    /// or below `end`.
+    /// Ends the `Run` that was loaded from the group's files, so that its leases count only for the events
+    /// below `end`.
     pub(super) fn seal(&mut self, end: Sequence) {
-        if self.is_inherited && self.sealed_end(self.run.id).is_none_or(|own| own > end) {
-            stored::seal(&mut self.sealed, self.run, end);
-            self.version += 1;
+        if !self.is_inherited {
+            // The current run wasn't loaded: the group has begun it itself.
+            return;
         }
+        let is_already_limited = self.sealed_end(self.run.id).is_some_and(|old_end| old_end <= end);
+        if is_already_limited {
+            return;
+        }
+        stored::seal(&mut self.sealed, self.run, end);
+        self.version += 1;
     }
 
     /// Returns the sequence below which the leases of a sealed run still count, or `None` if the run isn't
@@ -183,19 +239,25 @@ impl GroupState {
         self.seal(Sequence::MAX);
     }
 
-    /// Returns the lease for a new pull. A group that was loaded from its files first begins a new run, with
-    /// an id that no sealed run has.
+    /// Returns the lease for a new pull.
     pub(super) fn new_lease(&mut self) -> u64 {
         if self.is_inherited {
-            self.seal_mirrored();
-            while self.sealed_end(self.run.id).is_some() {
-                self.run = Run::new(self.run.is_rerun);
-            }
-            self.is_inherited = false;
-            self.version += 1;
+            // The leases of a run that was loaded from the files are unknown, so it must hand out no more.
+            self.begin_own_run();
         }
         self.last_lease += 1;
         lease::counted(self.run.id, self.last_lease)
+    }
+
+    /// Ends the run that was loaded from the group's files, and begins a new one.
+    fn begin_own_run(&mut self) {
+        self.seal_mirrored();
+        // Draw random ids until one differs from those of all ended runs, which now include the loaded run.
+        while self.sealed_end(self.run.id).is_some() {
+            self.run = Run::new(self.run.is_rerun);
+        }
+        self.is_inherited = false;
+        self.version += 1;
     }
 
     /// Returns the sequence below which every event is finished. The stored open events that aren't in the
@@ -230,64 +292,85 @@ impl GroupState {
         self.options.after.as_ref().map(find).transpose()
     }
 
-    /// Runs an operation that reads events. If events are missing from the stream, they are counted, and the
-    /// operation runs again. Retention respects groups, but a rewind can race with it, and a new replica may
-    /// have fewer old events than the leader had.
-    fn reading<T>(
+    /// Runs an operation that reads events. Whenever it fails because the stream no longer has unfinished
+    /// events, the group skips those events, and the operation runs again.
+    fn skipping_missing<T>(
         &mut self,
         mut operation: impl FnMut(&mut Self) -> Result<T, GroupError>,
     ) -> Result<T, GroupError> {
         loop {
-            let result = operation(self);
-            let Err(GroupError::Stream(ConsumeError::Gone { first, .. })) = result else { return result };
-            if first <= self.position() {
-                return result;
+            match operation(self) {
+                // Retention respects groups, but a rewind can race with it, and a new replica may have fewer
+                // old events than the leader had.
+                Err(GroupError::Stream(ConsumeError::Gone { first, .. })) if first > self.position() => {
+                    self.expire_before(first);
+                }
+                result => return result,
             }
-            let missing = self.unresolved.extract_if(.., |(sequence, _)| *sequence < first).count();
-            self.dispatcher.counts.expired += missing as u64;
-            self.dispatcher.forget_before(first);
-            self.version += 1;
         }
+    }
+
+    /// Gives up the unfinished events below `first`, and counts them as expired.
+    fn expire_before(&mut self, first: Sequence) {
+        let missing = self.unresolved.extract_if(.., |(sequence, _)| *sequence < first).count();
+        self.dispatcher.counts.expired += missing as u64;
+        self.dispatcher.forget_before(first);
+        self.version += 1;
     }
 
     /// Completes loading the group, ends the leases whose time is up, and writes their dead letters.
     pub(super) fn refresh(&mut self) -> Result<(), GroupError> {
+        // These two steps do nothing once the group is fully loaded.
         self.seal_mirrored();
-        self.reading(|this| {
-            while let Some(&(sequence, state)) = this.unresolved.last() {
-                let event = decode(this.events.batch(sequence)?, sequence)?;
-                this.dispatcher.add(sequence, event.key().map(|key| this.hasher.hash_one(key)), state);
-                this.unresolved.pop();
-            }
-            Ok(())
-        })?;
-        if self.dispatcher.expire(self.now()) {
+        self.skipping_missing(Self::load_open_events)?;
+
+        let has_expired = self.dispatcher.expire(self.now());
+        if has_expired {
             self.version += 1;
         }
         self.write_dead_letters()
     }
 
-    /// Writes the dead letters of all failed events, and then finishes these events. If the disk fails, the
-    /// remaining events get another attempt later, and the error is returned.
+    /// Moves the stored open events from `unresolved` into the dispatcher, the oldest first.
+    fn load_open_events(&mut self) -> Result<(), GroupError> {
+        while let Some(&(sequence, state)) = self.unresolved.last() {
+            // Keys aren't stored, so the event must be read again. If that fails, it stays in the list.
+            let event = decode(self.events.batch(sequence)?, sequence)?;
+            let key = event.key().map(|key| self.hasher.hash_one(key));
+            self.dispatcher.add(sequence, key, state);
+            self.unresolved.pop();
+        }
+        Ok(())
+    }
+
+    /// Writes the dead letters of all failed events, and finishes these events.
     fn write_dead_letters(&mut self) -> Result<(), GroupError> {
-        self.reading(|this| {
+        self.skipping_missing(|this| {
             while !this.dispatcher.failed.is_empty() {
-                let letters = this.next_letters()?;
-                let all = letters.iter().map(Letter::as_failed);
-                let written = DeadLetters::of(&this.core).and_then(|it| it.add(&this.stage, all));
-                if matches!(written, Err(Error::Io { .. } | Error::Journal(_))) {
-                    // The disk may be full. Retention can free it only if workers acknowledge events, so the
-                    // failed events must not block the group.
-                    this.dispatcher.postpone_failed(this.now());
-                    this.version += 1;
-                }
-                written?;
-                crate::files::point("group.dead");
-                this.dispatcher.finish_failed(letters.len());
-                this.version += 1;
+                this.write_next_letters()?;
             }
             Ok(())
         })
+    }
+
+    /// Writes the dead letters of the first failed events, and then finishes these events. If the disk fails,
+    /// all failed events get another attempt later, and the error is returned.
+    fn write_next_letters(&mut self) -> Result<(), GroupError> {
+        let letters = self.next_letters()?;
+        let failed = letters.iter().map(Letter::as_failed);
+        if let Err(error) = DeadLetters::of(&self.core).and_then(|it| it.add(&self.stage, failed)) {
+            if matches!(error, Error::Io { .. } | Error::Journal(_)) {
+                // The disk may be full. Retention can free it only if workers acknowledge events, so the
+                // failed events must not block the group.
+                self.dispatcher.postpone_failed(self.now());
+                self.version += 1;
+            }
+            return Err(error.into());
+        }
+        crate::files::point("group.dead");
+        self.dispatcher.finish_failed(letters.len());
+        self.version += 1;
+        Ok(())
     }
 
     /// Copies the first failed events, as many as one round may hold in memory.
@@ -337,9 +420,7 @@ impl GroupState {
         Ok(NewEvent { key, payload_bytes: event.payload().len() })
     }
 
-    /// Leases up to `max` events, and appends them to `offers`. After an event with a key, the queued events
-    /// of the same key are leased first, so that a pull takes few keys and leaves the other keys to other
-    /// workers.
+    /// Runs one round of a pull: leases up to `max` events, and appends them to `offers`.
     pub(super) fn offer(
         &mut self,
         lease: u64,
@@ -348,52 +429,82 @@ impl GroupState {
     ) -> Result<(), GroupError> {
         self.refresh()?;
         let upstream = self.upstream()?;
-        let until = self.after(self.options.ack_wait);
-        let limit = super::limit(&self.core, upstream.as_deref());
-        let mut read_events = 0;
-        let mut read_bytes = 0;
-        let mut offered_bytes = 0;
-        self.reading(|this| {
-            // The key of the event that was last read or leased.
-            let mut last_key = None;
-            let mut just_read = None;
-            // Each turn leases an open event if one is ready, and otherwise reads a new event.
-            while offers.len() < max && offered_bytes < MAX_ROUND_BYTES {
-                let follower = last_key.and_then(|key| this.dispatcher.follower(key, lease));
-                if let Some(sequence) = follower.or_else(|| this.dispatcher.first_ready()) {
-                    let batch = Arc::clone(this.events.batch(sequence)?);
-                    offered_bytes += this.bytes_of_offer(sequence, &batch, offers.last());
-                    // An event that was just read is known to be new, which saves a search.
-                    let is_plain = if just_read.take() == Some(sequence) {
-                        last_key.is_none()
-                    } else {
-                        this.dispatcher.is_new_without_key(sequence)
-                    };
-                    let delivery = this.dispatcher.lease(sequence, lease, until);
-                    last_key = delivery.key;
-                    offers.push(Offer { sequence, attempt: delivery.attempt, is_plain, batch });
-                    this.version += 1;
-                    continue;
-                }
-                if this.dispatcher.frontier >= limit {
-                    this.events.follow();
-                    break;
-                }
-                let has_read_enough = read_events >= MAX_ROUND_EVENTS || read_bytes >= 4 * MAX_ROUND_BYTES;
-                if has_read_enough || !this.make_room() {
-                    break;
-                }
-                just_read = Some(this.dispatcher.frontier);
-                let event = this.read_next(upstream.as_deref())?;
-                last_key = event.key;
-                read_events += 1;
-                read_bytes += event.payload_bytes;
+        let mut round = Round {
+            lease,
+            until: self.after(self.options.ack_wait),
+            max_offers: max,
+            upstream: upstream.as_deref(),
+            read_limit: super::limit(&self.core, upstream.as_deref()),
+            offers,
+            offered_bytes: 0,
+            read_events: 0,
+            read_bytes: 0,
+        };
+        self.skipping_missing(|this| this.fill_round(&mut round))?;
+        // Waiting workers sleep while the dispatcher has no room.
+        self.make_room();
+        self.events.forget_before(self.dispatcher.position());
+        Ok(())
+    }
+
+    /// Leases events until the round is full, or no more can be read. Each step leases an open event if one
+    /// is ready, and otherwise reads a new event.
+    fn fill_round(&mut self, round: &mut Round<'_>) -> Result<(), GroupError> {
+        let mut last = LastEvent::default();
+        while round.may_offer_more() {
+            if let Some(sequence) = self.next_to_offer(round.lease, last.key) {
+                last = self.offer_event(round, sequence, last)?;
+            } else if self.dispatcher.frontier >= round.read_limit {
+                self.events.follow();
+                break;
+            } else if round.may_read_more() && self.make_room() {
+                last = self.read_in_round(round)?;
+            } else {
+                break;
             }
-            // Waiting workers sleep while the dispatcher has no room.
-            this.make_room();
-            this.events.forget_before(this.dispatcher.position());
-            Ok(())
-        })
+        }
+        Ok(())
+    }
+
+    /// Returns the open event that a pull should lease next. The queued events of `last_key` come first, so
+    /// that a pull takes few keys and leaves the other keys to other workers.
+    #[inline]
+    fn next_to_offer(&self, lease: u64, last_key: Option<u64>) -> Option<Sequence> {
+        let of_same_key = last_key.and_then(|key| self.dispatcher.follower(key, lease));
+        of_same_key.or_else(|| self.dispatcher.first_ready())
+    }
+
+    /// Leases an open event, and adds it to the round's offers. Returns it as the round's new last event.
+    #[inline]
+    fn offer_event(
+        &mut self,
+        round: &mut Round<'_>,
+        sequence: Sequence,
+        last: LastEvent,
+    ) -> Result<LastEvent, GroupError> {
+        let batch = Arc::clone(self.events.batch(sequence)?);
+        round.offered_bytes += self.bytes_of_offer(sequence, &batch, round.offers.last());
+        let is_plain = if last.just_read == Some(sequence) {
+            // An event that was just read is known to be new, which saves a search.
+            last.key.is_none()
+        } else {
+            self.dispatcher.is_new_without_key(sequence)
+        };
+        let delivery = self.dispatcher.lease(sequence, round.lease, round.until);
+        round.offers.push(Offer { sequence, attempt: delivery.attempt, is_plain, batch });
+        self.version += 1;
+        Ok(LastEvent { key: delivery.key, just_read: None })
+    }
+
+    /// Reads the first unread event, and counts it against the round's limits. Returns it as the round's new
+    /// last event.
+    #[inline]
+    fn read_in_round(&mut self, round: &mut Round<'_>) -> Result<LastEvent, GroupError> {
+        let sequence = self.dispatcher.frontier;
+        let event = self.read_next(round.upstream)?;
+        round.read_events += 1;
+        round.read_bytes += event.payload_bytes;
+        Ok(LastEvent { key: event.key, just_read: Some(sequence) })
     }
 
     /// Returns how much an offer of this event adds to the bytes of its round. An offer keeps its whole batch
@@ -409,14 +520,12 @@ impl GroupState {
         }
     }
 
-    /// Returns the sequence below which a lease counts. For a sealed run, later sequences may belong to other
-    /// events by now. The lease of an unknown run counts for no event.
-    fn lease_end(&self, lease: u64) -> Sequence {
+    fn origin_of(&self, lease: u64) -> LeaseOrigin {
         let run = lease::run_of(lease);
         match self.sealed_end(run) {
-            Some(end) => end,
-            None if run == self.run.id => Sequence::MAX,
-            None => 0,
+            Some(end) => LeaseOrigin::EndedRun { lease, end },
+            None if run == self.run.id => LeaseOrigin::CurrentRun,
+            None => LeaseOrigin::Unknown,
         }
     }
 
@@ -428,18 +537,18 @@ impl GroupState {
         report: Report<'_>,
     ) -> Result<Vec<Sequence>, GroupError> {
         self.refresh()?;
-        let end = lease.map_or(Sequence::MAX, |lease| self.lease_end(lease));
-        let sealed_lease = lease.filter(|lease| self.sealed_end(lease::run_of(*lease)).is_some());
+        let origin = lease.map_or(LeaseOrigin::CurrentRun, |lease| self.origin_of(lease));
         let mut ignored = Vec::new();
         for &sequence in sequences {
-            if sequence >= end {
-                ignored.push(sequence);
-                continue;
-            }
-            if let Some(sealed_lease) = sealed_lease {
-                self.record_delivery(sequence, sealed_lease)?;
-            }
-            if self.dispatcher.report(sequence, lease, report) {
+            let is_applied = match origin {
+                LeaseOrigin::CurrentRun => self.dispatcher.report(sequence, lease, report),
+                LeaseOrigin::EndedRun { lease: old_lease, end } if sequence < end => {
+                    self.restore_delivery(sequence, old_lease)?;
+                    self.dispatcher.report(sequence, lease, report)
+                }
+                LeaseOrigin::EndedRun { .. } | LeaseOrigin::Unknown => false,
+            };
+            if is_applied {
                 self.version += 1;
             } else {
                 ignored.push(sequence);
@@ -450,58 +559,92 @@ impl GroupState {
         Ok(ignored)
     }
 
-    /// Restores a delivery that a crash has made the group forget: see [`MAX_UNRECORDED_EVENTS`]. `lease` is
-    /// from a sealed run. If it is a range lease that includes the event, it proves that the worker has the
-    /// event. The group then leases the event to that worker, unless the group already knows of a delivery.
-    fn record_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
-        let end = self.core.signal.committed().min(self.dispatcher.frontier + MAX_UNRECORDED_EVENTS);
-        if self.options.after.is_some() || sequence >= end || !lease::covers(lease, sequence) {
+    /// Leases an event to a worker again, if a crash has made the group forget that delivery. `lease` is the
+    /// worker's lease, from a run that has ended.
+    fn restore_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
+        // A range lease names its events, so it proves that the worker has them.
+        let is_proven = self.may_be_unrecorded(sequence) && lease::covers(lease, sequence);
+        if !is_proven {
             return Ok(());
         }
-        self.reading(|this| {
-            while this.dispatcher.frontier <= sequence {
-                this.read_next(None)?;
-            }
-            Ok(())
-        })?;
+        self.skipping_missing(|this| this.read_through(sequence))?;
+        // If the group already knows of a delivery, that one stays.
         if self.dispatcher.is_new_without_key(sequence) {
             self.dispatcher.lease(sequence, lease, self.after(self.options.ack_wait));
         }
         Ok(())
     }
 
-    /// Opens the event of one of the group's dead letters again, unless the group will deliver it anyway.
+    /// Whether a pull can have delivered this event without waiting for the disk: see
+    /// [`MAX_UNRECORDED_EVENTS`].
+    fn may_be_unrecorded(&self, sequence: Sequence) -> bool {
+        let end = self.core.signal.committed().min(self.dispatcher.frontier + MAX_UNRECORDED_EVENTS);
+        self.options.after.is_none() && sequence < end
+    }
+
+    /// Reads the unread events up to and including `last`, in a group that follows no consumer.
+    fn read_through(&mut self, last: Sequence) -> Result<(), GroupError> {
+        while self.dispatcher.frontier <= last {
+            self.read_next(None)?;
+        }
+        Ok(())
+    }
+
+    /// Has the event of a dead letter delivered again. The letter must be this group's, and its event must
+    /// still have its sequence.
     pub(super) fn retry(&mut self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
-        let number = letter.number;
-        let sequence = letter.event.sequence;
-        let refuse = |reason: &str| Err(GroupError::invalid(format!("dead letter {number} {reason}")));
         if letter.consumer != self.stage {
-            return refuse(&format!("belongs to `{}`, not to `{}`", letter.consumer, self.stage));
+            let reason = format!("belongs to `{}`, not to `{}`", letter.consumer, self.stage);
+            return refuse_retry(letter, &reason);
         }
         self.refresh()?;
-        if sequence >= self.core.signal.committed()
-            || decode(self.events.batch(sequence)?, sequence)? != letter.event
-        {
-            return refuse("has an event that a truncation or a failover has removed: resend it instead");
+        if self.has_lost_event_of(letter)? {
+            let reason = "has an event that a truncation or a failover has removed: resend it instead";
+            return refuse_retry(letter, reason);
         }
-        // The event is still open, for example because a crash made the group forget its dead letter. Mark
-        // the event as a retry, so that another failure gets a new dead letter.
-        if self.dispatcher.state(sequence).is_some() {
-            self.dispatcher.mark_retry(sequence, number as u32);
+        let sequence = letter.event.sequence;
+        let is_open = self.dispatcher.state(sequence).is_some();
+        if is_open {
+            // A crash may have made the group forget the dead letter. Mark the event as a retry, so that
+            // another failure gets a new dead letter.
+            self.dispatcher.mark_retry(sequence, letter.number as u32);
             self.version += 1;
+            Ok(())
+        } else if sequence >= self.dispatcher.frontier {
+            self.retry_unread(letter)
+        } else {
+            self.retry_finished(letter)
+        }
+    }
+
+    /// Whether the sequence of a dead letter's event now has no committed event, or another one.
+    fn has_lost_event_of(&mut self, letter: &DeadLetter<'_>) -> Result<bool, GroupError> {
+        let sequence = letter.event.sequence;
+        if sequence >= self.core.signal.committed() {
+            return Ok(true);
+        }
+        let current = decode(self.events.batch(sequence)?, sequence)?;
+        Ok(current != letter.event)
+    }
+
+    /// Answers the retry of an event that the group has yet to read, and so will deliver anyway.
+    fn retry_unread(&self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
+        if self.run.is_rerun {
+            // In a rerun, such as after a rewind, that delivery serves as the retry.
             return Ok(());
         }
-        if sequence >= self.dispatcher.frontier {
-            if self.run.is_rerun {
-                return Ok(());
-            }
-            return refuse("has an event that the group will deliver again anyway: let a worker pull it");
-        }
+        refuse_retry(letter, "has an event that the group will deliver again anyway: let a worker pull it")
+    }
+
+    /// Opens the finished event of a dead letter again, unless too many events are open.
+    fn retry_finished(&mut self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
         if self.dispatcher.open_events() >= self.options.max_pending as usize + MAX_RETRIED_EVENTS {
-            return refuse("must wait, because the group has too many retries: let workers finish them");
+            let reason = "must wait, because the group has too many retries: let workers finish them";
+            return refuse_retry(letter, reason);
         }
         let key = letter.event.key().map(|key| self.hasher.hash_one(key));
-        self.dispatcher.add(sequence, key, State { retry_of: Some(number as u32), ..State::default() });
+        let state = State { retry_of: Some(letter.number as u32), ..State::default() };
+        self.dispatcher.add(letter.event.sequence, key, state);
         self.version += 1;
         Ok(())
     }
@@ -537,35 +680,48 @@ impl GroupState {
         self.memory.resize(open * OPEN_EVENT_BYTES);
     }
 
-    /// Encodes the state, or only its changes. If the result isn't written, the caller must clear
-    /// [`Dispatcher::changes`]. A large whole state becomes the base for the changes of later saves.
+    /// Encodes the state for a save: only its changes if possible, and otherwise all of it. If the result
+    /// isn't written, the caller must clear [`Dispatcher::changes`].
     pub(super) fn encode(&mut self) -> Save {
         let now = self.now();
         let time = SystemTime::now();
-        let head = Head {
+        let head = self.head();
+        // Once the changes have cost as much as the whole state, that is saved again.
+        if let Some(changes) = self.encode_changes(&head, now, time)
+            && changes.len() <= self.change_bytes_left
+        {
+            self.change_bytes_left -= changes.len();
+            return Save::Changes(changes);
+        }
+        let open = self.dispatcher.states().chain(self.unresolved.iter().rev().copied());
+        let whole = stored::encode(&head, open, now, time);
+        self.reset_changes(&whole);
+        Save::Whole(whole)
+    }
+
+    fn head(&self) -> Head {
+        Head {
             options: self.options.clone(),
             counts: self.dispatcher.counts,
             run: self.run,
             sealed: self.sealed.clone(),
             frontier: self.dispatcher.frontier,
-        };
-        if let Some(bytes) = self.encode_changes(&head, now, time) {
-            return Save::Changes(bytes);
         }
-        let open = self.dispatcher.states().chain(self.unresolved.iter().rev().copied());
-        let bytes = stored::encode(&head, open, now, time);
-        self.dispatcher.changes = None;
-        if bytes.len() > MAX_SMALL_STATE_BYTES && self.unresolved.is_empty() {
-            self.base_hash = stored::hash(&bytes);
-            self.change_bytes_left = bytes.len();
-            self.dispatcher.track_changes();
-        }
-        Save::Whole(bytes)
     }
 
-    /// Encodes the changes since the last whole state, and deducts their size from `change_bytes_left`.
-    /// Returns `None` if the whole state must be saved instead.
-    fn encode_changes(&mut self, head: &Head, now: Millis, time: SystemTime) -> Option<Vec<u8>> {
+    /// Forgets the tracked changes, now that the `whole` state is encoded. If that state is large and fully
+    /// loaded, tracking begins anew, so that later saves can write only what has changed since.
+    fn reset_changes(&mut self, whole: &[u8]) {
+        self.dispatcher.changes = None;
+        if whole.len() > MAX_SMALL_STATE_BYTES && self.unresolved.is_empty() {
+            self.base_hash = stored::hash(whole);
+            self.change_bytes_left = whole.len();
+            self.dispatcher.track_changes();
+        }
+    }
+
+    /// Encodes the changes since the last whole state, or returns `None` if the whole state must be saved.
+    fn encode_changes(&self, head: &Head, now: Millis, time: SystemTime) -> Option<Vec<u8>> {
         let changes = self.dispatcher.changes.as_ref()?;
         // Once all events that the last whole state had read are finished, that state would do nothing but
         // hold back retention, so it is replaced.
@@ -574,8 +730,6 @@ impl GroupState {
             return None;
         }
         let new_entries = stored::encode(head, self.dispatcher.changed_states(changes), now, time);
-        let bytes = stored::encode_changes(self.base_hash, &changes.sequences, &new_entries);
-        self.change_bytes_left = self.change_bytes_left.checked_sub(bytes.len())?;
-        Some(bytes)
+        Some(stored::encode_changes(self.base_hash, &changes.sequences, &new_entries))
     }
 }

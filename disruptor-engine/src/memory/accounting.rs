@@ -167,31 +167,46 @@ impl Accounting {
     }
 
     /// Whether a reservation may grow now.
-    ///
-    /// For fairness, the check adds a penalty to the requested size: half of the bytes that the pipeline has
-    /// already reserved, plus half of the bytes that the client has already reserved. A single client on a
-    /// single pipeline can therefore use at most about half of a share, and the rest stays free for others.
-    pub(super) fn has_room(&self, Resize { owners, purpose, from, to }: Resize) -> bool {
-        // Neither of these sums includes the reservation itself.
+    pub(super) fn has_room(&self, resize: Resize) -> bool {
+        let Resize { purpose, from, to, .. } = resize;
         let used_by_others = self.used(purpose) - from;
+        let held_by_owners = self.held_by_owners(resize);
+        let is_always_granted = match purpose {
+            // Without its queue's first reservation, a stream could be unable to write at all. The publisher
+            // has already allocated these bytes anyway.
+            Use::Rings => held_by_owners == 0,
+            // Some work can't be split, so the only reservation of its purpose may have any size.
+            Use::Inputs | Use::Readers | Use::Stages | Use::Filters => used_by_others == 0,
+            _ => false,
+        };
+        if is_always_granted {
+            return true;
+        }
+        // For fairness, half of what the owners already hold is added. A single client on a single pipeline
+        // can therefore use at most about half of a share, and the rest stays free for others.
+        let penalty = held_by_owners / 2;
+        self.needed_room(purpose, to).saturating_add(used_by_others + penalty) <= self.allowance(purpose)
+    }
+
+    /// Returns what the reservation's pipeline holds for the same purpose, plus what its client holds. The
+    /// reservation itself doesn't count.
+    fn held_by_owners(&self, Resize { owners, purpose, from, .. }: Resize) -> usize {
         let held_by = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
-        let held_by_owners = owners.iter().flatten().map(held_by).sum::<usize>();
-        let needed = match purpose {
-            // Always grant a queue's first reservation. Otherwise the stream could be unable to write at all,
-            // and the publisher has already allocated these bytes anyway.
-            Use::Rings if held_by_owners == 0 => return true,
-            // Some work can't be split, so one large reservation may exceed the share. Such a reservation is
-            // granted only if half of the share is free, so two of them can't exist at the same time.
-            Use::Inputs | Use::Readers | Use::Stages | Use::Filters if used_by_others == 0 => return true,
+        owners.iter().flatten().map(held_by).sum()
+    }
+
+    /// Returns how many bytes must be free to grant a reservation of this size.
+    fn needed_room(&self, purpose: Use, bytes: usize) -> usize {
+        match purpose {
+            // Some work can't be split, so one large reservation may exceed the share. It needs just over
+            // half of the share to be free, so two of them can't exist at the same time.
             Use::Requests | Use::Inputs | Use::Readers | Use::Stages | Use::Filters => {
-                to.min(self.share(purpose) / 2 + 1)
+                bytes.min(self.share(purpose) / 2 + 1)
             }
             // This memory is held for a long time, so one stage must leave room for the other pipelines.
-            Use::Outcomes => to.saturating_add(to / 2),
-            _ => to,
-        };
-        let penalty = held_by_owners / 2;
-        needed.saturating_add(used_by_others + penalty) <= self.allowance(purpose)
+            Use::Outcomes => bytes.saturating_add(bytes / 2),
+            _ => bytes,
+        }
     }
 
     /// Returns how much all reservations of a purpose may have together now: what the other purposes leave,
@@ -227,23 +242,40 @@ impl Accounting {
         }
     }
 
-    /// Grants every waiting reservation that fits, the oldest first. A waiter that doesn't fit is skipped,
-    /// because it may be blocked only by the memory that its own pipeline holds.
+    /// Grants the waiting reservations that fit, for one purpose after the other.
     fn grant_waiters(&mut self) {
-        for index in 0..USES.len() {
-            let mut next_ticket = 0;
-            let mut skipped = 0;
-            while skipped < MAX_SKIPPED_WAITERS
-                && let Some((&ticket, &(resize, _))) = self.waiters[index].range(next_ticket..).next()
-            {
-                next_ticket = ticket + 1;
-                if self.has_room(resize) {
-                    self.count(resize);
-                    self.granted.extend(self.waiters[index].remove(&ticket).map(|(_, waker)| waker));
-                } else {
-                    skipped += 1;
-                }
+        for share in &USES {
+            self.grant_waiters_for(share.purpose);
+        }
+    }
+
+    /// Grants the waiting reservations of a purpose that fit, the oldest first.
+    fn grant_waiters_for(&mut self, purpose: Use) {
+        let mut next_ticket = 0;
+        let mut skipped = 0;
+        while skipped < MAX_SKIPPED_WAITERS {
+            let Some((ticket, resize)) = self.first_waiter_from(purpose, next_ticket) else { return };
+            next_ticket = ticket + 1;
+            if self.has_room(resize) {
+                self.grant_ticket(ticket, resize);
+            } else {
+                // Later waiters may fit, because this one may be blocked only by what its own pipeline holds.
+                skipped += 1;
             }
+        }
+    }
+
+    /// Returns the ticket and the resize of the oldest waiter whose ticket is at least `min_ticket`.
+    fn first_waiter_from(&self, purpose: Use, min_ticket: u64) -> Option<(u64, Resize)> {
+        let (ticket, (resize, _)) = self.waiters[purpose as usize].range(min_ticket..).next()?;
+        Some((*ticket, *resize))
+    }
+
+    /// Counts a waiter's resize, and moves the waiter from its queue to those that must be woken.
+    fn grant_ticket(&mut self, ticket: u64, resize: Resize) {
+        self.count(resize);
+        if let Some((_, waker)) = self.waiters[resize.purpose as usize].remove(&ticket) {
+            self.granted.push(waker);
         }
     }
 

@@ -36,24 +36,36 @@ impl LazyFile {
     /// Syncs the file if something was written since the last sync. After a failure, the caller must write
     /// its data again, because the OS may have dropped it, and a second sync wouldn't report that.
     pub(super) fn sync(&mut self) -> Result<(), Error> {
-        match &self.file {
-            Some(file) if std::mem::take(&mut self.is_dirty) => files::sync(file, &self.path),
-            _ => Ok(()),
+        let Some(file) = &self.file else { return Ok(()) };
+        if !self.is_dirty {
+            return Ok(());
         }
+        self.is_dirty = false;
+        files::sync(file, &self.path)
     }
 
     /// Replaces the file atomically and durably. A failure leaves it as it was, or else
     /// [in doubt](Self::is_in_doubt).
     pub(super) fn replace(&mut self, contents: &[u8]) -> Result<(), Error> {
         let old_inode = self.inode();
-        let replaced = files::replace(&self.path, contents);
-        let is_untouched = replaced.is_err() && old_inode.is_some() && self.inode() == old_inode;
-        if !is_untouched {
-            self.file = None;
-            self.is_dirty = false;
-            self.is_in_doubt = replaced.is_err();
+        if let Err(error) = files::replace(&self.path, contents) {
+            // The same inode proves that the new file wasn't renamed into place.
+            let is_untouched = old_inode.is_some() && self.inode() == old_inode;
+            if !is_untouched {
+                self.forget_old_file();
+                self.is_in_doubt = true;
+            }
+            return Err(Error::Io { action: "write", path: self.path.clone(), error });
         }
-        replaced.map_err(Error::io("write", &self.path))
+        self.forget_old_file();
+        self.is_in_doubt = false;
+        Ok(())
+    }
+
+    /// Closes the file that a replacement supersedes, without syncing its writes.
+    fn forget_old_file(&mut self) {
+        self.file = None;
+        self.is_dirty = false;
     }
 
     fn inode(&self) -> Option<u64> {

@@ -16,6 +16,9 @@ use crate::stages;
 /// A copy of the last definition, while the stages that only it had may still have consumers.
 const PREVIOUS: &str = "previous.json";
 
+/// A definition contains secrets, so only the owner may read its file.
+const DEFINITION_MODE: u32 = 0o600;
+
 pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
     let help = "correct or restore this file, or make the server's user its owner; the pipeline's events are \
                 intact";
@@ -60,27 +63,53 @@ pub(crate) fn defined_micros(directory: &Path) -> Option<u64> {
 /// Stores the definition, unless its file already has this content and the right mode.
 pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -> io::Result<()> {
     let path = directory.join(DEFINITION);
-    // The definition contains secrets, so only the owner may read the file.
-    let mode = 0o600;
     let new_bytes = files::seal(stages::to_stored(definition)?.as_bytes());
-    let old_metadata = fs::metadata(&path).ok();
-    let old_bytes = fs::read(&path).unwrap_or_default();
-    let has_mode = old_metadata.as_ref().is_some_and(|it| it.permissions().mode() & 0o777 == mode);
+    let old = OldDefinition::read(&path);
     // Write only after a change, because the two syncs add up when a server opens thousands of pipelines.
-    if !has_mode || old_bytes != new_bytes {
-        files::replace_with_mode(&path, &new_bytes, mode)?;
-        // Backups take the file's time as the time of the definition's last change. So keep the old time if
-        // only the mode or the checksum is new. `seal` writes the checksum as trailing whitespace.
-        let is_same_definition = old_bytes.trim_ascii_end() == new_bytes.trim_ascii_end();
-        if is_same_definition && let Some(old_metadata) = old_metadata {
-            fs::File::open(&path)?.set_modified(old_metadata.modified()?)?;
-        }
-    } else if !files::witness(&path).exists() {
-        // The witness is added last, so the earlier write may have ended before it synced the directory.
-        files::sync_parent(&path)?;
+    if old.has_right_mode() && old.bytes == new_bytes {
+        finish_earlier_write(&path)?;
+    } else {
+        files::replace_with_mode(&path, &new_bytes, DEFINITION_MODE)?;
+        old.keep_time_if_same(&path, &new_bytes)?;
     }
     // The witness is an empty file that lets `check_definition_exists` notice a lost definition.
     files::add_witness(&path);
+    Ok(())
+}
+
+/// A definition's file before it is written. What couldn't be read is `None` or empty.
+struct OldDefinition {
+    metadata: Option<fs::Metadata>,
+    bytes: Vec<u8>,
+}
+
+impl OldDefinition {
+    fn read(path: &Path) -> Self {
+        Self { metadata: fs::metadata(path).ok(), bytes: fs::read(path).unwrap_or_default() }
+    }
+
+    fn has_right_mode(&self) -> bool {
+        self.metadata.as_ref().is_some_and(|it| it.permissions().mode() & 0o777 == DEFINITION_MODE)
+    }
+
+    /// Gives the new file at `path` the old file's time, if only the mode or the checksum is new. Backups
+    /// take that time as the time of the definition's last change.
+    fn keep_time_if_same(&self, path: &Path, new_bytes: &[u8]) -> io::Result<()> {
+        // `files::seal` writes the checksum as trailing whitespace.
+        let is_same_definition = self.bytes.trim_ascii_end() == new_bytes.trim_ascii_end();
+        if is_same_definition && let Some(metadata) = &self.metadata {
+            fs::File::open(path)?.set_modified(metadata.modified()?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Syncs the file's directory if the write of the file may have ended before it did that. Every complete
+/// write ends by adding the witness, an empty file beside it.
+fn finish_earlier_write(path: &Path) -> io::Result<()> {
+    if !files::witness(path).exists() {
+        files::sync_parent(path)?;
+    }
     Ok(())
 }
 
@@ -121,16 +150,25 @@ pub(crate) fn check_definition_exists(directory: &Path) -> Result<(), api::Probl
 impl Pipeline {
     /// Checks the files beside the stream, and rewrites a damaged definition. Returns what was repaired.
     pub(crate) fn scrub(&self) -> io::Result<Option<String>> {
-        // A definition that can't be opened for lack of a file descriptor is left to the next pass.
-        let is_damaged = matches!(read_usable_definition(&self.directory), Ok(None));
-        if is_damaged {
-            write_definition(&self.directory, &self.definition)?;
-        }
+        let is_rewritten = self.rewrite_damaged_definition()?;
         // Reading the inputs' positions checks their files.
         export_positions(&self.directory, &self.definition, &self.stream)?;
-        if !is_damaged {
+        if !is_rewritten {
             return Ok(None);
         }
         Ok(Some(format!("{} was damaged, and is rewritten", self.directory.join(DEFINITION).display())))
+    }
+
+    /// Writes the definition again if its file is missing or unusable. Returns whether it did.
+    fn rewrite_damaged_definition(&self) -> io::Result<bool> {
+        match read_usable_definition(&self.directory) {
+            Ok(Some(_intact)) => Ok(false),
+            Ok(None) => {
+                write_definition(&self.directory, &self.definition)?;
+                Ok(true)
+            }
+            // A definition that can't be opened for lack of a file descriptor is left to the next pass.
+            Err(_) => Ok(false),
+        }
     }
 }

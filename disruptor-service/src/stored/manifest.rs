@@ -151,10 +151,17 @@ impl Manifest {
         serde_json::to_vec(self).expect("a manifest has no map and no float")
     }
 
+    /// Stores the manifest in a note of the log. None of its sequences may still be `UNRECORDED`.
     pub(crate) fn save(&self, log: &Stream) -> Result<(), Failure> {
-        // No sequence may still be `UNRECORDED`. `recorded_at` would lower such a sequence, and no other.
-        assert_eq!(*self, self.clone().recorded_at(UNRECORDED - 1), "a change has no sequence");
+        self.assert_recorded();
         log.save_note(NOTE, &self.encode()).map_err(Failure::storage)
+    }
+
+    /// Panics if a sequence is still `UNRECORDED`.
+    fn assert_recorded(&self) {
+        // `UNRECORDED` is the highest sequence, so a cap just below it changes no other.
+        let capped = self.clone().recorded_at(UNRECORDED - 1);
+        assert_eq!(*self, capped, "a change has no sequence");
     }
 
     /// Returns the stateful stage or the effect with this name.
@@ -172,9 +179,10 @@ impl Manifest {
     /// Returns the sequence at which `reshard` last moved states to other workers, or 0 if it never has. A
     /// replay from an earlier snapshot doesn't lead to the current states.
     pub(crate) fn moved_at(&self) -> Sequence {
-        let last_resharded_at = self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0);
-        // A change of workers always sets `resharded_at`, but raises `replays_from` only if it moves states.
-        last_resharded_at.min(self.replays_from)
+        let workers_changed_at = self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0);
+        // Not every change of workers moves states. One that does also raises `replays_from` to its own
+        // sequence, so no move can be later than either of the two.
+        workers_changed_at.min(self.replays_from)
     }
 
     /// Returns true if a run whose first entry was `first` must have the same states as the leader. It

@@ -54,16 +54,7 @@ impl EventHeaders {
     pub(super) fn new(source: &str, event: &Event<'_>) -> Self {
         let media = media_type(event);
         let mut headers = Self::common(Events::only(event.sequence), identity(source, event), media);
-        let own =
-            [("disruptor-key", event.key()), ("disruptor-kind", event.kind()), ("disruptor-id", event.id())];
-        let own = own.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)));
-        // The HTTP binding of CloudEvents sends this attribute as `Content-Type`, without percent-encoding.
-        let mut attributes: Vec<_> =
-            event.attributes().filter(|(name, _)| *name != Attributes::CONTENT_TYPE).collect();
-        // The required attributes come first, so that they are the last to be omitted.
-        attributes.sort_by_key(|(name, _)| !REQUIRED_ATTRIBUTES.contains(name));
-        let attributes = attributes.into_iter().map(|(name, text)| (format!("ce-{name}"), text));
-        headers.add_texts(attributes.chain(own));
+        headers.add_texts(attribute_texts(event).chain(field_texts(event)));
         headers
     }
 
@@ -111,6 +102,23 @@ impl EventHeaders {
     pub(super) fn bytes(&self) -> usize {
         self.iter().map(|(name, value)| 128 + name.as_str().len() + value.len()).sum()
     }
+}
+
+/// Returns a header's name and text for each of the event's CloudEvents attributes.
+fn attribute_texts<'a>(event: &Event<'a>) -> impl Iterator<Item = (String, &'a str)> {
+    // The HTTP binding of CloudEvents sends this attribute as `Content-Type`, without percent-encoding.
+    let mut attributes: Vec<_> =
+        event.attributes().filter(|(name, _)| *name != Attributes::CONTENT_TYPE).collect();
+    // The required attributes come first, so that they are the last to be omitted.
+    attributes.sort_by_key(|(name, _)| !REQUIRED_ATTRIBUTES.contains(name));
+    attributes.into_iter().map(|(name, text)| (format!("ce-{name}"), text))
+}
+
+/// Returns a header's name and text for the event's key, kind and id, as far as it has them.
+fn field_texts<'a>(event: &Event<'a>) -> impl Iterator<Item = (String, &'a str)> {
+    let fields =
+        [("disruptor-key", event.key()), ("disruptor-kind", event.kind()), ("disruptor-id", event.id())];
+    fields.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)))
 }
 
 /// Returns the `Content-Type` for an event's data, or `None` if the request must have none.

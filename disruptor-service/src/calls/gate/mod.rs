@@ -111,6 +111,14 @@ fn kept_end(receipt: &Receipt) -> Sequence {
     receipt.lost_from().map_or(end, |first_lost| first_lost.min(end))
 }
 
+/// Converts a call's arrival to the system clock, which due times use. `None` means now.
+#[inline]
+fn arrival_nanos(arrived: Option<Instant>) -> u64 {
+    let now = nanos(SystemTime::now());
+    let waited = arrived.map_or(0, |arrived| duration_nanos(arrived.elapsed()));
+    now.saturating_sub(waited)
+}
+
 impl<R> Inner<R> {
     /// Publishes entries that open or close sessions.
     fn publish_sessions(&mut self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
@@ -127,17 +135,36 @@ impl<R> Inner<R> {
     /// `None` means that the call has arrived just now.
     #[inline]
     fn is_overtaking(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
-        // Forget the published scheduled calls once they are processed or lost.
-        // Until then, other calls must still wait for them.
+        self.forget_finished_scheduled(processed);
+        let first_due = self.first_due();
+        first_due != NEVER && first_due <= arrival_nanos(arrived)
+    }
+
+    /// Forgets the published scheduled calls once they are processed or lost.
+    #[inline]
+    fn forget_finished_scheduled(&mut self, processed: Sequence) {
         self.scheduled.take_if(|calls| calls.receipt.sequence() < processed || calls.receipt.is_lost());
-        let first_due = self.scheduled.as_ref().map_or(self.call_due, |calls| self.call_due.min(calls.due));
-        if first_due == NEVER {
-            return false;
+    }
+
+    /// Returns when the first unfinished scheduled call is due, or `NEVER` if there is none.
+    #[inline]
+    fn first_due(&self) -> u64 {
+        match &self.scheduled {
+            // Other calls must still wait for scheduled calls that are published but not yet processed.
+            Some(published) => self.call_due.min(published.due),
+            None => self.call_due,
         }
-        let now = nanos(SystemTime::now());
-        let waited = arrived.map_or(0, |arrived| duration_nanos(arrived.elapsed()));
-        let arrived_at = now.saturating_sub(waited);
-        first_due <= arrived_at
+    }
+
+    /// Returns true if a disk failure has lost the last call, or the entry for which the last new connection
+    /// has waited. It removes the first lost receipt that it finds, so that each is reported only once.
+    fn take_lost_receipt(&mut self) -> bool {
+        if let Some(lost_call) = self.last.take_if(|last| last.is_lost()) {
+            self.end_before_loss = kept_end(&lost_call);
+            return true;
+        }
+        let lost_for_connection = self.fence.take_if(|fence| fence.is_lost());
+        lost_for_connection.is_some()
     }
 
     /// Passes on the result of publishing, and remembers whether the log had room.
@@ -272,14 +299,9 @@ impl<R> Gate<R> {
     /// waiting. The collector must then run, so that it fails those callers.
     pub(crate) fn tend_callers(&self) -> bool {
         let mut inner = lock(&self.inner);
+        // The latest calls share a block of answers, and sealing that block starts their timeouts.
         inner.callers.seal();
-        // A lost receipt is removed, so that it is reported only once.
-        if let Some(lost) = inner.last.take_if(|last| last.is_lost()) {
-            inner.end_before_loss = kept_end(&lost);
-            return true;
-        }
-        // `fence` is the entry for which the last new connection has waited.
-        inner.fence.take_if(|fence| fence.is_lost()).is_some()
+        inner.take_lost_receipt()
     }
 
     /// Moves all registered callers to the collector's list, and stores `call_due`, the due time of the first

@@ -111,21 +111,16 @@ fn compare<D: Declaration>(log: &Stream, repeats: &[Repeat]) -> Result<Vec<Misma
     let mut mismatches = Vec::new();
     let Some(first) = repeats.first() else { return Ok(mismatches) };
     let mut consumer = log.consumer(Start::At(first.sequence));
-    let mut must_seek = false;
-    for &Repeat { number, sequence, ref input } in repeats {
-        if must_seek || sequence - consumer.next_sequence() > MAX_SKIPPED_ENTRIES {
-            consumer = log.consumer(Start::At(sequence));
-            must_seek = false;
+    let mut was_last_removed = false;
+    for repeat in repeats {
+        // Read on from the last entry, unless that was removed or is far behind.
+        if was_last_removed || repeat.sequence - consumer.next_sequence() > MAX_SKIPPED_ENTRIES {
+            consumer = log.consumer(Start::At(repeat.sequence));
         }
-        match compare_with_entry::<D>(&mut consumer, sequence, input)? {
-            Logged::Same => {}
-            Logged::Different => {
-                mismatches.push(Mismatch { number, error: CallError::IdReused { sequence } });
-            }
-            Logged::Removed => {
-                must_seek = true;
-                mismatches.push(Mismatch { number, error: CallError::removed_input(sequence) });
-            }
+        let logged = compare_with_entry::<D>(&mut consumer, repeat.sequence, &repeat.input)?;
+        was_last_removed = matches!(logged, Logged::Removed);
+        if let Some(error) = logged.error(repeat.sequence) {
+            mismatches.push(Mismatch { number: repeat.number, error });
         }
     }
     Ok(mismatches)
@@ -138,6 +133,17 @@ enum Logged {
     Removed,
 }
 
+impl Logged {
+    /// Returns the error for a repeat of the entry with this sequence, or `None` if it may get the reply.
+    fn error(self, sequence: Sequence) -> Option<CallError> {
+        match self {
+            Self::Same => None,
+            Self::Different => Some(CallError::IdReused { sequence }),
+            Self::Removed => Some(CallError::removed_input(sequence)),
+        }
+    }
+}
+
 /// Reads on to the entry with this sequence, and compares it with the input.
 fn compare_with_entry<D: Declaration>(
     consumer: &mut Consumer,
@@ -145,17 +151,15 @@ fn compare_with_entry<D: Declaration>(
     input: &RepeatedInput,
 ) -> Result<Logged, CallError> {
     loop {
-        match consumer.next_within(Duration::ZERO) {
-            Ok(Some(entry)) if entry.sequence < sequence => {}
-            Ok(Some(entry)) if entry.sequence == sequence => {
-                return Ok(if input.matches::<D>(entry.payload()) {
-                    Logged::Same
-                } else {
-                    Logged::Different
-                });
-            }
+        let entry = match consumer.next_within(Duration::ZERO) {
+            Ok(Some(entry)) if entry.sequence <= sequence => entry,
             Err(ConsumeError::Gone { first, .. }) if first > sequence => return Ok(Logged::Removed),
+            // The log has ended, has skipped the entry, or can't be read.
             Ok(_) | Err(_) => return Err(CallError::Recovering),
+        };
+        if entry.sequence == sequence {
+            let is_same = input.matches::<D>(entry.payload());
+            return Ok(if is_same { Logged::Same } else { Logged::Different });
         }
     }
 }

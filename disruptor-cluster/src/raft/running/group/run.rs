@@ -118,13 +118,17 @@ impl<'a> Run<'a> {
         self.active_until = Instant::now() + ACTIVE_TIME;
     }
 
-    /// Whether the log's end has changed, or [`hurry`](Self::hurry) was called, within [`ACTIVE_TIME`].
-    fn is_active(&mut self) -> bool {
+    /// Calls [`hurry`](Self::hurry) if the log's end has changed since the last turn.
+    fn hurry_if_log_changed(&mut self) {
         let end = next_index(self.store.machine.log.state().last());
         if end != self.known_end {
             self.known_end = end;
             self.hurry();
         }
+    }
+
+    /// Whether the run has begun, or `hurry` was called, within [`ACTIVE_TIME`].
+    fn is_active(&self) -> bool {
         Instant::now() < self.active_until
     }
 
@@ -151,36 +155,52 @@ pub(super) enum Woken {
 
 impl Group {
     /// Calls `Host::restored`, once in each run, as soon as the stream has the notes and states that belong
-    /// to its events. After a crash, a saved state can include events that aren't committed again yet. That
-    /// delays the call, unless the replica `has_caught_up` with the leader.
+    /// to its events.
     pub(super) async fn report_restored(&mut self, run: &mut Run<'_>, has_caught_up: bool) {
-        if !run.is_restored
-            && run.is_whole()
-            && (has_caught_up || !run.store.machine.stream.has_state_ahead())
-        {
-            self.with_host(|host| host.restored()).await;
-            run.is_restored = true;
-            run.hurry();
+        if run.is_restored || !run.is_whole() {
+            return;
+        }
+        // After a crash, a saved state can include events that aren't committed again yet. Wait for those
+        // events, but only until the replica has caught up with the leader.
+        if !has_caught_up && run.store.machine.stream.has_state_ahead() {
+            return;
+        }
+        self.with_host(|host| host.restored()).await;
+        run.is_restored = true;
+        run.hurry();
+    }
+
+    /// Acts on what an operator has asked for.
+    fn pursue_wishes(&mut self, run: &mut Run<'_>) {
+        self.forget_expired_wishes();
+        self.start_or_cancel_resolve(run);
+        if self.wishes.scrub {
+            self.wishes.scrub = false;
+            self.begin_scrub(Arc::clone(&run.replica));
         }
     }
 
-    /// Forgets an operator's request to promote or to resolve once it has expired, and starts a resolve or a
-    /// scrub that was requested.
-    fn pursue_wishes(&mut self, run: &mut Run<'_>) {
-        for wish in [&mut self.wishes.promote, &mut self.wishes.resolve] {
-            wish.take_if(|until| Instant::now() >= *until);
-        }
+    /// Forgets a request to promote or to resolve once its deadline has passed.
+    fn forget_expired_wishes(&mut self) {
+        self.wishes.promote.take_if(|deadline| Instant::now() >= *deadline);
+        self.wishes.resolve.take_if(|deadline| Instant::now() >= *deadline);
+    }
+
+    /// Starts the task for a requested resolve, which makes this replica the only voter of a new history.
+    /// Cancels the task once the request is gone.
+    fn start_or_cancel_resolve(&self, run: &mut Run<'_>) {
         if self.wishes.resolve.is_none() {
+            // Dropping the task cancels it.
             run.resolving = None;
-        } else if run.resolving.is_none() && !run.has_resolved {
-            let replica = Arc::clone(&run.replica);
-            let node = Arc::clone(&self.node);
-            // If it fails, the status shows that this node doesn't lead.
-            run.resolving = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
+            return;
         }
-        if std::mem::take(&mut self.wishes.scrub) {
-            self.begin_scrub(Arc::clone(&run.replica));
+        if run.resolving.is_some() || run.has_resolved {
+            return;
         }
+        let replica = Arc::clone(&run.replica);
+        let node = Arc::clone(&self.node);
+        // If it fails, the status shows that this node doesn't lead.
+        run.resolving = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
     }
 
     /// Starts a job that checks and repairs the replica's files beside the stream. If Raft's log is damaged,
@@ -205,9 +225,10 @@ impl Group {
     /// Waits for the next turn, or for something that ends the run.
     pub(super) async fn wait(&mut self, run: &mut Run<'_>) -> Woken {
         self.pursue_wishes(run);
+        run.hurry_if_log_changed();
         let is_active = run.is_active();
-        let turn =
-            run.replica.turns.next(if is_active { TURN_INTERVAL } else { self.node.turns.idle_interval() });
+        let interval = if is_active { TURN_INTERVAL } else { self.node.turns.idle_interval() };
+        let turn = run.replica.turns.next(interval);
         tokio::select! {
             biased;
             command = self.commands.recv(), if self.wishes.stop.is_none() => {
