@@ -5,11 +5,36 @@ use std::collections::HashMap;
 /// How many senders a node remembers. Each restart of a node is a new sender.
 const MAX_SENDERS: usize = 100_000;
 
+/// How many packets a window covers: one for each bit of `Window::seen`.
+const WINDOW_PACKETS: u64 = u128::BITS as u64;
+
 /// The counters of the packets received from one sender.
 struct Window {
     newest: u64,
     /// Bit `n` is set if the packet `newest - n` was received.
     seen: u128,
+}
+
+impl Window {
+    /// Makes a higher counter the newest one, and forgets the packets that then fall out of the window.
+    fn advance_to(&mut self, counter: u64) {
+        let steps = counter - self.newest;
+        self.seen = if steps < WINDOW_PACKETS { self.seen << steps } else { 0 };
+        self.newest = counter;
+    }
+
+    /// Marks a counter of at most `newest` as received. Returns false if it was already marked, or is too old
+    /// to tell.
+    fn insert(&mut self, counter: u64) -> bool {
+        let age = self.newest - counter;
+        if age >= WINDOW_PACKETS {
+            return false;
+        }
+        let bit = 1_u128 << age;
+        let is_new = self.seen & bit == 0;
+        self.seen |= bit;
+        is_new
+    }
 }
 
 /// The window of each sender, during this node's current session.
@@ -22,18 +47,9 @@ impl Windows {
     pub(super) fn is_new(&mut self, session: u64, counter: u64) -> bool {
         let window = self.0.entry(session).or_insert(Window { newest: counter, seen: 0 });
         if counter > window.newest {
-            let ahead = (counter - window.newest).try_into().unwrap_or(u32::MAX);
-            window.seen = window.seen.checked_shl(ahead).unwrap_or(0);
-            window.newest = counter;
+            window.advance_to(counter);
         }
-        let behind = window.newest - counter;
-        if behind >= u64::from(u128::BITS) {
-            return false;
-        }
-        let bit = 1_u128 << behind;
-        let new = window.seen & bit == 0;
-        window.seen |= bit;
-        new
+        window.insert(counter)
     }
 
     /// Whether there are too many senders to track. The node must then start a new session, because it can

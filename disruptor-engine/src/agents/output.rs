@@ -95,26 +95,43 @@ impl<M: MessageType> Output<M> {
         self.is_excused = false;
     }
 
-    /// Records how many outputs the agent published for a failed message, so that the retry doesn't publish
-    /// them again. The returned `Failure` says whether the message itself is at fault.
-    pub(super) fn fail(&mut self, mut reason: String) -> Failure {
-        let has_published = self.cause >= 0;
-        if has_published {
-            let earlier_outputs = if self.failed == self.cause { self.failed_outputs } else { 0 };
+    /// Ends a failed attempt at a message. The returned `Failure` says whether the message itself is at
+    /// fault.
+    pub(super) fn fail(&mut self, reason: String) -> Failure {
+        self.record_failed_outputs();
+        let reason = self.explain_full_outbox(reason);
+        let is_excused = std::mem::take(&mut self.is_excused);
+        if is_excused { Failure::Wait(reason) } else { Failure::Attempt(reason) }
+    }
+
+    /// Records how many outputs the current cause has had, so that its retry doesn't publish them again.
+    fn record_failed_outputs(&mut self) {
+        let has_outputs = self.cause >= 0;
+        if !has_outputs {
+            return;
+        }
+        if self.failed == self.cause {
+            // An earlier attempt may have got further than this one.
+            self.failed_outputs = self.failed_outputs.max(self.index);
+        } else {
             self.failed = self.cause;
-            self.failed_outputs = earlier_outputs.max(self.index);
-            self.cause = -1;
+            self.failed_outputs = self.index;
         }
-        // If the outbox is full too, replace the text of `PublishError::Full` with one that names the fix.
-        if self.outbox.len() >= self.room {
-            let with_fix = format!(
-                "the ring and the agent's outbox of {} messages are full: raise `AgentOptions::outbox` or \
-                 `EngineBuilder::ring`",
-                self.room
-            );
-            reason = reason.replace(&PublishError::Full.to_string(), &with_fix);
+        // This makes the retry number its outputs from 0 again.
+        self.cause = -1;
+    }
+
+    /// If the outbox is full, replaces the text of `PublishError::Full` with one that names the fix.
+    fn explain_full_outbox(&self, reason: String) -> String {
+        if self.outbox.len() < self.room {
+            return reason;
         }
-        if std::mem::take(&mut self.is_excused) { Failure::Wait(reason) } else { Failure::Attempt(reason) }
+        let with_fix = format!(
+            "the ring and the agent's outbox of {} messages are full: raise `AgentOptions::outbox` or \
+             `EngineBuilder::ring`",
+            self.room
+        );
+        reason.replace(&PublishError::Full.to_string(), &with_fix)
     }
 
     /// Publishes a message caused by `cause`, either now or at its due time. It is skipped if an earlier
@@ -129,33 +146,54 @@ impl<M: MessageType> Output<M> {
         if self.is_replay {
             return Ok(());
         }
+        // The outputs of each cause are numbered from 0.
         if cause != self.cause {
             self.cause = cause;
             self.index = 0;
         }
-        let index = self.index;
-        let is_in_log = self.in_log.as_ref().is_some_and(|outputs| outputs.contains(&(cause, index)));
-        let is_from_failed_attempt = self.failed == cause && index < self.failed_outputs;
-        if is_in_log || is_from_failed_attempt {
-            self.index += 1;
-            return Ok(());
-        }
         let mut message = Some(message);
-        // The outbox goes first, so that the outputs keep their order.
-        if self.flush()? && self.try_publish(&mut message, &root, due)? {
-            self.index += 1;
-            return Ok(());
-        }
-        if self.outbox.len() < self.room {
-            self.outbox.push_back(Waiting { message, cause, index, root: root.into_owned(), due });
-            self.shared.set_outbox(self.outbox.len());
-        } else if self.when_full == WhenFull::Drop {
-            self.shared.drop_message();
-        } else {
-            return Err(self.excuse(PublishError::Full));
+        if !self.was_published_before() {
+            self.publish_or_queue(&mut message, root, due)?;
         }
         self.index += 1;
         Ok(())
+    }
+
+    /// Whether an earlier attempt has already published the next output of the current cause.
+    #[inline]
+    fn was_published_before(&self) -> bool {
+        let output = (self.cause, self.index);
+        let is_in_log = self.in_log.as_ref().is_some_and(|outputs| outputs.contains(&output));
+        let is_from_failed_attempt = self.failed == self.cause && self.index < self.failed_outputs;
+        is_in_log || is_from_failed_attempt
+    }
+
+    /// Publishes the next output of the current cause, or puts it in the outbox if the ring is full. If the
+    /// outbox is full too, `when_full` decides.
+    #[inline]
+    fn publish_or_queue(
+        &mut self,
+        message: &mut Option<M>,
+        root: Root<'_>,
+        due: Option<SystemTime>,
+    ) -> Result<(), PublishError> {
+        // The outbox goes first, so that the outputs keep their order.
+        let is_outbox_empty = self.flush()?;
+        if is_outbox_empty && self.try_publish(message, &root, due)? {
+            return Ok(());
+        }
+        if self.outbox.len() < self.room {
+            let (cause, index) = (self.cause, self.index);
+            let root = root.into_owned();
+            self.outbox.push_back(Waiting { message: message.take(), cause, index, root, due });
+            self.shared.set_outbox(self.outbox.len());
+            Ok(())
+        } else if self.when_full == WhenFull::Drop {
+            self.shared.drop_message();
+            Ok(())
+        } else {
+            Err(self.excuse(PublishError::Full))
+        }
     }
 
     /// Publishes the next output of the current cause. Returns false if the ring is full.
@@ -202,11 +240,13 @@ impl<M: MessageType> Output<M> {
         Ok(true)
     }
 
-    /// Keeps the receipt of the last message. That receipt also covers all earlier messages, unless the
-    /// journal was reopened in between.
+    /// Keeps the receipt of the last output, which also stands for the earlier outputs in the same journal.
     fn remember(&mut self, receipt: Receipt) {
-        if let Some(before) = self.last_receipt.take_if(|before| before.is_of_other_journal(&receipt)) {
-            self.has_lost |= before.wait().is_err();
+        // If the journal was reopened in between, only the previous receipt can tell of the earlier outputs.
+        if let Some(previous) = self.last_receipt.take_if(|previous| previous.is_of_other_journal(&receipt))
+            && previous.wait().is_err()
+        {
+            self.has_lost = true;
         }
         self.last_receipt = Some(receipt);
     }
@@ -217,19 +257,23 @@ impl<M: MessageType> Output<M> {
 
     /// Waits until all outputs are committed. If some are lost, their causes must be redelivered.
     pub(super) fn sync(&mut self, stream: &StreamCore) -> Result<(), Failure> {
-        loop {
-            let is_flushed = self.flush().map_err(|error| Failure::Wait(error.to_string()))?;
-            if !is_flushed {
-                std::thread::sleep(OUTBOX_POLL_INTERVAL);
-            } else if self.settle_last_receipt() {
-                break;
-            }
+        while !self.try_settle_outputs()? {
             // When stopping, don't wait for a disk that can't be written.
             if self.shared.stops() && stream.is_unavailable() {
                 return Err(Failure::Wait(CommitError::Timeout.to_string()));
             }
         }
         if self.has_lost { Err(Failure::Rewind(CommitError::Lost.to_string())) } else { Ok(()) }
+    }
+
+    /// Flushes the outbox, and waits briefly. Returns true once every output is committed or lost.
+    fn try_settle_outputs(&mut self) -> Result<bool, Failure> {
+        let is_outbox_empty = self.flush().map_err(|error| Failure::Wait(error.to_string()))?;
+        if !is_outbox_empty {
+            std::thread::sleep(OUTBOX_POLL_INTERVAL);
+            return Ok(false);
+        }
+        Ok(self.settle_last_receipt())
     }
 
     /// Waits briefly until the last output is committed or lost, notes a loss, and forgets the receipt.
@@ -245,27 +289,36 @@ impl<M: MessageType> Output<M> {
         true
     }
 
-    /// Scans the log for existing outputs of the messages from `position` on. Does nothing if these outputs
-    /// are already known.
+    /// Makes sure that `in_log` knows the existing outputs of the messages from `position` on. The log is
+    /// read the first time, and again after the journal has lost outputs.
     pub(super) fn restart(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
-        // The journal has lost outputs. Once the outbox is empty and no receipt is pending, `sync` has
-        // reported the loss and the supervisor has rewound. Forget the known outputs at that point, so that
-        // the log is scanned again.
-        if self.has_lost && self.outbox.is_empty() && self.last_receipt.is_none() {
-            self.has_lost = false;
-            self.in_log = None;
-            self.cause = -1;
-            self.failed = -1;
-            self.failed_outputs = 0;
+        if self.has_reported_loss() {
+            self.forget_outputs();
         }
-        if self.in_log.is_none() {
-            if stream.is_unavailable() {
-                return Err(Failure::Wait("the stream's journal can't be written now".to_owned()));
-            }
-            let found = self.read_log(stream, position).map_err(|error| Failure::Wait(error.to_string()))?;
-            self.in_log = Some(found);
+        if self.in_log.is_some() {
+            return Ok(());
         }
+        if stream.is_unavailable() {
+            return Err(Failure::Wait("the stream's journal can't be written now".to_owned()));
+        }
+        let found = self.read_log(stream, position).map_err(|error| Failure::Wait(error.to_string()))?;
+        self.in_log = Some(found);
         Ok(())
+    }
+
+    /// Whether `sync` has reported lost outputs, so that the supervisor has rewound.
+    fn has_reported_loss(&self) -> bool {
+        // `sync` reports a loss once no output waits for the ring or for its commit.
+        self.has_lost && self.outbox.is_empty() && self.last_receipt.is_none()
+    }
+
+    /// Forgets which outputs were published, and that some of them were lost.
+    fn forget_outputs(&mut self) {
+        self.has_lost = false;
+        self.in_log = None;
+        self.cause = -1;
+        self.failed = -1;
+        self.failed_outputs = 0;
     }
 
     /// Returns the cause and the index of this agent's outputs in the log, for the causes from `position` on.
@@ -305,16 +358,16 @@ impl<M: MessageType> Output<M> {
         }
     }
 
-    /// Records whether a publish error is unrelated to the current message, in which case it doesn't count as
-    /// a failed attempt. That applies if the stream is unavailable or closed, or if a durable engine's queue
-    /// is full. In an in-memory engine a full ring does count, because the agent itself may be what keeps the
-    /// ring full.
+    /// Returns the error, after setting `is_excused` if the current message isn't at fault. The error then
+    /// doesn't count as a failed attempt.
     fn excuse(&mut self, error: PublishError) -> PublishError {
-        self.is_excused |= match error {
+        let is_unrelated_to_message = match error {
             PublishError::Unavailable { .. } | PublishError::Closed => true,
+            // In an in-memory engine, the agent itself may be what keeps the ring full.
             PublishError::Full => !self.publisher.is_in_memory(),
             _ => false,
         };
+        self.is_excused |= is_unrelated_to_message;
         error
     }
 }

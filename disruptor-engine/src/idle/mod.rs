@@ -146,17 +146,22 @@ impl Permit {
         }
     }
 
-    /// Returns how long the stream stays active without an event, given the current number of active streams.
+    /// Returns how long the stream stays active without an event. The time is short while memory is scarce,
+    /// or too many streams are active.
     pub(crate) fn timeout(&self) -> Duration {
-        let Shared { timeout, admission, .. } = &*self.policy.0;
-        // A stream with regular events would soon wake again, so it yields only to a shortage of memory, or
-        // once half of the allowed streams are active.
-        let crowd = if self.is_regular { usize::MAX } else { CROWD };
-        let is_crowded = is_exhausted(&self.memory) || {
-            let admission = lock(admission);
-            admission.active > crowd.min(admission.max_active / 2)
-        };
-        if is_crowded { CROWDED_TIMEOUT.min(*timeout) } else { *timeout }
+        let timeout = self.policy.timeout();
+        if is_exhausted(&self.memory) || self.is_crowded() { timeout.min(CROWDED_TIMEOUT) } else { timeout }
+    }
+
+    /// Whether so many streams are active that this one should make room.
+    fn is_crowded(&self) -> bool {
+        let admission = lock(&self.policy.0.admission);
+        let is_over_half_of_limit = admission.active > admission.max_active / 2;
+        if self.is_regular {
+            // A stream with regular events would soon wake again, so `CROWD` doesn't apply to it.
+            return is_over_half_of_limit;
+        }
+        is_over_half_of_limit || admission.active > CROWD
     }
 }
 

@@ -43,19 +43,23 @@ pub(super) struct Stored {
     pub(super) last_outcome: Option<Sequence>,
 }
 
+/// What one record says. A newer record compares as greater, because the counter comes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Decoded {
+    writes: u64,
+    sequence: Sequence,
+}
+
 impl Record {
     /// Opens the file, or creates it, and reads its current record.
     pub(super) fn open(path: &Path) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let (writes, sequence) = current(&bytes);
-        let read_counts = |writes: u64| {
-            let offset = (block_offset(writes) + RECORD_BYTES) as usize;
-            let stored = bytes.get(offset..)?.get(..Counts::BYTES)?;
-            Counts::decode(stored).filter(|counts| counts.total() <= sequence.unwrap_or(0).unsigned_abs())
-        };
-        // An older version writes no counts, so the other block may have the last ones.
-        let counts = read_counts(writes).or_else(|| read_counts(writes + 1)).unwrap_or_default();
-        let stored = sequence.map(|sequence| Stored { sequence, counts, last_outcome: last_outcome(&bytes) });
+        let stored = sequence.map(|sequence| Stored {
+            sequence,
+            counts: newest_counts(&bytes, writes, sequence),
+            last_outcome: last_outcome(&bytes),
+        });
         Ok(Self { file, writes, stored })
     }
 
@@ -64,17 +68,19 @@ impl Record {
         self.stored
     }
 
-    /// Replaces the file with two intact copies of what was stored last.
+    /// Replaces the file with two intact copies of what was stored last, or empties it if nothing was.
     pub(super) fn rewrite(&mut self) -> Result<(), Error> {
-        let mut bytes = Vec::new();
-        if let Some(stored) = self.stored {
-            // These are the counters of a first `store`. The even one belongs in the first block.
-            bytes = stored.encode(2);
-            bytes.resize(BLOCK_BYTES as usize, 0);
-            bytes.extend(stored.encode(1));
-        }
+        let Some(stored) = self.stored else {
+            self.file.replace(&[])?;
+            self.writes = 0;
+            return Ok(());
+        };
+        // As after a first `store`, the first block has the counter 2, and the second block the counter 1.
+        let mut bytes = stored.encode(2);
+        bytes.resize(BLOCK_BYTES as usize, 0);
+        bytes.extend(stored.encode(1));
         self.file.replace(&bytes)?;
-        self.writes = if self.stored.is_some() { 2 } else { 0 };
+        self.writes = 2;
         Ok(())
     }
 
@@ -118,38 +124,65 @@ fn encode_outcome(writes: u64, sequence: Sequence) -> Vec<u8> {
     [&sequence.to_le_bytes()[..], &checksum.to_le_bytes()].concat()
 }
 
+/// Returns the newest intact counts that add up to at most `position`, or zeros if the file has none.
+/// `writes` is the counter of the current record.
+fn newest_counts(bytes: &[u8], writes: u64, position: Sequence) -> Counts {
+    let fits = |counts: &Counts| counts.total() <= position.unsigned_abs();
+    if let Some(counts) = read_counts(bytes, counts_offset(writes)).filter(fits) {
+        return counts;
+    }
+    // An older version writes no counts, so the other block may have the last ones.
+    let in_other_block = counts_offset(writes + 1);
+    read_counts(bytes, in_other_block).filter(fits).unwrap_or_default()
+}
+
+fn read_counts(bytes: &[u8], offset: usize) -> Option<Counts> {
+    Counts::decode(bytes.get(offset..offset + Counts::BYTES)?)
+}
+
 /// Returns [`Stored::last_outcome`] of a file's current record.
 pub(super) fn last_outcome(bytes: &[u8]) -> Option<Sequence> {
     let (writes, _) = current(bytes);
-    let offset = (block_offset(writes) + RECORD_BYTES) as usize + Counts::BYTES;
-    let stored = bytes.get(offset..)?;
-    let sequence = Sequence::from_le_bytes(*stored.first_chunk()?);
-    let is_intact = stored.starts_with(&encode_outcome(writes, sequence));
+    let after_counts = bytes.get(counts_offset(writes) + Counts::BYTES..)?;
+    let sequence = Sequence::from_le_bytes(*after_counts.first_chunk()?);
+    // Encoding the sequence again yields the checksum that must follow it.
+    let is_intact = after_counts.starts_with(&encode_outcome(writes, sequence));
     // A position without an outcome below it is stored with -1.
     if is_intact && sequence >= 0 { Some(sequence) } else { None }
 }
 
 /// Whether a file lacks a record that was written, which may have been the current one.
 pub(super) fn lacks_record(bytes: &[u8]) -> bool {
-    let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
-    match (read(0), read(BLOCK_BYTES)) {
+    match (read_record(bytes, 0), read_record(bytes, BLOCK_BYTES)) {
         (Some(_), Some(_)) => false,
         // From the second write on, both blocks have had a record.
-        (Some((writes, _)), None) | (None, Some((writes, _))) => writes > 1,
-        // The position may only have been written without a sync.
-        (None, None) => !bytes.is_empty() && current(bytes).1.is_none(),
+        (Some(only), None) | (None, Some(only)) => only.writes > 1,
+        // The file is empty until something is written.
+        (None, None) => !bytes.is_empty(),
     }
 }
 
-/// Returns the counter of writes and the position in a file's current record. The counter is 0 if no synced
-/// record is readable, and the position is `None` if no record counts at all.
+/// Returns the counter of writes and the position in a file's current record, or `(0, None)` if neither block
+/// begins with an intact record.
 pub(super) fn current(bytes: &[u8]) -> (u64, Option<Sequence>) {
-    let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
-    let synced = [0, BLOCK_BYTES].into_iter().filter_map(read).max();
-    let writes = synced.map_or(0, |(writes, _)| writes);
-    // An unsynced record counts only if it was written after the current synced one.
-    let unsynced = read(unsynced_offset(writes)).filter(|(counter, _)| *counter == writes);
-    (writes, unsynced.or(synced).map(|(_, sequence)| sequence))
+    let newest = [0, BLOCK_BYTES].into_iter().filter_map(|offset| read_record(bytes, offset)).max();
+    let Some(synced) = newest else { return (0, None) };
+    let position = match read_record(bytes, unsynced_offset(synced.writes)) {
+        // An unsynced record has the counter of the synced record after which it was written.
+        Some(unsynced) if unsynced.writes == synced.writes => unsynced.sequence,
+        _ => synced.sequence,
+    };
+    (synced.writes, Some(position))
+}
+
+/// Returns the intact record at this offset of a file, if there is one.
+fn read_record(bytes: &[u8], offset: u64) -> Option<Decoded> {
+    decode(bytes.get(offset as usize..)?.first_chunk()?)
+}
+
+/// Returns the offset of the counts that follow the record with this counter.
+fn counts_offset(writes: u64) -> usize {
+    (block_offset(writes) + RECORD_BYTES) as usize
 }
 
 /// Returns the offset of the block that holds the record with this counter.
@@ -174,11 +207,11 @@ fn encode(writes: u64, sequence: Sequence) -> [u8; 24] {
 }
 
 /// Returns the counter and the sequence of a record, unless it is damaged or was never written.
-fn decode(bytes: &[u8; 24]) -> Option<(u64, Sequence)> {
+fn decode(bytes: &[u8; 24]) -> Option<Decoded> {
     let number = |at: usize| bytes[at..at + 8].try_into().map(u64::from_le_bytes).expect("eight bytes");
     let is_whole = bytes[16..20] == crc32c::crc32c(&bytes[..16]).to_le_bytes();
     let writes = number(0);
-    if is_whole && writes > 0 { Some((writes, number(8) as Sequence)) } else { None }
+    if is_whole && writes > 0 { Some(Decoded { writes, sequence: number(8) as Sequence }) } else { None }
 }
 
 #[cfg(test)]

@@ -70,43 +70,61 @@ pub(super) async fn create_ticket(
             ApiError::bad_request("this route takes no body").help("set the lifetime with `?ttl=SECONDS`")
         );
     }
-    let ttl_seconds = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
-    if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
-        let detail = format!("`ttl` must be from 1 to {MAX_TTL_SECONDS} seconds");
-        return Err(ApiError::invalid_parameter(detail));
-    }
+    let ttl_seconds = checked_ttl_seconds(&query)?;
     let grant = match &query.subject {
         Some(subject) => Some(issuer(access, subject)?),
         None => access.grant,
     };
-    // A replicated pipeline isn't looked up, because its replica is closed for a moment during a failover,
-    // which is when browsers need new tickets.
-    if !is_replicated(&app, &pipeline) {
-        let hosted = find(&app, &pipeline)?;
-        if query.subject.is_some() {
-            service_of(&hosted)?;
-        }
-    }
+    check_pipeline(&app, &pipeline, &query)?;
     // Round up, so that the ticket is valid for at least `ttl`.
     let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + ttl_seconds + 1;
     let ticket = match grant {
-        Some(grant) => {
-            // A user's ticket is signed for the whole service, which includes connecting.
-            let only_connects = query.connect == Some(true) && query.subject.is_none();
-            let purpose = ticket_purpose(&pipeline, only_connects);
-            let issue =
-                move || app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry);
-            let issued = blocking(issue).await?;
-            issued.map_err(|error| {
-                ApiError::later(format!("cannot store the secret that signs tickets: {error}"))
-            })?
-        }
+        Some(grant) => sign_ticket(app, grant, &pipeline, query, expiry).await?,
         // A server without tokens ignores tickets, so the same page works with and without tokens.
         None => "unused".to_owned(),
     };
     let expires = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(expiry)).to_string();
     let response = json(StatusCode::OK, &build!(Ticket { ticket, expires }));
     Ok(([(CACHE_CONTROL, "no-store")], response).into_response())
+}
+
+/// Returns the lifetime that the query asks for, or the default. Fails if it is out of range.
+fn checked_ttl_seconds(query: &TicketQuery) -> Result<u64, ApiError> {
+    let ttl_seconds = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
+    if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
+        let detail = format!("`ttl` must be from 1 to {MAX_TTL_SECONDS} seconds");
+        return Err(ApiError::invalid_parameter(detail));
+    }
+    Ok(ttl_seconds)
+}
+
+/// Checks that a pipeline that isn't replicated is open and, for a user's ticket, that it is a service.
+fn check_pipeline(app: &Shared, pipeline: &str, query: &TicketQuery) -> Result<(), ApiError> {
+    // A replica is closed for a moment during a failover, which is when browsers need new tickets.
+    if is_replicated(app, pipeline) {
+        return Ok(());
+    }
+    let hosted = find(app, pipeline)?;
+    if query.subject.is_some() {
+        service_of(&hosted)?;
+    }
+    Ok(())
+}
+
+/// Returns a signed ticket for the token `grant`. `expiry` is in seconds since 1970.
+async fn sign_ticket(
+    app: Shared,
+    grant: Arc<Grant>,
+    pipeline: &str,
+    query: TicketQuery,
+    expiry: u64,
+) -> Result<String, ApiError> {
+    // A user's ticket is signed for the whole service, which includes connecting.
+    let only_connects = query.connect == Some(true) && query.subject.is_none();
+    let purpose = ticket_purpose(pipeline, only_connects);
+    let issue = move || app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry);
+    let issued = blocking(issue).await?;
+    issued.map_err(|error| ApiError::later(format!("cannot store the secret that signs tickets: {error}")))
 }
 
 /// Returns the token that signs a user's ticket. A server without tokens signs these too, so that a service can

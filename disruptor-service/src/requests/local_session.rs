@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use disruptor_engine::PublishError;
+use disruptor_journal::Sequence;
 
 use super::connection::{Connection, Hello};
 use super::request::Request;
@@ -69,18 +70,31 @@ impl<D: Declaration> Inner<D> {
         Ok(())
     }
 
-    /// Connects if necessary, and sends the calls that the connection lacks. If the gateway has closed the
-    /// session, the connection then leaves it.
+    /// Brings the connection up to date, and returns it: connects if necessary, sends the calls that the
+    /// connection lacks, and leaves the session if the gateway has closed it.
     fn flush(&mut self, shared: &Arc<Shared<D>>) -> Result<&mut Connection<D>, CallError> {
         if self.connection.is_none() {
             self.connect(shared)?;
         }
+        self.resend_unanswered()?;
         let connection = self.connection.as_mut().expect("it is connected");
+        if self.is_closing {
+            connection.leave();
+        }
+        Ok(connection)
+    }
+
+    /// Sends the unanswered calls that the current connection doesn't have yet.
+    fn resend_unanswered(&mut self) -> Result<(), CallError> {
+        let connection = self.connection.as_mut().expect("it is connected");
+        let acknowledged = self.first;
         for input in self.unanswered.range(self.sent..) {
             let number = self.first + self.sent as u64;
-            match connection.try_send(number, self.first, Instant::now(), std::iter::once(&input[..])) {
+            match connection.try_send(number, acknowledged, Instant::now(), std::iter::once(&input[..])) {
                 Ok(()) => self.sent += 1,
+                // The session takes no new calls, but the earlier calls still get their replies.
                 Err(CallError::SessionClosed) => break,
+                // Nothing has happened, so the connection stays usable.
                 Err(CallError::Busy) => return Err(CallError::Busy),
                 Err(error) => {
                     self.connection = None;
@@ -88,10 +102,7 @@ impl<D: Declaration> Inner<D> {
                 }
             }
         }
-        if self.is_closing {
-            connection.leave();
-        }
-        Ok(self.connection.as_mut().expect("it is connected"))
+        Ok(())
     }
 
     /// Sends a new call after all earlier ones, and keeps its input until the reply has been received.
@@ -101,29 +112,31 @@ impl<D: Declaration> Inner<D> {
         }
         let acknowledged = self.first;
         let unanswered_calls = self.unanswered.len();
-        let number = acknowledged + unanswered_calls as u64;
         let connection = self.flush(shared)?;
-        let processed = connection.processed();
-        let max_bytes = connection.max_input_bytes();
-        let input = connection.encode(input)?.to_vec();
-        if input.len() > max_bytes {
-            return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most: max_bytes }));
-        }
+        let sequence_before_call = connection.processed();
+        let input = encode_within_limit(connection, input)?;
         if unanswered_calls >= connection.max_calls() {
             return Err(CallError::Busy);
         }
+        let number = acknowledged + unanswered_calls as u64;
         let sent = connection.try_send(number, acknowledged, Instant::now(), std::iter::once(&input[..]));
-        if sent == Err(CallError::Recovering) {
-            self.connection = None;
+        match sent {
+            Ok(()) => self.add_unanswered(input, sequence_before_call),
+            // The next attempt connects again.
+            Err(CallError::Recovering) => self.connection = None,
+            Err(_) => {}
         }
-        sent?;
-        // `since` is a sequence from before the oldest unanswered call, which a new connection must name.
-        if unanswered_calls == 0 || self.hello.since.is_none() {
-            self.hello.since = Some(processed);
+        sent
+    }
+
+    /// Keeps the input of a call that was just sent, so that a new connection can send it again.
+    fn add_unanswered(&mut self, input: Vec<u8>, sequence_before_call: Sequence) {
+        // In `since`, a new connection must name a sequence from before the oldest unanswered call.
+        if self.unanswered.is_empty() || self.hello.since.is_none() {
+            self.hello.since = Some(sequence_before_call);
         }
         self.unanswered.push_back(input);
         self.sent += 1;
-        Ok(())
     }
 
     /// Returns the next message or reply, in the order of the log. It connects again if necessary.
@@ -132,26 +145,29 @@ impl<D: Declaration> Inner<D> {
         shared: &Arc<Shared<D>>,
         context: &mut Context<'_>,
     ) -> Poll<Result<Delivery<D::Reply>, CallError>> {
-        let flushed = self.flush(shared).map(drop);
-        let Some(connection) = &mut self.connection else { return Poll::Ready(Err(flushed.unwrap_err())) };
+        let flush_error = self.flush(shared).err();
+        let polled = self.poll_connection(shared, context);
+        // What the connection has to report comes before a failure to connect or send.
+        match flush_error {
+            Some(error) if polled.is_pending() => Poll::Ready(Err(error)),
+            _ => polled,
+        }
+    }
+
+    /// Returns the connection's next message or reply, or else the reason why none will follow. Without a
+    /// connection, it returns `Pending`.
+    fn poll_connection(
+        &mut self,
+        shared: &Shared<D>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Delivery<D::Reply>, CallError>> {
+        let Some(connection) = &mut self.connection else { return Poll::Pending };
         let resume = self.hello.session.as_mut().expect("it has asked for a session");
         connection.acknowledge(self.first);
         connection.acknowledge_messages(resume.received);
         let polled = connection.poll_replies(context, |_, outcome| self.replies.push_back(outcome));
-        // Only the messages of earlier entries precede a reply. An error has no sequence, and comes first.
-        let next_reply_sequence = match self.replies.front() {
-            Some(Ok(answer)) => Some(answer.sequence),
-            Some(Err(_)) => Some(-1),
-            None => None,
-        };
-        let mut first_message = None;
-        connection.read_messages(next_reply_sequence, |number, message| {
-            resume.received = number + 1;
-            resume.time = message.time;
-            first_message = Some(String::from_utf8_lossy(&message.json).into_owned());
-            false
-        });
-        if let Some(message) = first_message {
+
+        if let Some(message) = take_message_before(self.replies.front(), connection, resume) {
             return Poll::Ready(Ok(Delivery::Message(message)));
         }
         if let Some(outcome) = self.replies.pop_front() {
@@ -159,6 +175,8 @@ impl<D: Declaration> Inner<D> {
             self.finish_oldest_call(shared, &outcome, max_calls);
             return Poll::Ready(Ok(Delivery::Reply(outcome)));
         }
+
+        // Nothing is left to deliver, so report if the session or the connection is over.
         if connection.ending().is_some() {
             return Poll::Ready(Err(CallError::SessionClosed));
         }
@@ -166,27 +184,62 @@ impl<D: Declaration> Inner<D> {
             self.connection = None;
             return Poll::Ready(Err(error));
         }
-        match flushed {
-            Ok(()) => Poll::Pending,
-            Err(error) => Poll::Ready(Err(error)),
-        }
+        Poll::Pending
     }
 
     /// Forgets the oldest unanswered call, which has got this outcome.
     fn finish_oldest_call(&mut self, shared: &Shared<D>, outcome: &Outcome<D::Reply>, max_calls: usize) {
-        // The remaining calls may have been sent before this reply was seen, but they follow its call in the
-        // log. So the reply's sequence can serve as their `since`.
+        // In `since`, a new connection must name a sequence from before the remaining calls. They follow this
+        // call in the log, so its sequence will do, even if they were sent before its reply was seen.
         if let Ok(answer) = outcome {
             self.hello.since = Some(answer.sequence);
         }
         self.first += 1;
         self.sent -= 1;
-        if self.unanswered.len() >= max_calls {
-            // A sender waits for this room.
+        let was_full = self.unanswered.len() >= max_calls;
+        if was_full {
+            // Wake a sender that waits for room.
             shared.gate.changed.notify(usize::MAX);
         }
         self.unanswered.pop_front();
     }
+}
+
+/// Encodes an input, and fails if it is too large for the connection.
+fn encode_within_limit<D: Declaration>(
+    connection: &mut Connection<D>,
+    input: &D::Input,
+) -> Result<Vec<u8>, CallError> {
+    let max_bytes = connection.max_input_bytes();
+    let encoded = connection.encode(input)?.to_vec();
+    if encoded.len() > max_bytes {
+        return Err(CallError::Publish(PublishError::TooLarge { bytes: encoded.len(), most: max_bytes }));
+    }
+    Ok(encoded)
+}
+
+/// Takes the session's next message if it is due before `next_reply`, and counts it as received in `resume`.
+fn take_message_before<D: Declaration>(
+    next_reply: Option<&Outcome<D::Reply>>,
+    connection: &mut Connection<D>,
+    resume: &mut Resume,
+) -> Option<String> {
+    let before = match next_reply {
+        // Only the messages of earlier entries precede a reply.
+        Some(Ok(answer)) => Some(answer.sequence),
+        // An error has no sequence, and precedes all messages.
+        Some(Err(_)) => Some(-1),
+        None => None,
+    };
+    let mut taken = None;
+    let wants_more = false;
+    connection.read_messages(before, |number, message| {
+        resume.received = number + 1;
+        resume.time = message.time;
+        taken = Some(String::from_utf8_lossy(&message.json).into_owned());
+        wants_more
+    });
+    taken
 }
 
 impl<D: Declaration> LocalSession<D> {

@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use disruptor_journal::{EncodeBuffer, Sequence};
-use event_listener::Listener;
+use event_listener::{EventListener, Listener};
 use futures_timer::Delay;
 
 use crate::base::declaration::{Declaration, Keeps};
@@ -132,7 +132,7 @@ impl<'a, D: Declaration> Request<'a, D> {
             {
                 return Ok(pending);
             }
-            self.retry(|deadline| self.try_send(Ok(input), None, deadline))?.verified()
+            self.retry(|deadline| self.try_send(input, None, deadline))?.verified()
         })
     }
 
@@ -151,7 +151,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// Makes a call whose encoded input is known to be valid.
     async fn call_checked_async(self, input: &[u8]) -> Result<Answer<D::Reply>, CallError> {
         self.check_own_effect()?;
-        self.retry_async(|deadline| self.try_send(Ok(input), None, deadline)).await?.answer().await
+        self.retry_async(|deadline| self.try_send(input, None, deadline)).await?.answer().await
     }
 
     /// Tries once to send the input that a server has parsed from a body, without blocking. The returned
@@ -166,9 +166,15 @@ impl<'a, D: Declaration> Request<'a, D> {
         input: Result<&D::Input, &str>,
     ) -> Result<impl Future<Output = Result<Answer<D::Reply>, CallError>> + Send + use<D>, CallError> {
         let sent = BUFFER.with_borrow_mut(|buffer| {
-            let encoded = input.map_err(str::to_owned).and_then(|input| encode_input::<D>(buffer, input));
+            let input = match input {
+                Ok(input) => input,
+                Err(reason) => return self.try_send_invalid(reason, body),
+            };
             let deadline = None;
-            self.try_send(encoded.as_deref().map_err(String::as_str), Some(body), deadline)
+            match encode_input::<D>(buffer, input) {
+                Ok(encoded) => self.try_send(encoded, Some(body), deadline),
+                Err(reason) => self.try_send_invalid(&reason, body),
+            }
         });
         sent.map(Sent::answer)
     }
@@ -273,45 +279,23 @@ impl<'a, D: Declaration> Request<'a, D> {
         })
     }
 
-    /// Tries once to send a call, without blocking. `input` is the encoded input, or the reason why this
-    /// build can't make an input of the request.
+    /// Tries once to send a call with this encoded input, without blocking.
     fn try_send(
         &self,
-        input: Result<&[u8], &str>,
+        input: &[u8],
         body: Option<Body<'_>>,
         deadline: Option<Instant>,
     ) -> Result<Sent<D::Reply>, CallError> {
-        if self.id == Some("") {
-            return Err(invalid("the id is empty: use a unique id, or none".to_owned()));
-        }
-        let encoded = match input {
-            Ok(encoded) => encoded,
-            Err(reason) => {
-                // An earlier build may have accepted the same request. If so, the log knows the call's id.
-                let retry = self.try_send_again(input, body, deadline)?;
-                return retry.ok_or_else(|| invalid(reason.to_owned()));
-            }
-        };
-        let gate = &self.shared.gate;
-        let arrived = self.arrival(deadline);
-        let caller = self.caller_text();
-        let admitted = match self.logged_id() {
-            None => gate
-                .admit(encoded, caller, arrived, Deadline::At(deadline))
-                .map(|pending| (pending, Admission::New)),
-            Some(id) => gate.admit_once(&id, body.map(Body::hash), encoded, caller, arrived, deadline),
-        };
-        match admitted {
-            Ok((pending, admission)) => {
-                if let Admission::Retry = admission {
-                    // The collector answers retries, and the marker makes it run.
-                    self.shared.send_marker();
-                }
+        self.check_id()?;
+        match self.admit(input, body, deadline) {
+            Ok((pending, Admission::New)) => Ok(Sent { pending, doubt: None }),
+            Ok((pending, Admission::Retry)) => {
+                self.wake_collector();
                 Ok(Sent { pending, doubt: None })
             }
             // The log has this id with different bytes, which may still encode the same input.
             Err(CallError::IdReused { .. }) => {
-                let retry = self.try_send_again(input, body, deadline)?;
+                let retry = self.try_send_as_retry(Ok(input), body, deadline)?;
                 // If the log has just forgotten the id, `Busy` leads to another attempt, as a new call.
                 retry.ok_or(CallError::Busy)
             }
@@ -319,11 +303,52 @@ impl<'a, D: Declaration> Request<'a, D> {
         }
     }
 
-    /// Treats the call as a retry: it logs nothing, and will get the reply of the logged call with the same
-    /// id. The result has a `doubt`, because the two calls have yet to be compared. Returns `None` if the
-    /// call has no id, or the log doesn't know the id.
+    /// Handles a request of which this build can't make an input. An earlier build may have accepted the same
+    /// request, so it counts as a retry if the log knows its id. Otherwise it fails with `reason`.
     #[cold]
-    fn try_send_again(
+    fn try_send_invalid(&self, reason: &str, body: Body<'_>) -> Result<Sent<D::Reply>, CallError> {
+        self.check_id()?;
+        let deadline = None;
+        let retry = self.try_send_as_retry(Err(reason), Some(body), deadline)?;
+        retry.ok_or_else(|| invalid(reason.to_owned()))
+    }
+
+    #[inline]
+    fn check_id(&self) -> Result<(), CallError> {
+        if self.id == Some("") {
+            return Err(invalid("the id is empty: use a unique id, or none".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Passes a call to the gate. Returns its pending reply, and whether the call is new or a retry.
+    #[inline]
+    fn admit(
+        &self,
+        input: &[u8],
+        body: Option<Body<'_>>,
+        deadline: Option<Instant>,
+    ) -> Result<(Pending<D::Reply>, Admission), CallError> {
+        let gate = &self.shared.gate;
+        let arrived = self.arrival(deadline);
+        let caller = self.caller_text();
+        if let Some(id) = self.logged_id() {
+            return gate.admit_once(&id, body.map(Body::hash), input, caller, arrived, deadline);
+        }
+        let pending = gate.admit(input, caller, arrived, Deadline::At(deadline))?;
+        Ok((pending, Admission::New))
+    }
+
+    /// Makes the collector run, so that it answers a retry, which adds nothing to the log.
+    #[inline]
+    fn wake_collector(&self) {
+        self.shared.send_marker();
+    }
+
+    /// Asks for the reply of the logged call with the same id, and logs nothing. Returns `None` if there is
+    /// no such call. `input` is the encoded input, or the reason why this build can't make one.
+    #[cold]
+    fn try_send_as_retry(
         &self,
         input: Result<&[u8], &str>,
         body: Option<Body<'_>>,
@@ -332,10 +357,10 @@ impl<'a, D: Declaration> Request<'a, D> {
         let Some(id) = self.logged_id() else { return Ok(None) };
         let (promise, pending) = promise(deadline);
         let gate = &self.shared.gate;
-        let admitted = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain(error))?;
-        let Some(sequence) = admitted else { return Ok(None) };
-        // The collector answers retries, and the marker makes it run.
-        self.shared.send_marker();
+        let logged_at = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain(error))?;
+        let Some(sequence) = logged_at else { return Ok(None) };
+        self.wake_collector();
+        // The logged call may be a different one. The `Doubt` holds what is needed to compare the two later.
         let log = self.shared.log().ok_or_else(|| self.shared.refusal())?;
         let claim = Claim {
             id: id.into_owned(),
@@ -372,21 +397,26 @@ impl<'a, D: Declaration> Request<'a, D> {
     }
 
     /// Fails if this thread runs one of the service's own effects, and waiting for a reply could deadlock.
-    /// The effect holds its slot while it waits, so a call behind a long backlog would never enter the ring.
     fn check_own_effect(&self) -> Result<(), CallError> {
         let Some(held_from) = acting_effect(&self.shared.signals) else { return Ok(()) };
-        let current = lock(&self.shared.current);
-        let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - held_from);
-        // Only half of the ring counts, because the feeder may wait for that many free slots.
-        let has_room =
-            current.run.as_ref().is_none_or(|run| backlog < (run.monitor.ring_size() / 2) as Sequence);
-        if has_room {
-            return Ok(());
+        // The effect holds its slot while it waits, so a call behind a long backlog would never enter the
+        // ring.
+        if self.has_long_backlog(held_from) {
+            let reason =
+                "an effect can't wait for its own service while calls wait for the effect: use `follow_up`";
+            return Err(invalid(reason.to_owned()));
         }
-        Err(invalid(
-            "an effect can't wait for its own service while calls wait for the effect: use `follow_up`"
-                .into(),
-        ))
+        Ok(())
+    }
+
+    /// Whether the log's entries from this sequence on would fill at least half of the ring.
+    fn has_long_backlog(&self, from: Sequence) -> bool {
+        let current = lock(&self.shared.current);
+        let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - from);
+        let Some(run) = &current.run else { return false };
+        // The other half doesn't count as room, because the feeder may wait for that many free slots.
+        let half_ring = (run.monitor.ring_size() / 2) as Sequence;
+        backlog >= half_ring
     }
 
     /// Returns the ports of the current run, through which a query reaches the states. Fails with
@@ -434,16 +464,6 @@ impl<'a, D: Declaration> Request<'a, D> {
         (0..D::STAGES[stage].workers).map(send).collect()
     }
 
-    /// Returns when a refused request must try again even if the service hasn't changed, or `None` if never.
-    fn next_attempt_at(&self, deadline: Option<Instant>) -> Option<Instant> {
-        // An effect that waits for its own service must keep checking for a deadlock.
-        let is_own_effect = acting_effect(&self.shared.signals).is_some();
-        let effect_check = is_own_effect.then_some(EFFECT_CHECK_INTERVAL);
-        let Some(interval) = self.shared.gate.retry_interval().or(effect_check) else { return deadline };
-        let retry_at = Instant::now() + interval;
-        Some(deadline.map_or(retry_at, |deadline| deadline.min(retry_at)))
-    }
-
     /// Repeats `try_once` while the service is busy or recovering, until the deadline. An effect that would
     /// deadlock by waiting for its own service fails instead.
     pub(crate) fn retry<T>(
@@ -451,68 +471,95 @@ impl<'a, D: Declaration> Request<'a, D> {
         mut try_once: impl FnMut(Option<Instant>) -> Result<T, CallError>,
     ) -> Result<T, CallError> {
         let deadline = Instant::now().checked_add(self.timeout);
-        let mut attempt = |deadline| {
-            // A service that is expected to start counts as recovering. Read the flag before the attempt,
-            // because the service may start right after the refusal, and that clears the flag.
-            let is_expected = self.shared.signals.is_expected.get();
-            match try_once(deadline) {
-                Err(CallError::Closed | CallError::NotLeader) if is_expected => Err(CallError::Recovering),
-                result => result,
+        loop {
+            let result = self.attempt(|| try_once(deadline));
+            if !must_wait(&result, deadline) {
+                return result;
             }
-        };
-        let mut result = attempt(deadline);
-        while must_wait(&result, deadline) {
             if matches!(result, Err(CallError::Busy)) {
                 self.check_own_effect()?;
             }
-            // Try again after listening has begun, so that no change since the last attempt is missed.
+            // The service may have changed before listening began, so try once more before waiting.
             let changed = self.shared.gate.changed.listen();
-            result = attempt(deadline);
-            if must_wait(&result, deadline) {
-                match self.next_attempt_at(deadline) {
-                    Some(time) => drop(changed.wait_deadline(time)),
-                    None => changed.wait(),
-                }
-                result = attempt(deadline);
+            let result = self.attempt(|| try_once(deadline));
+            if !must_wait(&result, deadline) {
+                return result;
             }
+            self.wait_for_next_attempt(changed, deadline);
         }
-        result
+    }
+
+    /// Calls `try_once`. A service that refuses because it has yet to start counts as recovering.
+    #[inline]
+    fn attempt<T>(&self, try_once: impl FnOnce() -> Result<T, CallError>) -> Result<T, CallError> {
+        // Read the flag first, because the service may start right after the refusal, and that clears it.
+        let is_about_to_start = self.shared.signals.is_expected.get();
+        match try_once() {
+            Err(CallError::Closed | CallError::NotLeader) if is_about_to_start => Err(CallError::Recovering),
+            result => result,
+        }
+    }
+
+    /// Blocks until the service changes, the retry interval is over, or the deadline has come.
+    fn wait_for_next_attempt(&self, changed: EventListener, deadline: Option<Instant>) {
+        let retry_at = self.retry_interval().map(|interval| Instant::now() + interval);
+        let earliest = [retry_at, deadline].into_iter().flatten().min();
+        match earliest {
+            Some(time) => drop(changed.wait_deadline(time)),
+            None => changed.wait(),
+        }
+    }
+
+    /// Returns how soon a refused request must try again even if the service doesn't change, if at all.
+    fn retry_interval(&self) -> Option<Duration> {
+        // An effect that waits for its own service must keep checking for a deadlock.
+        let is_own_effect = acting_effect(&self.shared.signals).is_some();
+        let effect_interval = if is_own_effect { Some(EFFECT_CHECK_INTERVAL) } else { None };
+        self.shared.gate.retry_interval().or(effect_interval)
     }
 
     /// Like [`retry`](Self::retry), for a task. It doesn't wait for a service that has yet to start.
     pub(crate) async fn retry_async<T>(
         &self,
-        mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
+        mut try_once: impl FnMut(Option<Instant>) -> Result<T, CallError>,
     ) -> Result<T, CallError> {
         let deadline = Instant::now().checked_add(self.timeout);
-        let mut listener = None::<Changed<D::Reply>>;
-        let mut timer = None::<Delay>;
+        // The first attempt doesn't listen for changes, because listening allocates.
+        if let Some(result) = final_result(try_once(deadline), deadline) {
+            return result;
+        }
+        let mut timer: Option<Delay> = None;
         loop {
-            // This block drops `result` before the `await`, so that the future needn't store it.
-            {
-                let result = attempt(deadline);
-                if !must_wait(&result, deadline) {
-                    return result;
-                }
+            // Listen before the attempt, so that no change after it is missed.
+            let changed = self.shared.gate.changed();
+            if let Some(result) = final_result(try_once(deadline), deadline) {
+                return result;
             }
-            // The first attempt has no listener, because listening allocates. A change may therefore have
-            // been missed, so the second attempt follows without a wait.
-            if let Some(mut changed) = listener.take() {
-                if timer.is_none()
-                    && let Some(deadline) = deadline
-                {
-                    timer = Some(Delay::new(deadline.saturating_duration_since(Instant::now())));
-                }
-                std::future::poll_fn(|context| {
-                    let has_timed_out =
-                        timer.as_mut().is_some_and(|delay| Pin::new(delay).poll(context).is_ready());
-                    if has_timed_out { Poll::Ready(()) } else { Pin::new(&mut changed).poll(context) }
-                })
-                .await;
+            if timer.is_none() {
+                timer = deadline.map(timer_until);
             }
-            listener = Some(self.shared.gate.changed());
+            change_or_timeout(changed, &mut timer).await;
         }
     }
+}
+
+/// Returns the result of an attempt, or `None` if another attempt must follow. It then drops the result, so
+/// that a future needn't store it while it waits.
+#[inline]
+fn final_result<T>(result: Result<T, CallError>, deadline: Option<Instant>) -> Option<Result<T, CallError>> {
+    if must_wait(&result, deadline) { None } else { Some(result) }
+}
+
+fn timer_until(deadline: Instant) -> Delay {
+    Delay::new(deadline.saturating_duration_since(Instant::now()))
+}
+
+/// Completes when the service has changed, or when the timer has expired.
+fn change_or_timeout<R>(mut changed: Changed<R>, timer: &mut Option<Delay>) -> impl Future<Output = ()> {
+    std::future::poll_fn(move |context| {
+        let has_timed_out = timer.as_mut().is_some_and(|delay| Pin::new(delay).poll(context).is_ready());
+        if has_timed_out { Poll::Ready(()) } else { Pin::new(&mut changed).poll(context) }
+    })
 }
 
 /// Returns true if the refusal is temporary, and the deadline leaves time for another attempt.

@@ -81,15 +81,17 @@ impl<D: Declaration> Sequencer<D> {
         sequencer
     }
 
-    /// Returns the caller and the session that the next entry has if it continues a client's calls. Of the
-    /// calls that a client sends together, only the first names the client, so a snapshot between them must
-    /// store this identity.
+    /// Returns the caller and the session that the next call inherits if it doesn't name its client.
+    ///
+    /// Of the calls that a client sends together, only the first names the client. A snapshot between these
+    /// calls must therefore store the identity.
     pub(crate) fn continued(&self) -> Identity {
-        if self.continued_flag == 0 {
-            Identity::default()
-        } else {
-            Identity { event: None, ..self.latest.clone() }
+        let has_identity = self.continued_flag == Header::IDENTIFIED;
+        if !has_identity {
+            return Identity::default();
         }
+        // A call inherits no opening or closing of a session.
+        Identity { event: None, ..self.latest.clone() }
     }
 
     /// Shares an identity with the stages, unless it is empty or the same as the latest one. Returns the flag
@@ -114,47 +116,69 @@ impl<D: Declaration> Sequencer<D> {
         Header::IDENTIFIED
     }
 
-    /// Opens or closes a session, and returns the flags of the entry's slot. If the session is already open
-    /// or already closed, the entry changes no session, and counts as a tick, which only fires timers.
+    /// Applies an entry that opens or closes a session, and returns the flags of its slot.
     #[cold]
     fn change_session(&mut self, sequence: Sequence, entry: SessionEntry, caller: Option<&str>) -> u32 {
-        let (session, event) = match entry {
-            SessionEntry::Open { client } if !self.sessions.contains_key(&client) => {
-                let session = Session(sequence.cast_unsigned());
-                self.sessions.insert(client, session);
-                let change = Change::Open(client, caller.and_then(Caller::parse));
-                lock(&self.ports.sessions).queue(change);
-                (session, SessionEvent::Opened(session))
-            }
-            SessionEntry::Close { client, session, reason }
-                if self.sessions.get(&client) == Some(&session) =>
-            {
-                self.sessions.remove(&client);
-                lock(&self.ports.sessions).queue(Change::Close(session, reason));
-                (session, SessionEvent::Closed(session, reason))
-            }
-            _ => return Header::TICK,
+        let Some((session, event)) = self.open_or_close(sequence, entry, caller) else {
+            // The entry has changed no session, so it only fires timers.
+            return Header::TICK;
         };
         // A skipped entry still opens or closes its session, but the handlers don't get the event.
-        let is_skipped = self.skipped.binary_search(&sequence).is_ok();
-        let event_flag = if is_skipped { 0 } else { Header::SESSION_EVENT };
+        let event_flag = if self.is_skipped(sequence) { 0 } else { Header::SESSION_EVENT };
         let identity_flag = self.identify(caller, Some(session), Some(event));
         identity_flag | event_flag | Header::CHANGES_SESSIONS | Header::TICK
     }
 
-    /// Applies an entry of a channel, and returns the flags of its slot. On the sender, `Delivered` is queued
-    /// for the collector, which removes those messages from the outbox. On the receiver, `Resume` moves the
-    /// position of a halted channel, unless that position has changed meanwhile.
+    /// Opens or closes a session, and queues that change for the collector. Returns the session and the event
+    /// for the handlers, or `None` if the session is already open or already closed.
+    #[cold]
+    fn open_or_close(
+        &mut self,
+        sequence: Sequence,
+        entry: SessionEntry,
+        caller: Option<&str>,
+    ) -> Option<(Session, SessionEvent)> {
+        match entry {
+            SessionEntry::Open { client } => {
+                if self.sessions.contains_key(&client) {
+                    return None;
+                }
+                let session = Session(sequence.cast_unsigned());
+                self.sessions.insert(client, session);
+                let change = Change::Open(client, caller.and_then(Caller::parse));
+                lock(&self.ports.sessions).queue(change);
+                Some((session, SessionEvent::Opened(session)))
+            }
+            SessionEntry::Close { client, session, reason } => {
+                if self.sessions.get(&client) != Some(&session) {
+                    return None;
+                }
+                self.sessions.remove(&client);
+                lock(&self.ports.sessions).queue(Change::Close(session, reason));
+                Some((session, SessionEvent::Closed(session, reason)))
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn is_skipped(&self, sequence: Sequence) -> bool {
+        self.skipped.binary_search(&sequence).is_ok()
+    }
+
+    /// Applies an entry of a channel, and returns the flags of its slot.
     #[inline(never)]
     fn change_channel(&self, entry: ChannelEntry<'_>) -> u32 {
         let channels = &self.ports.channels;
         match entry {
             ChannelEntry::Delivered { target, count, .. } => {
+                // This service is the sender. Its collector will remove these messages from the outbox.
                 channels.queue_delivery(target, count);
                 Header::DELIVERY
             }
             ChannelEntry::Resume { sender, from, to } => {
-                channels.move_inbox(sender, to, |at| at == from);
+                // This service is the receiver of a halted channel. The channel's position moves, unless it
+                // has changed meanwhile.
+                channels.move_inbox(sender, to, |position| position == from);
                 0
             }
         }
@@ -176,30 +200,42 @@ impl<D: Declaration> Sequencer<D> {
         entry: Entry<'_>,
     ) -> Result<(), Failure> {
         let entry = self.accept_message(entry);
-        let mut flags = self.read(&mut slot.event, sequence, entry)?;
+        let content_flags = self.read(&mut slot.event, sequence, entry)?;
         self.cursor.next = sequence + 1;
         self.cursor.time = self.cursor.time.max(time);
-        flags |= Header::ENTRY | self.rule_flags(sequence) | self.origin_flags(entry);
-        // The header has one field for the timer of a scheduled call, and for the index of an identity.
-        let timer = match entry {
-            Entry::Call { origin: Origin::Timer { timer, .. }, .. } => timer,
-            _ => self.latest_index,
+        let rule_flags = self.strict_flags(sequence) | self.checked_flag(sequence);
+        let origin_flags = self.record_origin(entry);
+        slot.header = Header {
+            sequence,
+            time: self.cursor.time,
+            timer: self.timer_or_identity(entry),
+            version: self.cursor.version,
+            flags: Header::ENTRY | content_flags | rule_flags | origin_flags,
         };
-        slot.header = Header { flags, timer, ..self.marker() };
         Ok(())
     }
 
-    /// If the entry is the next message from another service, advances the position in that sender's channel.
-    /// Any other message is replaced by a tick, and all other entries are returned unchanged. A message can
-    /// be in the log twice, if a disk failure has hidden its first copy from the courier.
+    /// Returns the timer of a scheduled call, and for any other entry the index of the latest identity. The
+    /// header has one field for both.
+    #[inline(always)]
+    fn timer_or_identity(&self, entry: Entry<'_>) -> u64 {
+        match entry {
+            Entry::Call { origin: Origin::Timer { timer, .. }, .. } => timer,
+            _ => self.latest_index,
+        }
+    }
+
+    /// Lets a message from another service pass only if it is the next one in its channel, whose position
+    /// then advances. Returns the entry, or a tick in place of a message that is out of turn.
     #[inline(always)]
     fn accept_message<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
-        if let Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. } = entry
-            && !self.ports.channels.accept(sender, end, input)
-        {
-            return Entry::Tick;
-        }
-        entry
+        let Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. } = entry else {
+            return entry;
+        };
+        // A message can be in the log twice, if a disk failure has hidden its first copy from the thread that
+        // delivers it.
+        let is_accepted = self.ports.channels.accept(sender, end, input);
+        if is_accepted { entry } else { Entry::Tick }
     }
 
     /// Decodes a call into the event, or acts on another entry. Returns the flags that say what the slot
@@ -207,7 +243,9 @@ impl<D: Declaration> Sequencer<D> {
     #[inline(always)]
     fn read(&mut self, event: &mut D::Event, sequence: Sequence, entry: Entry<'_>) -> Result<u32, Failure> {
         Ok(match entry {
-            Entry::Call { input, has_id, .. } if self.skipped.binary_search(&sequence).is_err() => {
+            // A skipped call isn't decoded, and only fires timers.
+            Entry::Call { .. } if self.is_skipped(sequence) => Header::TICK,
+            Entry::Call { input, has_id, .. } => {
                 self.decode(event, sequence, input)?;
                 if has_id {
                     Header::CALL | Header::FROM_CLIENT | Header::HAS_ID
@@ -217,7 +255,7 @@ impl<D: Declaration> Sequencer<D> {
                     Header::CALL
                 }
             }
-            Entry::Call { .. } | Entry::Tick => Header::TICK,
+            Entry::Tick => Header::TICK,
             Entry::Version(version) => {
                 check_version(version, self.build).map_err(|failure| failure.at(sequence))?;
                 self.cursor.version = self.cursor.version.max(version);
@@ -233,13 +271,17 @@ impl<D: Declaration> Sequencer<D> {
         })
     }
 
+    /// Decodes an input into the event. Fails if the decoding code returns an error, or panics.
     #[inline(always)]
     fn decode(&self, event: &mut D::Event, sequence: Sequence, input: &[u8]) -> Result<(), Failure> {
         let decoded = self.guard.run(sequence, FailureKind::Input, || {
             // In a replay, the call may land in a different slot, so no data from the slot's previous call
             // may remain.
             D::reset(event, &self.initial);
-            if self.has_later_input && !self.ports.is_live.get() {
+            // After a rollback, the log may hold inputs of a later build. Once this replica is live, it has
+            // replayed all of them.
+            let may_be_from_later_build = self.has_later_input && !self.ports.is_live.get();
+            if may_be_from_later_build {
                 check_fields::<D>(input)?;
             }
             D::decode_input(event, input)
@@ -251,23 +293,30 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// Returns the flags that say which rules apply to an entry. `STRICT` is set from `strict_from` on, and
-    /// `ALL_STRICT` if that is the whole log. `CHECKED` is set if a leader has already found that the entry's
-    /// outputs read back, so that the stages needn't check that again.
+    /// Returns `STRICT` if the strict rules apply to an entry, plus `ALL_STRICT` if they apply to the whole
+    /// log. Under these rules, overdue timers fire in order, and outputs must read back after encoding.
     #[inline(always)]
-    fn rule_flags(&self, sequence: Sequence) -> u32 {
-        let strict = match self.strict_from {
-            0 => Header::STRICT | Header::ALL_STRICT,
-            from if sequence >= from => Header::STRICT,
-            _ => 0,
-        };
-        let is_checked = sequence < self.handled_below || self.checked.contains(&sequence);
-        if is_checked { strict | Header::CHECKED } else { strict }
+    fn strict_flags(&self, sequence: Sequence) -> u32 {
+        if self.strict_from == 0 {
+            Header::STRICT | Header::ALL_STRICT
+        } else if sequence >= self.strict_from {
+            Header::STRICT
+        } else {
+            0
+        }
     }
 
-    /// Returns the flags that say who has made a call, and makes that identity the latest one.
+    /// Returns `CHECKED` if a leader has already found that the entry's outputs read back after encoding, so
+    /// that the stages needn't check that again.
     #[inline(always)]
-    fn origin_flags(&mut self, entry: Entry<'_>) -> u32 {
+    fn checked_flag(&self, sequence: Sequence) -> u32 {
+        let is_checked = sequence < self.handled_below || self.checked.contains(&sequence);
+        if is_checked { Header::CHECKED } else { 0 }
+    }
+
+    /// Makes the identity of a call the latest one, and returns the flags that say who has made the call.
+    #[inline(always)]
+    fn record_origin(&mut self, entry: Entry<'_>) -> u32 {
         match entry {
             Entry::Call { origin: Origin::Timer { .. }, .. } => Header::SCHEDULED,
             Entry::Call { origin: Origin::Connection(call), caller, .. } => {

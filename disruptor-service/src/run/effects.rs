@@ -25,29 +25,30 @@ const MAX_STALL_AT_STOP: Duration = Duration::from_secs(5);
 pub(super) struct EffectWatchdog<'a, R> {
     ports: &'a Ports,
     gate: &'a Gate<R>,
-    /// The sum of the effects' positions, and since when it has been the same while an effect had work.
-    positions: Cell<Sequence>,
-    unchanged_since: Cell<Instant>,
+    /// The sum of the effects' positions at the last check, or `None` before the first check.
+    position_sum: Cell<Option<Sequence>>,
+    /// Since when an effect has had work, while no effect has moved.
+    stalled_since: Cell<Instant>,
 }
 
 impl<'a, R> EffectWatchdog<'a, R> {
     pub(super) fn new(ports: &'a Ports, gate: &'a Gate<R>) -> Self {
-        // No sum of positions is negative, so the first `is_stuck` sees a change, and restarts the clock.
-        Self { ports, gate, positions: Cell::new(-1), unchanged_since: Cell::new(Instant::now()) }
+        Self { ports, gate, position_sum: Cell::new(None), stalled_since: Cell::new(Instant::now()) }
     }
 
     /// Returns true if work has waited for [`MAX_STALL_AT_STOP`], and no effect has moved in that time.
     /// It notices progress only when it is called, so call it repeatedly.
     pub(super) fn is_stuck(&self) -> bool {
-        let positions = || self.ports.effects.iter().map(EffectPort::next);
-        let has_work = positions().any(|next| next < self.gate.processed());
+        let effects = &self.ports.effects;
+        let has_work = effects.iter().any(|effect| effect.next() < self.gate.processed());
         // Positions only grow, so their sum changes whenever an effect moves.
-        let sum = positions().sum();
-        if !has_work || sum != self.positions.get() {
-            self.positions.set(sum);
-            self.unchanged_since.set(Instant::now());
+        let sum: Sequence = effects.iter().map(EffectPort::next).sum();
+        let previous_sum = self.position_sum.replace(Some(sum));
+        let is_stalled = has_work && previous_sum == Some(sum);
+        if !is_stalled {
+            self.stalled_since.set(Instant::now());
         }
-        self.unchanged_since.get().elapsed() >= MAX_STALL_AT_STOP
+        self.stalled_since.get().elapsed() >= MAX_STALL_AT_STOP
     }
 }
 
@@ -98,15 +99,24 @@ pub(super) fn follow(log: &Stream, ports: &Ports, manifest: &Manifest, known_ver
 
 /// Opens the positions of the effects, and creates those that are missing.
 pub(super) fn open<D: Declaration>(log: &Stream, manifest: &Manifest) -> Result<Vec<EffectPort>, Failure> {
-    let is_new = |id: &String| log.listed_effects().is_ok_and(|ids| !ids.unwrap_or_default().contains(id));
     let mut ports = Vec::new();
     for stage in effect_stages::<D>() {
         let id = &manifest.stage(D::STAGES[stage].name).id;
         // A new effect must not run for old calls. A known effect that has lost its position gets 0, and so
         // runs again for every call that recovery replays after the snapshot.
-        let start_if_missing = if is_new(id) { log.next_sequence() } else { 0 };
+        let start_if_missing = if is_new_effect(log, id) { log.next_sequence() } else { 0 };
         let position = log.position(&position_name(id), start_if_missing).map_err(Failure::storage)?;
         ports.push(EffectPort::new(stage, Some(position)));
     }
     Ok(ports)
+}
+
+/// Whether the leader's list of effects lacks this id, or doesn't exist yet.
+fn is_new_effect(log: &Stream, id: &str) -> bool {
+    match log.listed_effects() {
+        Ok(Some(listed)) => !listed.iter().any(|listed_id| listed_id == id),
+        Ok(None) => true,
+        // If the list can't be read, the effect counts as known.
+        Err(_) => false,
+    }
 }

@@ -99,6 +99,52 @@ impl Record {
         let index = number.checked_sub(self.acknowledged)?;
         self.messages.get(usize::try_from(index).ok()?)
     }
+
+    /// Appends this record, with the id of its session, to a snapshot.
+    fn encode(&self, session: Session, into: &mut Vec<u8>) {
+        let (reason, closed_at) = match self.closed {
+            Some(closed) => (closed.reason as u32, closed.time),
+            None => (OPEN, 0),
+        };
+        into.extend(self.client.to_le_bytes());
+        put_bytes(into, self.caller.as_ref().map_or("", Caller::as_str).as_bytes());
+        into.extend(reason.to_le_bytes());
+        into.extend(session.0.to_le_bytes());
+        into.extend(closed_at.to_le_bytes());
+        into.extend(self.acknowledged.to_le_bytes());
+        into.extend(self.acknowledged_time.to_le_bytes());
+        into.extend(self.sent.to_le_bytes());
+        into.extend((self.messages.len() as u64).to_le_bytes());
+        for Message { sequence, time, json } in &self.messages {
+            into.extend(sequence.to_le_bytes());
+            into.extend(time.to_le_bytes());
+            put_bytes(into, json);
+        }
+    }
+
+    /// Reads what `encode` has written. Returns `None` if the bytes are invalid.
+    fn decode(fields: &mut Fields<'_>) -> Option<(Session, Self)> {
+        let client = fields.u128()?;
+        let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
+        let mut record = Self::new(client, caller);
+        let reason = fields.u32()?;
+        let session = Session(fields.u64()?);
+        let closed_at = fields.u64()?;
+        if reason != OPEN {
+            record.closed = Some(Closed { reason: CloseReason::from_code(reason)?, time: closed_at });
+        }
+        record.acknowledged = fields.u64()?;
+        record.acknowledged_time = fields.u64()?;
+        record.sent = fields.u64()?;
+        let message_count = fields.u64()?;
+        for _ in 0..message_count {
+            let message =
+                Message { sequence: fields.i64()?, time: fields.u64()?, json: fields.bytes()?.into() };
+            record.bytes += message.bytes();
+            record.messages.push_back(message);
+        }
+        Some((session, record))
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -296,19 +342,7 @@ impl Sessions {
             into.extend(self.dropped.to_le_bytes());
         }
         for (session, record) in &self.records {
-            into.extend(record.client.to_le_bytes());
-            put_bytes(&mut into, record.caller.as_ref().map_or("", Caller::as_str).as_bytes());
-            into.extend(record.closed.map_or(OPEN, |closed| closed.reason as u32).to_le_bytes());
-            let closed_at = record.closed.map_or(0, |closed| closed.time);
-            let Record { acknowledged, acknowledged_time, sent, .. } = *record;
-            let head =
-                [session.0, closed_at, acknowledged, acknowledged_time, sent, record.messages.len() as u64];
-            into.extend(head.into_iter().flat_map(u64::to_le_bytes));
-            for Message { sequence, time, json } in &record.messages {
-                into.extend(sequence.to_le_bytes());
-                into.extend(time.to_le_bytes());
-                put_bytes(&mut into, json);
-            }
+            record.encode(*session, &mut into);
         }
         into
     }
@@ -320,25 +354,7 @@ impl Sessions {
         let dropped = fields.u64().unwrap_or(0);
         let mut sessions = Self { dropped, released: next, ..Self::default() };
         while !fields.0.is_empty() {
-            let client = fields.u128()?;
-            let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
-            let mut record = Record::new(client, caller);
-            let reason = fields.u32()?;
-            let session = Session(fields.u64()?);
-            let closed_at = fields.u64()?;
-            if reason != OPEN {
-                record.closed = Some(Closed { reason: CloseReason::from_code(reason)?, time: closed_at });
-            }
-            record.acknowledged = fields.u64()?;
-            record.acknowledged_time = fields.u64()?;
-            record.sent = fields.u64()?;
-            let message_count = fields.u64()?;
-            for _ in 0..message_count {
-                let message =
-                    Message { sequence: fields.i64()?, time: fields.u64()?, json: fields.bytes()?.into() };
-                record.bytes += message.bytes();
-                record.messages.push_back(message);
-            }
+            let (session, record) = Record::decode(&mut fields)?;
             sessions.insert(session, record);
         }
         // `forget` expects the closed sessions in the order in which they have closed.

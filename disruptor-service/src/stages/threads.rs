@@ -39,10 +39,15 @@ impl Wait for ConfiguredWait {
     const BLOCKS: bool = true;
     const MAY_BE_GUEST: bool = true;
 
-    /// By default it parks without a timeout, so that an idle service uses no CPU.
+    /// Follows the configured strategy. By default it spins, yields, and then parks without a timeout, so
+    /// that an idle service uses no CPU.
     fn idle(&mut self, polls: u32) -> Idle {
-        let default = || PhasedBackoff::before(Blocking::default()).phases(100, 20).idle(polls);
-        self.0.map_or_else(default, |wait| wait.idle(polls))
+        const SPINS: u32 = 100;
+        const YIELDS: u32 = 20;
+        match self.0 {
+            Some(configured) => configured.idle(polls),
+            None => PhasedBackoff::before(Blocking::default()).phases(SPINS, YIELDS).idle(polls),
+        }
     }
 
     fn gives_way(&self) -> bool {
@@ -92,23 +97,35 @@ struct Placed {
 }
 
 /// Decides which stages the feeder runs itself, and which cores the other threads get. `unpinned` is the
-/// number of threads without a `core` option. The first listed core is the feeder's.
+/// number of threads without a `core` option.
 fn assign_threads(placement: &Placement, layout: Layout, unpinned: usize, name: &str) -> Placed {
-    let machine_cores = thread::available_parallelism().map_or(1, usize::from);
-    let fused = if placement.has_cores_for(unpinned, machine_cores) { &[] } else { layout.fusable };
-    let other_threads = unpinned - fused.len();
-    let other_cores = placement.cores.get(1..).unwrap_or_default();
-    // The other threads get cores only if there is one for each, and the declaration doesn't set `cores`.
-    let cores = match other_cores.get(..other_threads) {
-        Some(cores) if !layout.has_cores => cores.to_vec(),
-        _ => Vec::new(),
-    };
-    let words: Vec<_> = layout.replicate.iter().chain(fused).copied().collect();
-    if words.is_empty() {
+    let taken_over = threads_taken_over(placement, layout, unpinned);
+    let cores = cores_of_other_threads(placement, layout, unpinned - taken_over.len());
+    // The feeder also moves the stage `replicate`, if that has a progress word.
+    let feeder_words: Vec<_> = layout.replicate.iter().chain(taken_over).copied().collect();
+    if feeder_words.is_empty() {
         return Placed { host: None, host_sender: None, cores };
     }
-    let (host, sender) = feeder_host(name, placement.cores.first().copied(), words);
+    let feeder_core = placement.cores.first().copied();
+    let (host, sender) = feeder_host(name, feeder_core, feeder_words);
     Placed { host: Some(host), host_sender: Some(sender), cores }
+}
+
+/// Returns the progress words of the threads whose work the feeder takes over. It takes none if each of the
+/// `unpinned` threads can have a core, and otherwise all that it can.
+fn threads_taken_over(placement: &Placement, layout: Layout, unpinned: usize) -> &'static [usize] {
+    let machine_cores = thread::available_parallelism().map_or(1, usize::from);
+    if placement.has_cores_for(unpinned, machine_cores) { &[] } else { layout.fusable }
+}
+
+/// Returns a listed core for each of this many threads besides the feeder. Returns no cores if too few are
+/// listed, or if the declaration sets `cores` itself.
+fn cores_of_other_threads(placement: &Placement, layout: Layout, threads: usize) -> Vec<usize> {
+    let Some((_feeder_core, other_cores)) = placement.cores.split_first() else { return Vec::new() };
+    if layout.has_cores || other_cores.len() < threads {
+        return Vec::new();
+    }
+    other_cores[..threads].to_vec()
 }
 
 /// Describes the feeder's thread, which runs the stages with these progress words. The thread waits until the

@@ -69,21 +69,28 @@ impl Decisions {
 
     /// Records that the operator, or the service itself, has decided to continue after a failure. `end` is
     /// the end of the log.
-    ///
-    /// The input, timer or effect that has failed gets a tentative skip. A divergence, or a failure without a
-    /// sequence, is accepted instead: the hashes that were logged before `end` are no longer compared.
     pub(crate) fn allow(&mut self, failure: &Failure, manifest: Option<&Manifest>, end: Sequence) {
-        if let Some(sequence) = failure.sequence
-            && failure.kind != FailureKind::Diverged
-        {
-            // A skip names its stage by the id, which a rename doesn't change.
-            let stage = failure.stage.as_deref().map(|name| stage_id(manifest, name));
-            self.skips.push(Skip { sequence, kind: failure.kind, stage, reason: failure.reason.clone() });
-            self.is_tentative = true;
-        } else {
-            self.accepted_below = end;
-            self.unifies_outputs = true;
+        match failure.sequence {
+            Some(sequence) if failure.kind != FailureKind::Diverged => self.skip(sequence, failure, manifest),
+            // A divergence, or a failure without a sequence, has nothing to skip.
+            _ => self.accept_divergence_below(end),
         }
+    }
+
+    /// Skips the input, timer or effect that has failed at this sequence.
+    fn skip(&mut self, sequence: Sequence, failure: &Failure, manifest: Option<&Manifest>) {
+        // A skip names its stage by the id, which a rename doesn't change.
+        let stage = failure.stage.as_deref().map(|name| stage_id(manifest, name));
+        self.skips.push(Skip { sequence, kind: failure.kind, stage, reason: failure.reason.clone() });
+        // Until the skip is replicated, a new leader may undo it.
+        self.is_tentative = true;
+    }
+
+    /// Stops comparing the hashes that were logged before `end`, and makes all replicas copy the outputs of
+    /// one of them.
+    fn accept_divergence_below(&mut self, end: Sequence) {
+        self.accepted_below = end;
+        self.unifies_outputs = true;
     }
 
     /// Records the skip of an input that hasn't been tried.

@@ -117,12 +117,18 @@ impl Node {
     /// A deleted group can still be open: while the list has no leader, the application doesn't hear of the
     /// deletion.
     pub(crate) async fn undeleted_groups(&self) -> Vec<Key> {
-        let registry = Arc::clone(&self.registry);
-        // A list that is closed or unreadable shows no further deletion.
-        drop(self.endpoint.world.unblock(move || registry.fold(0)).await);
+        self.apply_committed_edits().await;
         let mut groups: Vec<_> = lock(&self.sites).keys().cloned().collect();
         let folded = lock(&self.registry.folded);
         groups.retain(|key| !folded.list.tombstones.contains(&(key.name.clone(), key.id)));
         groups
+    }
+
+    /// Applies the committed edits to `registry.folded`, which is this node's copy of the list of pipelines.
+    async fn apply_committed_edits(&self) {
+        let registry = Arc::clone(&self.registry);
+        let required_edits = 0;
+        // If the list is closed or unreadable, the copy only lacks the further edits, so ignore the result.
+        drop(self.endpoint.world.unblock(move || registry.fold(required_edits)).await);
     }
 }

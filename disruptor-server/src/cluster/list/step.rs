@@ -60,12 +60,19 @@ impl Step {
 
 impl Facts<'_> {
     /// Whether a listed pipeline belongs to another cluster: its entry has fingerprints of secrets, and this
-    /// server knows none of them. The fingerprints in this server's own record count too. This isn't checked
-    /// for a pipeline of which this server has a replica, so the secrets of a cluster can be changed.
+    /// server knows none of them.
+    ///
+    /// Callers don't ask this about a pipeline of which this server has a replica, so the secrets of a
+    /// cluster can be changed.
     fn is_foreign(&self, listed: &Listing) -> bool {
-        let mut known =
-            self.fingerprints.iter().chain(self.own.iter().flat_map(|it| &it.listing.fingerprints));
-        !listed.fingerprints.is_empty() && !known.any(|it| listed.fingerprints.contains(it))
+        let shares_secret = listed.fingerprints.iter().any(|fingerprint| self.knows(fingerprint));
+        !listed.fingerprints.is_empty() && !shares_secret
+    }
+
+    /// Whether this is the fingerprint of one of this server's secrets, or is in the record of its replica.
+    fn knows(&self, fingerprint: &str) -> bool {
+        self.fingerprints.contains(fingerprint)
+            || self.own.is_some_and(|own| own.listing.fingerprints.contains(fingerprint))
     }
 
     pub(super) fn step(&self) -> Step {
@@ -94,14 +101,17 @@ impl Facts<'_> {
     /// Combines this server's entry for a pipeline with the list's entry for the same pipeline. The result
     /// has the newer definition, and has events if either entry says so.
     fn merge(&self, own: &Listing, listed: &Listing) -> Listing {
-        let is_newer = own.changed_micros > listed.changed_micros;
-        let mut merged = if is_newer { own.clone() } else { listed.clone() };
+        let newer = if own.changed_micros > listed.changed_micros { own } else { listed };
+        let mut merged = newer.clone();
         merged.has_events = own.has_events || listed.has_events;
+        // Keep the list's fingerprints, and add those that this server knows.
         merged.fingerprints.clone_from(&listed.fingerprints);
-        // Rewriting an earlier release's entry would hide that such a release still runs.
-        if !self.is_legacy {
-            merged.fingerprints.extend(own.fingerprints.union(self.fingerprints).cloned());
+        if self.is_legacy {
+            // Add none to an earlier release's entry. That would rewrite the entry, and so hide that such a
+            // release still runs.
+            return merged;
         }
+        merged.fingerprints.extend(own.fingerprints.union(self.fingerprints).cloned());
         merged
     }
 
@@ -117,7 +127,7 @@ impl Facts<'_> {
                 if merged == *listed { Step::Follow(merged) } else { Step::Restore(merged) }
             }
             Content::Declared(namesake) => self.step_for_namesake(&own.listing, namesake),
-            Content::Deleted(None) => self.step_for_marker(own),
+            Content::Deleted(None) => self.step_for_deletion_without_id(own),
             _ => Step::Restore(own.listing.clone()),
         }
     }
@@ -135,19 +145,32 @@ impl Facts<'_> {
         if self.is_foreign(namesake) { Step::Foreign } else { Step::MoveAside }
     }
 
-    /// Chooses the step if an earlier release has marked the name as deleted, without recording an id. The
-    /// timestamps tell whether the deleted pipeline was this server's.
-    fn step_for_marker(&self, own: &Record) -> Step {
-        let was_seen_listed = own.seen_micros > 0;
-        let existed_micros = if was_seen_listed { own.seen_micros } else { own.listing.changed_micros };
-        let is_marker_older = self.entry_written_micros < existed_micros;
-        if is_marker_older {
-            return Step::Restore(own.listing.clone());
+    /// Chooses the step if an earlier release has deleted a pipeline of this name, without recording its id.
+    /// The timestamps tell whether that pipeline was this server's.
+    fn step_for_deletion_without_id(&self, own: &Record) -> Step {
+        let deleted_micros = self.entry_written_micros;
+        if deleted_micros < known_to_exist_micros(own) {
+            // This server's pipeline still existed after the deletion.
+            Step::Restore(own.listing.clone())
+        } else if self.was_in_this_list(own) {
+            // The deletion follows the pipeline's entry in the same list, so it is about this pipeline.
+            Step::Delete(own.listing.id)
+        } else {
+            // The deletion may be about another pipeline, so keep the files.
+            Step::MoveAside
         }
-        // Only a marker that follows the pipeline's entry in the same list is certainly about this pipeline.
-        let was_in_same_list = was_seen_listed && own.seen_micros >= self.list_created_micros;
-        if was_in_same_list { Step::Delete(own.listing.id) } else { Step::MoveAside }
     }
+
+    /// Whether this server has seen its pipeline's entry since the current list was created.
+    fn was_in_this_list(&self, own: &Record) -> bool {
+        own.seen_micros > 0 && own.seen_micros >= self.list_created_micros
+    }
+}
+
+/// Returns a time at which a pipeline existed: that of the last entry in which this server saw it listed or,
+/// if that is unknown, that of its last change.
+fn known_to_exist_micros(own: &Record) -> u64 {
+    if own.seen_micros > 0 { own.seen_micros } else { own.listing.changed_micros }
 }
 
 #[cfg(test)]

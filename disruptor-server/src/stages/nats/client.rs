@@ -64,6 +64,36 @@ impl<'a> Head<'a> {
     }
 }
 
+/// A line from the server.
+enum Line<'a> {
+    Ping,
+    Pong,
+    /// `INFO` or `+OK`, which need no reaction.
+    Notice,
+    /// The line before a message.
+    Message(Head<'a>),
+}
+
+impl<'a> Line<'a> {
+    /// Fails for an `-ERR`, and for a line that isn't understood.
+    fn parse(line: &'a str) -> io::Result<Self> {
+        let words: Vec<_> = line.split_ascii_whitespace().collect();
+        let parsed = match words[..] {
+            ["PING"] => Some(Self::Ping),
+            ["PONG"] => Some(Self::Pong),
+            ["INFO" | "+OK", ..] => Some(Self::Notice),
+            ["MSG", subject, .., total] => Head::parse(subject, "0", total).map(Self::Message),
+            ["HMSG", subject, .., headers, total] => Head::parse(subject, headers, total).map(Self::Message),
+            ["-ERR", ..] => {
+                let reason = line["-ERR".len()..].trim().trim_matches('\'');
+                return Err(io::Error::other(reason.to_owned()));
+            }
+            _ => None,
+        };
+        parsed.ok_or_else(|| io::Error::other(format!("unexpected response `{:.80}`", line.trim())))
+    }
+}
+
 trait Duplex: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Duplex for T {}
@@ -143,8 +173,12 @@ impl Client {
         self.pending.extend_from_slice(b"PING\r\n");
         self.send()?;
         // Skip any replies until the `PONG` arrives.
-        while self.receive()?.is_some() {}
-        Ok(())
+        loop {
+            let is_pong = self.receive()?.is_none();
+            if is_pong {
+                return Ok(());
+            }
+        }
     }
 
     /// Sends the queued operations, and starts the timeout for [`receive`](Self::receive).
@@ -163,30 +197,26 @@ impl Client {
     pub(super) fn receive(&mut self) -> io::Result<Option<Reply>> {
         while self.sent_at.elapsed() < self.timeout {
             let line = read_line(&mut self.stream)?;
-            let head = match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
-                ["PONG"] => return Ok(None),
-                ["PING"] => {
-                    self.write(b"PONG\r\n")?;
-                    continue;
-                }
-                ["INFO" | "+OK", ..] => continue,
-                ["-ERR", ..] => return Err(io::Error::other(line[4..].trim().trim_matches('\'').to_owned())),
-                ["MSG", subject, .., total] => Head::parse(subject, "0", total),
-                ["HMSG", subject, .., headers, total] => Head::parse(subject, headers, total),
-                _ => None,
-            };
-            let Some(Head { subject, header_bytes, total_bytes }) = head else {
-                return Err(io::Error::other(format!("unexpected response `{:.80}`", line.trim())));
-            };
-            let mut message = vec![0; total_bytes + "\r\n".len()];
-            self.stream.read_exact(&mut message)?;
-            return Ok(Some(Reply {
-                subject: subject.to_owned(),
-                has_no_responders: message[..header_bytes].starts_with(b"NATS/1.0 503"),
-                payload: message[header_bytes..total_bytes].to_vec(),
-            }));
+            match Line::parse(&line)? {
+                Line::Message(head) => return self.read_reply(&head).map(Some),
+                Line::Pong => return Ok(None),
+                Line::Ping => self.write(b"PONG\r\n")?,
+                Line::Notice => {}
+            }
         }
         Err(ErrorKind::TimedOut.into())
+    }
+
+    /// Reads the headers and the payload that follow this head.
+    fn read_reply(&mut self, head: &Head<'_>) -> io::Result<Reply> {
+        let mut message = vec![0; head.total_bytes + "\r\n".len()];
+        self.stream.read_exact(&mut message)?;
+        let (headers, payload) = message[..head.total_bytes].split_at(head.header_bytes);
+        Ok(Reply {
+            subject: head.subject.to_owned(),
+            has_no_responders: headers.starts_with(b"NATS/1.0 503"),
+            payload: payload.to_vec(),
+        })
     }
 }
 
