@@ -15,6 +15,12 @@ fn invalid_setting(setting: &'static str, value: &str, remedy: &'static str) -> 
     Error::Setting { setting, value: value.to_owned(), remedy }
 }
 
+/// Whether the address has the form `HOST:PORT`, with a port other than 0.
+fn is_host_and_port(address: &str) -> bool {
+    let Some((host, port)) = address.rsplit_once(':') else { return false };
+    !host.is_empty() && !host.contains(['/', ' ']) && port.parse::<u16>().is_ok_and(|port| port > 0)
+}
+
 /// The settings of a node that replicates by Raft.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -70,40 +76,36 @@ impl RaftSettings {
     pub fn check(&self) -> Result<(), Error> {
         self.common().check()?;
         for (name, address) in &self.peers {
-            let peer = format!("{name}={address}");
-            Settings { node: name.clone(), ..self.common() }.check().map_err(|_| {
-                invalid_setting(
-                    "peers",
-                    &peer,
-                    "name each node with 1 to 100 ASCII letters, digits, `-` and `_`",
-                )
-            })?;
-            let (host, port) = address.rsplit_once(':').unwrap_or_default();
-            if host.is_empty() || host.contains(['/', ' ']) || !port.parse::<u16>().is_ok_and(|port| port > 0)
-            {
-                return Err(invalid_setting(
-                    "peers",
-                    &peer,
-                    "write each node as `NAME=HOST:PORT`, such as `n1=10.0.0.1:7946`",
-                ));
-            }
-            if self.peers.values().filter(|other| *other == address).count() > 1 {
-                return Err(invalid_setting("peers", &peer, "give each node its own address"));
-            }
-            if address.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_unspecified()) {
-                return Err(invalid_setting(
-                    "peers",
-                    &peer,
-                    "give the address at which the other nodes reach this one",
-                ));
-            }
+            self.check_peer(name, address)?;
         }
         if !self.peers.contains_key(&self.node) {
             return Err(invalid_setting("node", &self.node, "use one of the names in `peers`"));
         }
+        // Only IP addresses can be checked now. Host names would need a lookup.
         let literal = self.peers.values().filter_map(|address| address.parse::<SocketAddr>().ok());
         for address in literal.chain(self.bind) {
             self.check_protected(address)?;
+        }
+        Ok(())
+    }
+
+    /// Checks one entry of `peers`.
+    fn check_peer(&self, name: &str, address: &str) -> Result<(), Error> {
+        let peer = format!("{name}={address}");
+        let invalid = |remedy: &'static str| invalid_setting("peers", &peer, remedy);
+        // A peer's name follows the same rules as this node's.
+        let settings_of_peer = Settings { node: name.to_owned(), ..self.common() };
+        if settings_of_peer.check().is_err() {
+            return Err(invalid("name each node with 1 to 100 ASCII letters, digits, `-` and `_`"));
+        }
+        if !is_host_and_port(address) {
+            return Err(invalid("write each node as `NAME=HOST:PORT`, such as `n1=10.0.0.1:7946`"));
+        }
+        if self.peers.values().filter(|other| other.as_str() == address).count() > 1 {
+            return Err(invalid("give each node its own address"));
+        }
+        if address.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_unspecified()) {
+            return Err(invalid("give the address at which the other nodes reach this one"));
         }
         Ok(())
     }
@@ -144,14 +146,23 @@ impl RaftSettings {
     ) -> Result<SocketAddr, Error> {
         self.check()?;
         let started = Instant::now();
-        loop {
-            match self.look_up().and_then(|address| self.check_local(address).map(|()| address)) {
-                Ok(address) => return self.check_protected(address).map(|()| address),
+        let address = loop {
+            match self.look_up_local() {
+                Ok(address) => break address,
                 Err(error) if started.elapsed() >= limit => return Err(error),
                 Err(error) => on_wait(&error),
             }
             std::thread::sleep(LOOKUP_INTERVAL);
-        }
+        };
+        self.check_protected(address)?;
+        Ok(address)
+    }
+
+    /// Resolves this node's address, and checks it with `check_local`.
+    fn look_up_local(&self) -> Result<SocketAddr, Error> {
+        let address = self.look_up()?;
+        self.check_local(address)?;
+        Ok(address)
     }
 
     fn look_up(&self) -> Result<SocketAddr, Error> {

@@ -203,11 +203,13 @@ impl Replication {
     }
 
     /// Like [`stop`](Self::stop), but permanent: this node is removed from the [voters](Details::voters).
+    /// Returns false unless it is removed and stops within `limit`.
     #[must_use]
     pub fn leave(self, limit: Duration) -> bool {
-        // A replica stops before its deadline only if it has been removed.
         let start = Instant::now();
-        self.end(Command::Leave(limit), limit) && start.elapsed() < limit
+        let has_stopped = self.end(Command::Leave(limit), limit);
+        // A replica that hasn't been removed stops too, but not before its deadline.
+        has_stopped && start.elapsed() < limit
     }
 
     /// Sends a command that stops the node, and returns whether it has stopped within a second after `limit`.
@@ -216,11 +218,20 @@ impl Replication {
         let ended = async {
             // A thread that has exited needs no command.
             let _ = self.commands.send(command).await;
-            // The node drops the status's sender when it stops.
-            while status.changed().await.is_ok() {}
+            until_stopped(&mut status).await;
         };
         let limit = limit.saturating_add(Duration::from_secs(1));
         self.block_on(async || tokio::time::timeout(limit, ended).await.is_ok())
+    }
+}
+
+/// Waits until the node that publishes this status has stopped.
+async fn until_stopped(status: &mut watch::Receiver<Status>) {
+    loop {
+        // The node drops the status's sender when it stops, which makes `changed` fail.
+        if status.changed().await.is_err() {
+            return;
+        }
     }
 }
 

@@ -23,9 +23,8 @@ fn former_workers(stream: &Stream, agent: &str, workers: &Workers) -> Vec<Arc<Na
         .collect()
 }
 
-/// If the number of workers has changed, makes all workers resume at the slowest worker's position. This is
-/// needed because any message may now belong to a different worker. Also removes the surplus workers. Fails
-/// if the workers have state, and have handled a message.
+/// Adapts an agent's consumers to a changed number of workers: all workers resume at the slowest one's
+/// position, and the surplus workers are removed. Fails if the former workers have built up state.
 pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(), Error> {
     let names = &workers[agent];
     let old = former_workers(stream, agent, workers);
@@ -33,13 +32,7 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
         return Ok(());
     }
     let Some(slowest) = old.iter().filter_map(|worker| worker.position()).min() else { return Ok(()) };
-    // The number of stateful workers can't change. The exception is if no worker has handled a message yet,
-    // as after a first start that was interrupted while it created the workers.
-    let has_state = old.iter().any(|worker| worker.snapshot().is_some());
-    // Events before a consumer's start count as expired, so only the other counts show any work.
-    let has_handled =
-        || old.iter().filter_map(|worker| worker.counts()).any(|(_, counts)| counts.total() > counts.expired);
-    if has_state && has_handled() {
+    if have_built_state(&old) {
         let problem = format!(
             "its state is divided among {} workers: keep that number, or rename the agent to rebuild its \
              state from the log",
@@ -50,10 +43,23 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     // Move the positions first, and remove the surplus workers last. If the process crashes in between, the
     // number of workers still differs at the next start, and the change is applied again.
     for name in names {
+        // Any message may now belong to a different worker, so none may be ahead of the slowest.
         stream.named(name, Start::At(slowest))?.seek(Start::At(slowest))?;
     }
     for surplus in old.iter().skip(names.len()).rev() {
         stream.remove_consumer(&surplus.name)?;
     }
     Ok(())
+}
+
+/// Whether the workers have state, and have handled a message. State alone isn't enough, because a first
+/// start may have been interrupted while it created the workers.
+fn have_built_state(workers: &[Arc<Named>]) -> bool {
+    let has_state = workers.iter().any(|worker| worker.snapshot().is_some());
+    has_state && workers.iter().any(has_handled_a_message)
+}
+
+fn has_handled_a_message(worker: &Arc<Named>) -> bool {
+    // Events before a consumer's start count as expired, so only the other counts show any work.
+    worker.counts().is_some_and(|(_, counts)| counts.total() > counts.expired)
 }

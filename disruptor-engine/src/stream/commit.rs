@@ -46,21 +46,26 @@ impl StreamCore {
         self.has_written.load(Ordering::Acquire)
     }
 
-    /// Announces that nothing more will be committed, after the journal's thread has exited. If a confirmer
-    /// commits the events, this first waits until the confirmer has committed all synced events, or has
-    /// stopped reading. A stream with a write-ahead log doesn't wait.
+    /// Announces that nothing more will be written, and then that nothing more will be committed. In between,
+    /// a stream without a write-ahead log waits for its last commits. The journal's thread must have exited.
     pub(super) fn end(&self) {
         // Release: pairs with the Acquire in `has_written`.
         self.has_written.store(true, Ordering::Release);
         self.signal.wake_readers();
-        if let Some(confirmer) = &self.confirmer
-            && self.unwritten.is_none()
-        {
-            // A confirmer that has stopped reading commits nothing more.
-            let is_commit_final = || self.signal.committed() >= self.synced() || !confirmer.is_read();
-            self.signal.wait_until(None, is_commit_final);
+        let has_write_ahead_log = self.unwritten.is_some();
+        if !has_write_ahead_log {
+            self.wait_for_last_commits();
         }
         self.signal.end();
+    }
+
+    /// Waits until the confirmer, the consumer that replicates the stream, has committed all synced events or
+    /// has stopped reading. Returns at once if there is no confirmer.
+    fn wait_for_last_commits(&self) {
+        let Some(confirmer) = &self.confirmer else { return };
+        // A confirmer that has stopped reading commits nothing more.
+        let is_commit_final = || self.signal.committed() >= self.synced() || !confirmer.is_read();
+        self.signal.wait_until(None, is_commit_final);
     }
 
     /// Announces that every event below this sequence is on the disk.

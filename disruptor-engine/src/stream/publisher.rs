@@ -1,24 +1,25 @@
 //! Publishers, which encode messages and deduplicate them by id.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use disruptor_runtime::Sequence;
 
-use super::batch::Encoded;
+use super::batch::{Batch, Encoded};
 use super::condition::{Check, Condition};
 use super::ids::{Ids, StoredPrefix};
 use super::inlet::{Inlet, Sent};
 use super::journal::journal_options;
-use super::queue::{FULL_BATCH_BYTES, Queue};
+use super::queue::{Appender, FULL_BATCH_BYTES, Queue};
 use super::waits::Room;
 use super::{Receipt, StreamCore};
 use crate::envelope::nanos;
 use crate::idempotency::IdempotencyKey;
 use crate::lock::lock;
-use crate::memory::Account;
+use crate::memory::{Account, Reservation};
 use crate::{Message, PublishError};
 
 const MAX_LINGER: Duration = Duration::from_secs(60);
@@ -64,15 +65,23 @@ struct CallIds<'a> {
     last_duplicate: Option<Sequence>,
 }
 
-impl CallIds<'_> {
-    /// Returns whether the stream or an earlier message of the call has this id. Updates `last_duplicate`.
+impl<'a> CallIds<'a> {
+    /// Records the id of a message as new, or returns false if the message is a duplicate. `index` is the
+    /// place that its event gets among those that the call publishes.
     #[inline]
-    fn check_duplicate(&mut self, id: &str) -> bool {
+    fn insert(&mut self, id: &'a str, index: usize, message: &Message<'_>) -> bool {
         let core = self.core;
-        let found = self.locked.get_or_insert_with(|| lock(&core.ids)).find(id);
-        // `None` is less than any sequence.
-        self.last_duplicate = found.max(self.last_duplicate);
-        found.is_some() || self.new.iter().any(|new| new.id == id)
+        let stream_ids = self.locked.get_or_insert_with(|| lock(&core.ids));
+        if let Some(sequence) = stream_ids.find(id) {
+            self.last_duplicate = Some(self.last_duplicate.map_or(sequence, |last| last.max(sequence)));
+            return false;
+        }
+        let is_repeated_in_call = self.new.iter().any(|new| new.id == id);
+        if is_repeated_in_call {
+            return false;
+        }
+        self.new.push(NewId { id, index, digest: message.digest() });
+        true
     }
 
     /// Reserves memory for the new ids, if there are any.
@@ -97,6 +106,88 @@ impl CallIds<'_> {
                 ids.add(id, first + index as Sequence, digest);
             }
         }
+    }
+
+    /// Adds the new ids of one part of the call to the stream's. The part has the events with these
+    /// `indexes`, and begins at the sequence `first`.
+    fn add_part(&mut self, indexes: Range<usize>, first: Sequence) {
+        let Some(ids) = &mut self.locked else { return };
+        let in_earlier_parts = self.new.partition_point(|new| new.index < indexes.start);
+        for new in self.new[in_earlier_parts..].iter().take_while(|new| new.index < indexes.end) {
+            let index_in_part = new.index - indexes.start;
+            ids.add(new.id, first + index_in_part as Sequence, new.digest);
+        }
+    }
+}
+
+/// Encodes the events of one call into a publisher's buffers.
+struct Encoder<'a> {
+    stored: &'a mut Vec<u8>,
+    ends: &'a mut Vec<usize>,
+    /// The time of the events that have none of their own.
+    now: u64,
+    /// The maximum size of an event.
+    max_bytes: usize,
+}
+
+impl<'a> Encoder<'a> {
+    /// Empties the buffers for a new call. Fails if replication doesn't let the stream accept events.
+    #[inline]
+    fn begin(
+        core: &StreamCore,
+        stored: &'a mut Vec<u8>,
+        ends: &'a mut Vec<usize>,
+    ) -> Result<Self, PublishError> {
+        stored.clear();
+        ends.clear();
+        let now = nanos(SystemTime::now());
+        let max_bytes = core.admit()?;
+        Ok(Self { stored, ends, now, max_bytes })
+    }
+
+    /// Encodes the messages that aren't duplicates, and records their ids in `ids`.
+    #[inline]
+    fn encode_new<'i, 'm: 'i>(
+        self,
+        messages: impl IntoIterator<Item = Message<'m>>,
+        ids: &mut CallIds<'i>,
+    ) -> Result<(), PublishError> {
+        let Self { stored, ends, now, max_bytes } = self;
+        for mut message in messages {
+            if let Some(id) = message.id {
+                let is_new = ids.insert(id, ends.len(), &message);
+                if !is_new {
+                    continue;
+                }
+                // Beside an id, some versions are reserved for the metadata of idempotency keys, their
+                // `Mark`. Remove such a version, so that it isn't misread.
+                message = message.without_mark();
+            }
+            let is_timer = message.due.is_some();
+            let limit = if is_timer { max_bytes.min(ids.core.max_timer_bytes()) } else { max_bytes };
+            ends.push(append(&message, now, limit, stored)?);
+        }
+        Ok(())
+    }
+
+    /// Encodes the messages, each with the id and the version that the idempotency key gives it. `events` is
+    /// the number of messages.
+    #[inline]
+    fn encode_with_key<'m>(
+        self,
+        key: IdempotencyKey<'_>,
+        messages: impl Iterator<Item = Message<'m>>,
+        events: usize,
+    ) -> Result<(), PublishError> {
+        let Self { stored, ends, now, max_bytes } = self;
+        let mut buffer = String::new();
+        for (index, message) in messages.enumerate() {
+            let event_key = key.of_event(index, events);
+            let id = Some(event_key.id(&mut buffer));
+            let version = Some(event_key.mark().to_version());
+            ends.push(append(&Message { id, version, ..message }, now, max_bytes, stored)?);
+        }
+        Ok(())
     }
 }
 
@@ -202,15 +293,16 @@ impl Publisher {
         message: impl Into<Message<'a>>,
     ) -> Result<Receipt, PublishError> {
         let message = message.into();
-        let mut room = None;
         loop {
             match self.try_publish(message) {
-                // Listening for room costs an allocation, so it begins only once the queue is full. Try once
-                // more before sleeping, because the queue may have drained before the listening began.
-                Err(PublishError::Full) => match room.take() {
-                    Some(room) => room.await,
-                    None => room = Some(Room::new(&self.core)),
-                },
+                Err(PublishError::Full) => {}
+                published => return published,
+            }
+            // Listening for room costs an allocation, so it begins only once the queue is full.
+            let room = Room::new(&self.core);
+            // Try once more before sleeping, because the queue may have drained before the listening began.
+            match self.try_publish(message) {
+                Err(PublishError::Full) => room.await,
                 published => return published,
             }
         }
@@ -336,37 +428,13 @@ impl Publisher {
         let events = messages.len();
         assert!(events > 0, "an empty batch has no first event");
         let waits = false;
-        // The closure returns `Err` if the queue refuses the events, and `Ok(Err(_))` if they can't be
-        // encoded or the budget has no room for them.
-        let sent = inlet.with_queue(core, waits, previous, |queue: &Queue| {
-            let mut appender = queue.try_append(events)?;
-            let first = appender.next_sequence();
-            let batch = appender.batch();
-            let begin = batch.size();
-            let earlier_events = batch.ends().len();
-            let encoded = messages.clone().try_for_each(|message| {
-                debug_assert!(message.id.is_none() && message.time.is_none());
-                let placeholder_time = 0;
-                batch.push_with(|stored| append(&message, placeholder_time, max_bytes, stored))
-            });
-            let new = Encoded { stored: batch.bytes(), begin, ends: &batch.ends()[earlier_events..] };
-            let reserved =
-                encoded.and_then(|()| core.reserve(queue, new, waits).map_err(|_| PublishError::Full));
-            let reservation = match reserved {
-                Ok(reservation) => reservation,
-                Err(error) => {
-                    batch.truncate(first);
-                    return Ok(Err(error));
-                }
-            };
-            core.in_flight.add(new, queue.epoch, first, &core.signal);
-            appender.reservation = reservation;
-            appender.leave_unstamped(events);
-            Ok(Ok(appender.finish(events, Duration::ZERO)))
+        let Sent { epoch, first: appended } = inlet.with_queue(core, waits, previous, |queue: &Queue| {
+            let appender = queue.try_append(events)?;
+            // The closure fails only if the queue refuses the events. Other errors come back in `appended`.
+            Ok(core.append_in_place(queue, appender, messages.clone(), max_bytes))
         })?;
-        // `sent.first` is the closure's inner result.
-        let first = sent.first?;
-        Receipt::replace(receipt, core, sent.epoch, first, events);
+        let first = appended?;
+        Receipt::replace(receipt, core, epoch, first, events);
         Ok(first)
     }
 
@@ -449,43 +517,34 @@ impl Publisher {
         mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
         let Self { core, inlet, stored, ends, digests, .. } = self;
-        stored.clear();
-        ends.clear();
         digests.clear();
         digests.extend(messages.clone().map(|message| message.digest()));
-        let now = nanos(SystemTime::now());
-        let max_bytes = core.admit()?;
+        let encoder = Encoder::begin(core, stored, ends)?;
         // Held until the events are in the queue, so that only one of two racing requests gets the key.
         let mut ids = lock(&core.ids);
-        let StoredPrefix { events: known, last: last_known } = ids.compare(key, digests)?;
-        if known < digests.len() {
+        let StoredPrefix { events: duplicates, last: last_duplicate } = ids.compare(key, digests)?;
+
+        // Only the events after the duplicates are new.
+        let new_key = key_after(key, duplicates);
+        let new_digests = &digests[duplicates..];
+        if !new_digests.is_empty() {
             ids.make_room(|| core.end_of_id_window())?;
         }
-        let mut buffer = String::new();
-        for (index, message) in messages.enumerate().skip(known) {
-            let event = key.of_event(index, digests.len());
-            let id = Some(event.id(&mut buffer));
-            let version = Some(event.mark().to_version());
-            ends.push(append(&Message { id, version, ..message }, now, max_bytes, stored)?);
-        }
-        if known > 0 && ends.is_empty() {
+        encoder.encode_with_key(new_key, messages.skip(duplicates), new_digests.len())?;
+
+        if duplicates > 0 && ends.is_empty() {
             // All events are duplicates, so the condition isn't checked.
             check = None;
         }
+        let waits = false;
         let Sent { epoch, first } = match check {
-            Some(check) => check.continuing(last_known).send(stored, ends)?,
-            None => {
-                let waits = false;
-                inlet.send(core, stored, ends, waits, previous)?
-            }
+            Some(check) => check.continuing(last_duplicate).send(stored, ends)?,
+            None => inlet.send(core, stored, ends, waits, previous)?,
         };
         if let Some(first) = first {
-            // The key of the new events starts after the `known` ones. It must still say whether the request
-            // has more events, and an event count of 0 makes `of_event` leave that field unchanged.
-            let key_of_rest = key.of_event(known, 0);
-            ids.add_to_key(key_of_rest, first, &digests[known..]);
+            ids.add_to_key(new_key, first, new_digests);
         }
-        Ok(Receipt::new(core, epoch, first, ends.len(), last_known))
+        Ok(Receipt::new(core, epoch, first, ends.len(), last_duplicate))
     }
 
     /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, without publishing
@@ -540,31 +599,21 @@ impl Publisher {
         mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
         let Self { core, inlet, stored, ends, fires_timers, .. } = self;
-        stored.clear();
-        ends.clear();
-        let now = nanos(SystemTime::now());
-        let admitted_bytes = core.admit()?;
-        let max_bytes = if *fires_timers { core.max_storable_bytes() } else { admitted_bytes };
+        let mut encoder = Encoder::begin(core, stored, ends)?;
+        if *fires_timers {
+            // A timer's event was accepted earlier, so only the size of a segment limits it.
+            encoder.max_bytes = core.max_storable_bytes();
+        }
         let mut ids = CallIds { core, new: Vec::new(), locked: None, last_duplicate: None };
-        for mut message in messages {
-            if let Some(id) = message.id {
-                if ids.check_duplicate(id) {
-                    continue;
-                }
-                ids.new.push(NewId { id, index: ends.len(), digest: message.digest() });
-                // Together with an id, a reserved version would be read as an idempotency key's `Mark`.
-                message = message.without_mark();
-            }
-            let max_bytes =
-                if message.due.is_some() { max_bytes.min(core.max_timer_bytes()) } else { max_bytes };
-            ends.push(append(&message, now, max_bytes, stored)?);
-        }
+        encoder.encode_new(messages, &mut ids)?;
         ids.make_room()?;
-        if waits && ends.len() > core.options.ring {
+
+        let exceeds_queue = ends.len() > core.options.ring;
+        if waits && exceeds_queue {
             assert!(check.is_none(), "a conditional append never waits");
-            let events = Encoded::new(stored, ends);
-            return send_in_parts(core, inlet, events, previous, ids.locked.as_deref_mut(), &ids.new);
+            return send_in_parts(core, inlet, Encoded::new(stored, ends), previous, &mut ids);
         }
+
         let last_duplicate = ids.last_duplicate;
         if last_duplicate.is_some() && ends.is_empty() {
             // All events are duplicates, so the condition isn't checked.
@@ -580,12 +629,57 @@ impl Publisher {
 }
 
 impl StreamCore {
-    /// Returns the end of the id window: an id expires once its event is `id_window` sequences before that
-    /// end. This is normally the next sequence. If retention has removed events within the window, the end
-    /// moves forward so that the ids of those events expire too. A restart couldn't restore those ids anyway.
+    /// Encodes the messages into the open batch of the locked queue, and publishes them. Returns the sequence
+    /// of the first event. After an error, the batch has none of the events.
+    #[inline]
+    fn append_in_place<'a>(
+        &self,
+        queue: &Queue,
+        mut appender: Appender<'_>,
+        messages: impl ExactSizeIterator<Item = Message<'a>>,
+        max_bytes: usize,
+    ) -> Result<Sequence, PublishError> {
+        let events = messages.len();
+        let first = appender.next_sequence();
+        let batch = appender.batch();
+        match self.fill_in_place(queue, batch, first, messages, max_bytes) {
+            Ok(reservation) => appender.reservation = reservation,
+            Err(error) => {
+                batch.truncate(first);
+                return Err(error);
+            }
+        }
+        // The journal's thread sets the events' time.
+        appender.leave_unstamped(events);
+        Ok(appender.finish(events, Duration::ZERO))
+    }
+
+    /// Encodes the messages into the batch, where they begin at the sequence `first`. Returns the reservation
+    /// of their memory, if they need one. After an error, the batch must be truncated.
+    #[inline]
+    fn fill_in_place<'a>(
+        &self,
+        queue: &Queue,
+        batch: &mut Batch,
+        first: Sequence,
+        messages: impl Iterator<Item = Message<'a>>,
+        max_bytes: usize,
+    ) -> Result<Option<Reservation>, PublishError> {
+        let new = encode_without_time(batch, messages, max_bytes)?;
+        let waits = false;
+        let reservation = self.reserve(queue, new, waits).map_err(|_| PublishError::Full)?;
+        // Conditional appends must see the keys of these uncommitted events.
+        self.in_flight.add(new, queue.epoch, first, &self.signal);
+        Ok(reservation)
+    }
+
+    /// Returns the end of the id window, which is normally the next sequence. An id expires once its event is
+    /// `id_window` sequences before that end.
     fn end_of_id_window(&self) -> Sequence {
         let last_removed = self.tail().first_sequence().unwrap_or(0) - 1;
-        self.next_sequence().max(last_removed + self.options.id_window)
+        // The ids of events that retention has removed expire too. A restart couldn't restore them anyway.
+        let end_that_expires_removed = last_removed + self.options.id_window;
+        self.next_sequence().max(end_that_expires_removed)
     }
 
     /// Checks that replication lets the stream accept events, and returns the maximum size of an event.
@@ -620,42 +714,68 @@ impl StreamCore {
     }
 }
 
-/// Publishes more events than the queue has slots, and waits for room for each part.
-///
-/// Each part's ids are added as soon as it is sent, because it may be stored although a later part fails. If
-/// the part is lost instead, recovery forgets its ids, but only after the caller has unlocked `ids`.
+/// Publishes more events than the queue has slots, and waits for room for each part. The receipt names the
+/// last event, and counts all of them.
 fn send_in_parts(
     core: &Arc<StreamCore>,
     inlet: &mut Inlet,
     events: Encoded<'_>,
     previous: Option<&Receipt>,
-    mut ids: Option<&mut Ids>,
-    new_ids: &[NewId<'_>],
+    ids: &mut CallIds<'_>,
 ) -> Result<Receipt, PublishError> {
     // The stream must not go idle between the parts.
     let _held = core.hold_active();
     let waits = true;
     let is_atomic = false;
-    let mut new_ids = new_ids.iter().peekable();
     let mut sent_events = 0_usize;
     let mut receipt: Option<Receipt> = None;
     for part in events.parts(core.options.ring) {
         // Passing the preceding part's receipt makes this part fail if an earlier part was lost.
         let previous = receipt.as_ref().or(previous);
-        let sent =
+        let Sent { epoch, first } =
             inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part, is_atomic))?;
-        // Other events may lie between the parts, so each part has its own offset from index to sequence.
-        let offset = sent.first - sent_events as Sequence;
-        sent_events += part.ends.len();
-        if let Some(ids) = &mut ids {
-            while let Some(new) = new_ids.next_if(|new| new.index < sent_events) {
-                ids.add(new.id, offset + new.index as Sequence, new.digest);
-            }
-        }
-        // The receipt names the last event of this part, and counts the events of the earlier parts too.
-        receipt = Some(Receipt::new(core, sent.epoch, Some(offset), sent_events, None));
+        let part_events = part.ends.len();
+        // Add the part's ids at once, because it may be stored although a later part fails. If the part is
+        // lost instead, recovery forgets its ids, but only after the caller has unlocked `ids`.
+        ids.add_part(sent_events..sent_events + part_events, first);
+        sent_events += part_events;
+        let end = first + part_events as Sequence;
+        receipt = Some(receipt_of_parts(core, epoch, end, sent_events));
     }
     Ok(receipt.expect("there are events"))
+}
+
+/// Returns a receipt that names the event before `end`, and counts `events` events.
+fn receipt_of_parts(core: &Arc<StreamCore>, epoch: usize, end: Sequence, events: usize) -> Receipt {
+    // Other events may lie between the parts, so this needn't be the real first event. That is harmless,
+    // because `Receipt::new` uses it only to compute the last.
+    let first_without_gaps = end - events as Sequence;
+    Receipt::new(core, epoch, Some(first_without_gaps), events, None)
+}
+
+/// Returns the key for the rest of a call, without its first `skipped` events.
+#[inline]
+fn key_after(key: IdempotencyKey<'_>, skipped: usize) -> IdempotencyKey<'_> {
+    // The key must still say whether its request has more events. With an event count of 0, `of_event`
+    // leaves that unchanged.
+    key.of_event(skipped, 0)
+}
+
+/// Encodes the messages at the end of a batch, with a placeholder for their time. Returns the new events.
+#[inline]
+fn encode_without_time<'a, 'b>(
+    batch: &'b mut Batch,
+    mut messages: impl Iterator<Item = Message<'a>>,
+    max_bytes: usize,
+) -> Result<Encoded<'b>, PublishError> {
+    let begin = batch.size();
+    let earlier_events = batch.ends().len();
+    messages.try_for_each(|message| {
+        debug_assert!(message.id.is_none() && message.time.is_none());
+        let placeholder_time = 0;
+        batch.push_with(|stored| append(&message, placeholder_time, max_bytes, stored))
+    })?;
+    Ok(Encoded { stored: batch.bytes(), begin, ends: &batch.ends()[earlier_events..] })
 }
 
 /// Appends an encoded event, and returns where it ends.

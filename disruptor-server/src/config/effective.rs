@@ -42,25 +42,51 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
     let written: Value = document.get()?;
     let server = shown_server(&config);
     let defaults = shown_defaults(&written);
-    let mut all = vec![];
-    let mut add = |name: &str, pointer: &str, value: &Value, listed: Listed| {
-        leaves(name, pointer, value, &written, &mut |name, pointer, value| {
-            let is_written = written.pointer(pointer).is_some();
-            let has_listed_default = listed == Listed::WithDefaults && !value.is_null();
-            if is_written || has_listed_default {
-                let place = if is_written { place_of(&document, pointer) } else { None };
-                all.push(ConfigSetting { name: name.to_owned(), value: without_passwords(value), place });
-            }
-        });
-    };
-    add("server", "/server", &server, Listed::WithDefaults);
-    add("allow", "/allow", &written["allow"], Listed::OnlyWritten);
-    add("defaults", "/defaults", &defaults, Listed::WithDefaults);
+    let mut list = SettingList { document: &document, written: &written, settings: Vec::new() };
+    list.add_all("server", "/server", &server, Listed::WithDefaults);
+    list.add_all("allow", "/allow", &written["allow"], Listed::OnlyWritten);
+    list.add_all("defaults", "/defaults", &defaults, Listed::WithDefaults);
     for (index, pipeline) in config.pipelines.iter().enumerate() {
         let name = format!("pipelines.{}", pipeline.name);
-        add(&name, &format!("/pipelines/{index}"), &json!(pipeline), Listed::OnlyWritten);
+        list.add_all(&name, &format!("/pipelines/{index}"), &json!(pipeline), Listed::OnlyWritten);
     }
-    Ok(all)
+    Ok(list.settings)
+}
+
+/// Collects the settings of a configuration file.
+struct SettingList<'a> {
+    document: &'a Document,
+    /// The content of the whole file.
+    written: &'a Value,
+    settings: Vec<ConfigSetting>,
+}
+
+impl SettingList<'_> {
+    /// Adds the settings within `value`, whose place in the file is the JSON pointer `pointer`. Anything but
+    /// a table with keys is a single setting.
+    fn add_all(&mut self, name: &str, pointer: &str, value: &Value, listed: Listed) {
+        match value {
+            Value::Object(table) if !table.is_empty() => {
+                for (key, inner) in table {
+                    let key = listed_key(key, pointer, self.written);
+                    let escaped = key.replace('~', "~0").replace('/', "~1");
+                    self.add_all(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), inner, listed);
+                }
+            }
+            _ => self.add_one(name, pointer, value, listed),
+        }
+    }
+
+    /// Adds a setting if the file sets it, or if it has a default and defaults are listed.
+    fn add_one(&mut self, name: &str, pointer: &str, value: &Value, listed: Listed) {
+        let is_written = self.written.pointer(pointer).is_some();
+        let has_listed_default = listed == Listed::WithDefaults && !value.is_null();
+        if is_written || has_listed_default {
+            let place = if is_written { place_of(self.document, pointer) } else { None };
+            let value = without_passwords(value);
+            self.settings.push(ConfigSetting { name: name.to_owned(), value, place });
+        }
+    }
 }
 
 /// Returns where the file has the value at a JSON pointer, as `FILE:LINE`.
@@ -118,25 +144,6 @@ pub(super) fn without_passwords(value: &Value) -> Value {
             format!("{scheme}://***{}", &rest[credentials_end..]).into()
         }
         other => other.clone(),
-    }
-}
-
-/// Calls a function with the name, the JSON pointer and the value of each setting within `value`. `written`
-/// is the whole file.
-fn leaves(
-    name: &str,
-    pointer: &str,
-    value: &Value,
-    written: &Value,
-    call: &mut impl FnMut(&str, &str, &Value),
-) {
-    let Some(table) = value.as_object().filter(|table| !table.is_empty()) else {
-        return call(name, pointer, value);
-    };
-    for (key, inner) in table {
-        let key = listed_key(key, pointer, written);
-        let escaped = key.replace('~', "~0").replace('/', "~1");
-        leaves(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), inner, written, call);
     }
 }
 

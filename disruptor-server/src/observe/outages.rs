@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use disruptor_api::{PipelineState, PipelineStatus, build};
+use disruptor_cluster::replication::Status;
 
 use crate::cluster::Cluster;
 use crate::pipelines::Pipelines;
@@ -72,12 +73,56 @@ impl Grace {
     }
 }
 
+/// Whether a replicated pipeline has a grace period.
+#[derive(Clone, Copy, Debug)]
+enum Standing {
+    /// It hasn't worked since the server started. It gets no grace period, so that the server receives no
+    /// requests until it is ready.
+    Starting,
+    Running(Grace),
+}
+
+impl Standing {
+    /// Returns the standing after a check at `now`, which has found a problem or none.
+    fn after_check(self, has_problem: bool, now: Instant) -> Self {
+        let left = match self {
+            Self::Starting if has_problem => return Self::Starting,
+            Self::Starting => GRACE_TIME,
+            Self::Running(grace) => grace.left_at(now),
+        };
+        Self::Running(Grace { left, has_problem, checked_at: now })
+    }
+
+    fn has_grace_left(self) -> bool {
+        matches!(self, Self::Running(grace) if !grace.left.is_zero())
+    }
+}
+
+/// The standing of each replicated pipeline at the last check, or `None` before the first check.
+#[derive(Debug, Default)]
+struct LastCheck(Option<BTreeMap<String, Standing>>);
+
+impl LastCheck {
+    fn has_replica(&self, name: &str) -> bool {
+        self.0.as_ref().is_some_and(|standings| standings.contains_key(name))
+    }
+
+    /// Returns the standing with which a replica enters the check at `now`.
+    fn standing_of(&self, name: &str, now: Instant) -> Standing {
+        let Some(standings) = &self.0 else { return Standing::Starting };
+        // A new replica takes over the standing of the whole cluster, if there is one. So it gets no new
+        // grace period if it was opened during an outage of the cluster.
+        match standings.get(name).or(standings.get(CLUSTER)) {
+            Some(standing) => *standing,
+            None => Standing::Running(Grace { left: GRACE_TIME, has_problem: false, checked_at: now }),
+        }
+    }
+}
+
 /// Tracks how long each replicated pipeline has had problems.
 #[derive(Debug, Default)]
 pub(crate) struct Detector {
-    /// Each pipeline's grace period, or `None` if the pipeline hasn't worked since the server started. The
-    /// map itself is `None` before the first check.
-    graces: Mutex<Option<BTreeMap<String, Option<Grace>>>>,
+    last_check: Mutex<LastCheck>,
 }
 
 impl Detector {
@@ -110,42 +155,30 @@ impl Detector {
         unopened: BTreeMap<String, String>,
         now: Instant,
     ) -> Outages {
-        let mut graces = lock(&self.graces);
-        let is_first_check = graces.is_none();
-        // The map is filled anew, which drops the pipelines that no longer exist.
-        let before = graces.take().unwrap_or_default();
-        let graces = graces.insert(BTreeMap::new());
+        let mut last_check = lock(&self.last_check);
         let mut outages = BTreeMap::new();
         for (name, reason) in unopened {
-            // An unopened replica gets the grace period too, because a replica is briefly closed whenever its
-            // leader or its definition changes.
-            let is_replica = replicated.contains_key(&name) || before.contains_key(&name);
-            if is_replica {
+            if replicated.contains_key(&name) || last_check.has_replica(&name) {
+                // An unopened replica gets the grace period too, because a replica is briefly closed whenever
+                // its leader or its definition changes.
                 let problem = replicated.entry(name).or_default();
                 problem.get_or_insert(reason);
             } else {
                 outages.insert(name, Outage { cause: Cause::Unopened, reason });
             }
         }
-        for (name, reason) in replicated {
-            let has_problem = reason.is_some();
-            // A replica that was opened during an outage of the whole cluster gets no new grace period.
-            let last_check = before.get(&name).or(before.get(CLUSTER));
-            let left = match last_check {
-                Some(Some(grace)) => grace.left_at(now),
-                _ => GRACE_TIME,
-            };
-            // A server that has just started gets no grace period, so that it receives no requests until it
-            // is ready.
-            let has_never_worked = has_problem && (is_first_check || matches!(last_check, Some(None)));
-            if let Some(reason) = reason
-                && (has_never_worked || left.is_zero())
+        // The map is filled anew, which drops the pipelines that no longer exist.
+        let mut standings = BTreeMap::new();
+        for (name, problem) in replicated {
+            let standing = last_check.standing_of(&name, now).after_check(problem.is_some(), now);
+            if let Some(reason) = problem
+                && !standing.has_grace_left()
             {
                 outages.insert(name.clone(), Outage { cause: Cause::Replication, reason });
             }
-            let grace = Grace { left, has_problem, checked_at: now };
-            graces.insert(name, if has_never_worked { None } else { Some(grace) });
+            standings.insert(name, standing);
         }
+        *last_check = LastCheck(Some(standings));
         Outages(outages)
     }
 }
@@ -167,8 +200,8 @@ fn add_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, cluster: Opt
     }
 }
 
-/// Returns for each replicated pipeline why it takes no events, or `None` if it works. The map also has the
-/// placeholder `CLUSTER` while the server is opening its replicas, or if it has no replicas.
+/// Returns for each replicated pipeline why it takes no events, or `None` if it works. While the server is
+/// opening its replicas, or if it has none, the entry `CLUSTER` says the same about the cluster as a whole.
 fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
     let mut replicated = BTreeMap::new();
     // Check this before reading the statuses. Once the server has reconciled, which means that it has tried
@@ -177,12 +210,7 @@ fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
         replicated.insert(CLUSTER.to_owned(), Some("the server is opening its replicas".to_owned()));
     }
     for (name, status) in cluster.statuses() {
-        let reason = status.problem.unwrap_or_else(|| match status.leader {
-            Some(leader) => {
-                format!("its leader `{leader}` takes no events, or this replica doesn't follow it yet")
-            }
-            None => "no server leads it".to_owned(),
-        });
+        let reason = why_unavailable(status);
         // A leader that accepts events despite a problem has no outage.
         let is_available = cluster.is_available(&name);
         replicated.insert(name, (!is_available).then_some(reason));
@@ -191,6 +219,19 @@ fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
         replicated.insert(CLUSTER.to_owned(), cluster.problem());
     }
     replicated
+}
+
+/// Explains from its status why a replica takes no events, assuming that it takes none.
+fn why_unavailable(status: Status) -> String {
+    if let Some(problem) = status.problem {
+        return problem;
+    }
+    match status.leader {
+        Some(leader) => {
+            format!("its leader `{leader}` takes no events, or this replica doesn't follow it yet")
+        }
+        None => "no server leads it".to_owned(),
+    }
 }
 
 #[cfg(test)]

@@ -63,6 +63,13 @@ fn limit(view: &mut View, memory: &Reservation, stopper: &Stopper) {
     view.stop_when(Arc::new(move || stopper.is_stopped()));
 }
 
+/// Returns how much memory to reserve for the handler's copy of a batch.
+#[inline]
+fn buffer_bytes(batch_bytes: usize) -> usize {
+    // The handler's buffer doubles when it grows.
+    batch_bytes.next_power_of_two()
+}
+
 impl Worker {
     pub(super) fn supervised(
         name: &str,
@@ -95,6 +102,17 @@ impl Worker {
             Arc::clone(progress),
         )
     }
+
+    /// Runs `Stage::take` inside the crash guard, and releases the stage's memory after a failure.
+    #[inline]
+    fn take_guarded(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
+        let Self { guard, stopper, stage, .. } = self;
+        let taken = guard.handle(event.sequence, stopper, || stage.take(event, is_replay, stopper));
+        if taken.is_err() {
+            stage.release();
+        }
+        taken
+    }
 }
 
 impl Stage {
@@ -104,23 +122,27 @@ impl Stage {
     #[inline]
     fn take(&mut self, event: Event<'_>, is_replay: bool, stopper: &Stopper) -> Result<Taken, Failure> {
         match self.view.pass(&event) {
-            Passage::Passed => {}
-            Passage::Stopped(_) => return Ok(Taken::Skipped),
-            Passage::Interrupted => return Ok(Taken::Deferred),
-            Passage::Failed(stage, reason) => {
-                return Err(self.upstream_failure(&event, stage, &reason, is_replay));
+            Passage::Passed => {
+                let mapped_bytes = self.view.see(event).payload().len();
+                if !self.make_room(mapped_bytes, stopper) {
+                    return Ok(Taken::Deferred);
+                }
+                self.call_handler(event)
             }
+            Passage::Stopped(_) => Ok(Taken::Skipped),
+            Passage::Interrupted => Ok(Taken::Deferred),
+            Passage::Failed(stage, reason) => Err(self.upstream_failure(&event, stage, &reason, is_replay)),
             Passage::TooLarge(stage, reason) => {
                 let stage = self.view.name(stage);
                 let sequence = event.sequence;
-                return Err(Failure::Halt(format!(
-                    "`{stage}` can't be applied to event {sequence}: {reason}"
-                )));
+                Err(Failure::Halt(format!("`{stage}` can't be applied to event {sequence}: {reason}")))
             }
         }
-        if !self.make_room(self.view.see(event).payload().len(), stopper) {
-            return Ok(Taken::Deferred);
-        }
+    }
+
+    /// Gives the handler the event that has just passed the upstream filters, as the maps have changed it.
+    #[inline]
+    fn call_handler(&mut self, event: Event<'_>) -> Result<Taken, Failure> {
         let span = tracing::info_span!(
             "handle",
             stage = self.name,
@@ -141,39 +163,51 @@ impl Stage {
             // Discard the handler, because its state may be partially updated.
             self.handler = None;
         } else if !span.is_disabled() {
+            // The span lasts until the batch is finished.
             self.spans.push(span);
         }
         taken
     }
 
-    /// Reserves memory for the handler's copy of an event. Returns false if the memory isn't available at
-    /// once. The event must then wait for the next batch.
+    /// Makes room in the batch for the handler's copy of an event. Returns false if the memory isn't
+    /// available at once. The event must then wait for the next batch.
     #[inline]
     fn make_room(&mut self, event_bytes: usize, stopper: &Stopper) -> bool {
         let needed = self.batch_bytes + event_bytes + EVENT_OVERHEAD_BYTES;
-        let handler = self.handler.as_mut().expect(STARTED);
-        if needed <= self.memory.bytes().max(UNRESERVED_BATCH_BYTES) || !handler.copies_events() {
-            self.batch_bytes = needed;
-            return true;
-        }
-        // Reserve the next power of two, because the handler's buffer doubles when it grows.
-        let wanted = needed.next_power_of_two();
-        if self.memory.try_resize(wanted) {
+        if self.try_reserve(needed) {
             self.batch_bytes = needed;
             return true;
         }
         self.view.free_large_result();
         if self.batch_bytes == 0 {
             // Not even an empty batch has room. Block until the memory is reserved for the next batch.
-            self.release();
-            loop {
-                let is_reserved = self.memory.resize_within(wanted, STOP_CHECK_INTERVAL);
-                if is_reserved || stopper.is_stopped() {
-                    break;
-                }
-            }
+            self.wait_to_reserve(needed, stopper);
         }
         false
+    }
+
+    /// Reserves the memory for a batch of this size, if that is necessary. Returns false if the budget has no
+    /// room for it.
+    #[inline]
+    fn try_reserve(&mut self, batch_bytes: usize) -> bool {
+        let handler = self.handler.as_mut().expect(STARTED);
+        let fits_already = batch_bytes <= self.memory.bytes().max(UNRESERVED_BATCH_BYTES);
+        if fits_already || !handler.copies_events() {
+            return true;
+        }
+        self.memory.try_resize(buffer_bytes(batch_bytes))
+    }
+
+    /// Releases the stage's memory, and blocks until it has reserved enough for a batch of this size, or is
+    /// told to stop.
+    fn wait_to_reserve(&mut self, batch_bytes: usize, stopper: &Stopper) {
+        self.release();
+        loop {
+            let is_reserved = self.memory.resize_within(buffer_bytes(batch_bytes), STOP_CHECK_INTERVAL);
+            if is_reserved || stopper.is_stopped() {
+                return;
+            }
+        }
     }
 
     /// Frees the handler's buffers and their memory reservation. Small buffers have no reservation, and are
@@ -264,19 +298,25 @@ impl Task for Worker {
 
     fn save(&self) -> Option<Vec<u8>> {
         let handler = self.stage.handler.as_ref()?;
-        // The supervisor calls `save` before every batch of a stateless stage, to see whether the stage now
-        // has state. That is too often to write a crash marker each time.
         if !self.has_state {
+            // The supervisor calls `save` before every batch of a stateless stage, to see whether it now has
+            // state. That is too often for `perform`, which may write down what the stage is doing in case
+            // the process is killed.
             return self.guard.attribute(Activity::Save, || handler.save());
         }
-        self.guard.perform(Activity::Save, &self.stopper, || Ok(handler.save())).ok()?
+        let Ok(state) = self.guard.perform(Activity::Save, &self.stopper, || Ok(handler.save())) else {
+            // The crash guard has refused to run the handler.
+            return None;
+        };
+        state
     }
 
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let handler = self.stage.handler.as_mut().expect(STARTED);
-        let loaded = self.guard.perform(Activity::Load, &self.stopper, || Ok(handler.load(snapshot)));
-        // The outer error is the crash guard's, and the inner error is the handler's.
-        loaded.unwrap_or_else(|failure| Err(failure.reason().into()))
+        match self.guard.perform(Activity::Load, &self.stopper, || Ok(handler.load(snapshot))) {
+            Ok(result_of_handler) => result_of_handler,
+            Err(refusal_of_guard) => Err(refusal_of_guard.reason().into()),
+        }
     }
 
     fn begin(&mut self) -> Result<Plan, Failure> {
@@ -290,21 +330,19 @@ impl Task for Worker {
     }
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
-        let Self { guard, stopper, stage, lease, .. } = self;
-        let starts_batch = stage.batch.is_none() && !is_replay;
-        if starts_batch {
-            // Only the leader's stages may cause effects, so check that this server still leads.
-            lease.check()?;
+        if !is_replay && self.stage.batch.is_none() {
+            // A new batch begins. Only the leader's stages may cause effects, so check that this server still
+            // leads.
+            self.lease.check()?;
         }
-        let taken = guard.handle(event.sequence, stopper, || stage.take(event, is_replay, stopper));
-        let joins_batch = !is_replay && !matches!(taken, Ok(Taken::Deferred));
-        if taken.is_err() {
-            stage.release();
-        } else if joins_batch {
-            let batch = stage.batch.get_or_insert_with(|| Batch { published: event.time(), events: 0 });
-            batch.events += 1;
+        let taken = self.take_guarded(event, is_replay)?;
+        // A replayed event doesn't count for the batch's latency, and a deferred one is delivered again.
+        if is_replay || matches!(taken, Taken::Deferred) {
+            return Ok(taken);
         }
-        taken
+        let batch = self.stage.batch.get_or_insert_with(|| Batch { published: event.time(), events: 0 });
+        batch.events += 1;
+        Ok(taken)
     }
 
     fn is_full(&self) -> bool {

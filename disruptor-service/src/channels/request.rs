@@ -41,10 +41,8 @@ impl<'a> Batch<'a> {
         Self { start, messages: messages.iter().map(|it| (it.end.time, &*it.input)).collect() }
     }
 
-    /// Returns the log entries for the batch's messages. There are none unless the batch starts at `inbox`,
-    /// the receiver's position. The entries end before the first message that is too large or can't be
-    /// decoded, because logging that message would stop the receiver. If the batch begins with such a
-    /// message, this fails and says why.
+    /// Returns the log entries for the batch's messages, up to the first message that the receiver can't
+    /// take. Fails with the reason if that is the very first. `inbox` is the receiver's position.
     pub(crate) fn entries<D: Declaration>(
         &self,
         sender: &'a str,
@@ -53,22 +51,17 @@ impl<'a> Batch<'a> {
     ) -> Result<Vec<Entry<'a>>, String> {
         let mut entries = Vec::new();
         if self.start != inbox {
+            // The batch doesn't continue where the receiver is, so none of it is logged.
             return Ok(entries);
         }
         let mut checker = InputChecker::<D>::new();
         let mut end = inbox;
         for &(time, input) in &self.messages {
-            let checked = if input.len() > max_input_bytes {
-                Err(format!("it has {} bytes; raise the `max_event` of the receiver's log", input.len()))
-            } else {
-                checker.check(input).map_err(|reason| format!("{reason}; deploy a receiver that reads it"))
-            };
-            match checked {
-                Ok(()) => {}
-                Err(reason) if entries.is_empty() => {
+            if let Err(reason) = check_input(&mut checker, input, max_input_bytes) {
+                if entries.is_empty() {
                     return Err(format!("the receiver can't take message {}: {reason}", end.next));
                 }
-                Err(_) => break,
+                break;
             }
             end = end.after(time, input);
             let origin = Origin::Message(end);
@@ -76,6 +69,18 @@ impl<'a> Batch<'a> {
         }
         Ok(entries)
     }
+}
+
+/// Fails if a message's input is too large or can't be decoded. Logging it would stop the receiver.
+fn check_input<D: Declaration>(
+    checker: &mut InputChecker<D>,
+    input: &[u8],
+    max_bytes: usize,
+) -> Result<(), String> {
+    if input.len() > max_bytes {
+        return Err(format!("it has {} bytes; raise the `max_event` of the receiver's log", input.len()));
+    }
+    checker.check(input).map_err(|reason| format!("{reason}; deploy a receiver that reads it"))
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {

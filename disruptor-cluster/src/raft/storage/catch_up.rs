@@ -46,13 +46,16 @@ impl Shared {
 
     /// Returns everything about the consumers, apart from the states that the other replica has.
     fn read_consumers(&self, known: &[Fingerprint]) -> io::Result<Consumers> {
-        // States come before positions, so that no state is ahead of its position.
         let (mut states, progress, names) = self.read(|source| {
-            source.all_states().map(|states| (states, source.all_progress(Sequence::MAX), source.consumers()))
+            // Read the states before the positions, so that no state is ahead of its position.
+            let states = source.all_states()?;
+            let progress = source.all_progress(Sequence::MAX);
+            Ok::<_, disruptor_engine::Error>((states, progress, source.consumers()))
         })?;
         states.retain(|state| !known.contains(&fingerprint(state)));
         let states = states.into_iter().map(|it| (it.consumer, it.next, it.bytes.into())).collect();
-        Ok(Consumers { names, progress: progress.into_iter().map(Into::into).collect(), states })
+        let progress = progress.into_iter().map(Into::into).collect();
+        Ok(Consumers { names, progress, states })
     }
 
     pub(crate) fn fingerprints(&self) -> io::Result<Vec<Fingerprint>> {
@@ -60,19 +63,26 @@ impl Shared {
     }
 
     /// Commits a page of the leader's events to this stream. `oldest` is the first event that the leader
-    /// still has. If the page begins after this stream's end, this fails and sets `restart_at`, so that the
-    /// stream is replaced with an empty one that begins there.
+    /// still has. Fails if the page begins after this stream's end.
     pub(crate) fn add_page(&self, batch: &Arc<Batch>, oldest: Sequence) -> io::Result<()> {
         if batch.first() > self.stream.committed() {
             tracing::debug!(first = batch.first(), "the leader's events begin after this stream's end");
+            // Ask for the stream to be replaced with an empty one that begins at this page.
             self.state().restart_at = Some(batch.first());
             return Err(io::Error::other(
                 "the leader's retention has removed events that this replica lacks",
             ));
         }
-        // Wait until the journal has the previous page, which it could write while this one was fetched.
+        // Wait for the previous page only now, so that the journal could write it while this one was fetched.
+        self.flush_earlier_pages(batch.first(), oldest)?;
+        self.stream.commit(batch).map_err(io::Error::other)
+    }
+
+    /// Waits until the journal has the events before `end`. Fails after `ROOM_TIMEOUT`, or if the replica
+    /// closes. `oldest` is the first event that the leader still has.
+    fn flush_earlier_pages(&self, end: Sequence, oldest: Sequence) -> io::Result<()> {
         let started = Instant::now();
-        while !self.stream.flush(batch.first()) {
+        while !self.stream.flush(end) {
             if started.elapsed() >= ROOM_TIMEOUT || self.state().is_closed {
                 return Err(io::Error::other("the journal doesn't take the leader's events"));
             }
@@ -80,7 +90,7 @@ impl Shared {
             self.stream.release_before(oldest);
             std::thread::sleep(ROOM_TIMEOUT / 100);
         }
-        self.stream.commit(batch).map_err(io::Error::other)
+        Ok(())
     }
 
     /// Makes the positions and saved states those of the leader, and removes the consumers that it has

@@ -4,6 +4,7 @@
 //! there, and passes the slot when it arrives at it.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use disruptor_runtime::Sequence;
 
@@ -23,19 +24,26 @@ pub(crate) struct Overtaking {
 }
 
 impl Overtaking {
-    /// Returns the urgent message to handle before the message at `position`. Returns `None` if there is
-    /// none, if too many have overtaken in a row, or if it would overtake a failed message or a control
-    /// message for this agent.
+    /// Returns the next urgent message, if the agent may handle it before the message at `position`.
     pub(super) fn next(&self, notes: &Notes, agent: &str, position: Sequence) -> Option<Sequence> {
-        let from = self.done.back().map_or(position, |last| position.max(last + 1));
+        // Skip the urgent messages that are done already.
+        let from = self.done.back().map_or(position, |last_done| position.max(last_done + 1));
         let urgent = notes.next_urgent(from)?;
-        let is_behind_failure =
-            self.failed.is_some_and(|failed| (position..urgent).contains(&failed) && !self.is_done(failed));
-        if self.in_a_row >= URGENT_IN_A_ROW || is_behind_failure || notes.has_control(agent, position..urgent)
-        {
+        if self.in_a_row >= URGENT_IN_A_ROW {
+            // It is the backlog's turn.
+            return None;
+        }
+        // Nothing overtakes a failed message, or a control message for this agent.
+        let overtaken = position..urgent;
+        if self.has_unfinished_failure(&overtaken) || notes.has_control(agent, overtaken) {
             return None;
         }
         Some(urgent)
+    }
+
+    /// Whether the last message that has failed is among these, and isn't done yet.
+    fn has_unfinished_failure(&self, messages: &Range<Sequence>) -> bool {
+        self.failed.is_some_and(|failed| messages.contains(&failed) && !self.is_done(failed))
     }
 
     fn is_done(&self, sequence: Sequence) -> bool {

@@ -10,7 +10,7 @@ use axum::body::Bytes;
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use disruptor_decode::Events;
-use disruptor_engine::{Attributes, Message};
+use disruptor_engine::{Attributes, Message, PublishError};
 use percent_encoding::percent_decode;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -103,22 +103,22 @@ impl<'a> Identity<'a> {
         })
     }
 
-    /// Returns the event's key, kind and id. The id is a hash, by which a repeated event is recognised.
+    /// Returns the fields that the event gets from its attributes. The id is a hash, by which a repeated
+    /// event is recognised. A key or kind in `query` takes the place of the event's own.
     fn to_fields(&self, data: &[u8], query: &PublishQuery) -> Result<CloudFields, ApiError> {
-        let key = query.key.as_deref().or(self.partitionkey.as_deref()).or(self.subject.as_deref());
-        let kind = query.kind.as_deref().unwrap_or(&self.kind);
-        for (name, text) in [("key", key.unwrap_or_default()), ("kind", kind)] {
-            if text.chars().count() > MAX_FIELD_CHARS {
-                let detail = format!("the {name} of a CloudEvent has more than {MAX_FIELD_CHARS} characters");
-                return Err(ApiError::invalid_parameter(detail)
-                    .help(format!("shorten the attribute, or add the parameter `{name}`")));
-            }
-        }
-        let hash = self.digest(key, data);
+        let own_key = self.partitionkey.as_deref().or(self.subject.as_deref());
+        let own_kind: &str = &self.kind;
+        let final_key = query.key.as_deref().or(own_key);
+        let final_kind = query.kind.as_deref().unwrap_or(own_kind);
+        check_length("key", final_key.unwrap_or_default())?;
+        check_length("kind", final_kind)?;
+        let hash = self.digest(final_key, data);
         // A key or kind from `query` is applied later. Leave it out here, to avoid a copy for each event.
-        let key = if query.key.is_none() { key.map(str::to_owned) } else { None };
-        let kind = if query.kind.is_none() { kind.to_owned() } else { String::new() };
-        Ok(CloudFields { key, kind, id: format!("ce/{hash:032x}") })
+        Ok(CloudFields {
+            key: if query.key.is_some() { None } else { own_key.map(str::to_owned) },
+            kind: if query.kind.is_some() { String::new() } else { own_kind.to_owned() },
+            id: format!("ce/{hash:032x}"),
+        })
     }
 
     /// Returns the hash for the event's id. `source` and `id` identify a CloudEvent. The hash also covers the
@@ -133,6 +133,16 @@ impl<'a> Identity<'a> {
         }
         u128::from_be_bytes(*hash.finalize().first_chunk().expect("it has 32 bytes"))
     }
+}
+
+/// Fails if the text is too long for the field `name`, which is `key` or `kind`.
+fn check_length(name: &str, text: &str) -> Result<(), ApiError> {
+    if text.chars().count() > MAX_FIELD_CHARS {
+        let detail = format!("the {name} of a CloudEvent has more than {MAX_FIELD_CHARS} characters");
+        return Err(ApiError::invalid_parameter(detail)
+            .help(format!("shorten the attribute, or add the parameter `{name}`")));
+    }
+    Ok(())
 }
 
 impl CloudFields {
@@ -164,28 +174,32 @@ fn decode_header(value: &[u8]) -> Option<String> {
 /// Returns the attributes in the `ce-` headers and in Content-Type.
 fn parse_attributes(headers: &HeaderMap) -> Result<Attributes, ApiError> {
     let mut attributes = Attributes::default();
-    let mut add = |header: &str, name: &str, value: Option<&str>| {
-        let value = value.ok_or_else(|| {
-            ApiError::invalid_parameter(format!("the header `{header}` isn't UTF-8"))
-                .help("percent-encode the UTF-8 bytes of the value")
-        })?;
-        attributes.add(name, value).map_err(|error| {
-            ApiError::invalid_parameter(format!("the header `{header}` is invalid: {error}"))
-        })
-    };
     let media = headers.get(CONTENT_TYPE);
     for (header, value) in headers {
-        let Some(name) = header.as_str().strip_prefix(CLOUD_EVENT_PREFIX) else { continue };
+        let header = header.as_str();
+        let Some(name) = header.strip_prefix(CLOUD_EVENT_PREFIX) else { continue };
         // The binding takes `datacontenttype` from Content-Type.
         if name == Attributes::CONTENT_TYPE && media.is_some() {
             continue;
         }
-        add(header.as_str(), name, decode_header(value.as_bytes()).as_deref())?;
+        let text = decode_header(value.as_bytes()).ok_or_else(|| not_utf8(header))?;
+        attributes.add(name, &text).map_err(|error| invalid_header(header, &error))?;
     }
     if let Some(media) = media {
-        add("content-type", Attributes::CONTENT_TYPE, str::from_utf8(media.as_bytes()).ok())?;
+        let header = "content-type";
+        let text = str::from_utf8(media.as_bytes()).map_err(|_| not_utf8(header))?;
+        attributes.add(Attributes::CONTENT_TYPE, text).map_err(|error| invalid_header(header, &error))?;
     }
     Ok(attributes)
+}
+
+fn not_utf8(header: &str) -> ApiError {
+    ApiError::invalid_parameter(format!("the header `{header}` isn't UTF-8"))
+        .help("percent-encode the UTF-8 bytes of the value")
+}
+
+fn invalid_header(header: &str, error: &PublishError) -> ApiError {
+    ApiError::invalid_parameter(format!("the header `{header}` is invalid: {error}"))
 }
 
 impl Mode {
@@ -218,14 +232,18 @@ impl Mode {
         events: &Events,
         query: &PublishQuery,
     ) -> Result<Vec<Option<CloudFields>>, ApiError> {
-        let of_event = |event: &[u8]| {
-            let (identity, data) = match self {
-                Self::Structured => Identity::of_json(event)?,
-                Self::Binary(attributes) => (Identity::of_attributes(attributes)?, event),
-            };
-            Some(identity.to_fields(data, query))
+        events.iter().map(|event| self.fields_of(event, query)).collect()
+    }
+
+    /// Returns the fields of one event, or `None` if it isn't a CloudEvent.
+    fn fields_of(&self, event: &[u8], query: &PublishQuery) -> Result<Option<CloudFields>, ApiError> {
+        let identified = match self {
+            Self::Structured => Identity::of_json(event),
+            // In binary mode, the whole event is the data.
+            Self::Binary(attributes) => Identity::of_attributes(attributes).map(|identity| (identity, event)),
         };
-        events.iter().map(|event| of_event(event).transpose()).collect()
+        let Some((identity, data)) = identified else { return Ok(None) };
+        identity.to_fields(data, query).map(Some)
     }
 }
 
@@ -239,12 +257,18 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError>
     // The decoder splits the outermost array into events. Wrap an array in another, so that it stays whole.
     let is_array = text.trim_ascii_start().starts_with(b"[");
     let text = if is_array { [b"[", &text[..], b"]"].concat().into() } else { text };
+    only_event(text)
+}
+
+/// Splits JSON text into events, and fails unless there is exactly one.
+fn only_event(text: Bytes) -> Result<Events, ApiError> {
     let not_one_value = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
     let takes_text = false;
     let max_events = 2;
     match Events::find_at_most(text, takes_text, max_events) {
         Ok(events) if events.len() == 1 => Ok(events),
         Ok(_) => Err(not_one_value()),
+        // This is how the decoder reports more than `max_events` values.
         Err(error) if error.kind == disruptor_decode::ErrorKind::TooLarge => Err(not_one_value()),
         Err(error) => Err(error.into()),
     }

@@ -27,16 +27,7 @@ pub(crate) fn export_positions(
     let mut all = Vec::new();
     for name in definition.inputs.keys() {
         let positions = Positions::new(directory, name, definition.is_replicated().then_some(stream));
-        let read_note = || positions.read_note().map_err(io::Error::other);
-        let mut text = read_note()?;
-        if text.is_none() {
-            text = positions.read_file()?;
-        }
-        if text.is_none() {
-            // A new leader removes the file after it has saved the note, so the note is checked again.
-            text = read_note()?;
-        }
-        if let Some(text) = text {
+        if let Some(text) = positions.read_note_or_file()? {
             all.push((name.clone(), text));
         }
     }
@@ -75,6 +66,10 @@ struct Note {
     name: String,
 }
 
+fn unreadable_note(reason: &dyn std::fmt::Display) -> String {
+    format!("cannot read the positions: {reason}; rename the input to read all files again")
+}
+
 impl Positions {
     /// `directory` is the pipeline's directory, and `input` the input's name. `replicated` is the pipeline's
     /// stream if the positions belong in one of its notes, and `None` if they belong in a file.
@@ -89,12 +84,14 @@ impl Positions {
 
     /// Loads what [`store`](Self::store) has stored, or returns `None` if there is nothing.
     pub(super) fn load(&self) -> Result<Option<AllKnown>, String> {
-        let failed = |reason: String| {
-            format!("cannot read the positions: {reason}; rename the input to read all files again")
-        };
-        if let Some(text) = self.read_note().map_err(|error| failed(error.to_string()))? {
-            return serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.to_string()));
+        match self.read_note().map_err(|error| unreadable_note(&error))? {
+            Some(text) => serde_json::from_slice(&text).map(Some).map_err(|error| unreadable_note(&error)),
+            None => self.load_file(),
         }
+    }
+
+    /// Loads the positions from the file, or returns `None` if there is no such file.
+    fn load_file(&self) -> Result<Option<AllKnown>, String> {
         let Some(text) = self.read_file().map_err(|error| error.to_string())? else { return Ok(None) };
         // The last store may have ended before it had synced the file's name. A power failure would then take
         // back the numbers of files whose events this run has published.
@@ -115,17 +112,30 @@ impl Positions {
         self.note.as_ref().map_or(Ok(None), |note| note.stream.note(&note.name))
     }
 
-    /// Returns the content of the file with the positions, or `None` if there is no such file. A missing file
-    /// is an error instead if its witness, an empty file beside it, shows that it should exist.
-    fn read_file(&self) -> io::Result<Option<Vec<u8>>> {
-        match files::read_sealed(&self.file) {
-            Err(error)
-                if error.kind() == ErrorKind::NotFound && files::check_not_lost(&self.file).is_ok() =>
-            {
-                Ok(None)
-            }
-            read => read.map(Some).map_err(|error| io::Error::new(error.kind(), self.unreadable(&error))),
+    /// Returns the stored text from the note, or else from the file. Returns `None` if neither exists.
+    fn read_note_or_file(&self) -> io::Result<Option<Vec<u8>>> {
+        if let Some(text) = self.read_note().map_err(io::Error::other)? {
+            return Ok(Some(text));
         }
+        if let Some(text) = self.read_file()? {
+            return Ok(Some(text));
+        }
+        // A new leader may have saved the note and removed the file between those two reads.
+        self.read_note().map_err(io::Error::other)
+    }
+
+    /// Returns the content of the file with the positions, or `None` if the file is missing but not lost.
+    fn read_file(&self) -> io::Result<Option<Vec<u8>>> {
+        let error = match files::read_sealed(&self.file) {
+            Ok(text) => return Ok(Some(text)),
+            Err(error) => error,
+        };
+        let is_missing = error.kind() == ErrorKind::NotFound;
+        // A missing file is lost if its witness, an empty file beside it, shows that it should exist.
+        if is_missing && files::check_not_lost(&self.file).is_ok() {
+            return Ok(None);
+        }
+        Err(io::Error::new(error.kind(), self.unreadable(&error)))
     }
 
     /// Stores the state atomically, so a crash leaves either the old or the new state. An input that has

@@ -37,27 +37,37 @@ pub(super) fn judge(
 
 /// Reports a channel of the service `name` that has halted, is full, or has been stalled for too long.
 fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: SystemTime) -> Option<Finding> {
-    let ServiceChannel { target, backlog, stalled: stalled_seconds, .. } = channel;
     let problem = channel.problem.as_ref()?;
-    let is_stalled = *backlog > 0 && *stalled_seconds >= MAX_STALL_SECONDS;
+    let is_stalled = channel.backlog > 0 && channel.stalled >= MAX_STALL_SECONDS;
     let finding = if channel.state == "halted" {
-        let text = format!("The channel to {target} has halted: {problem}");
-        let help = format!(
-            "Restore both services from the same backup. Or make their states agree yourself, and run `disruptor \
-             service resume-channel {name} {target}`."
-        );
-        Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help)
+        halted_channel(name, &channel.target, problem)
     } else if channel.full || is_stalled {
-        let is_critical = channel.full || *stalled_seconds >= critical_seconds;
-        let level = finding::level(is_critical);
-        let effect = if channel.full { ", so the service refuses calls" } else { "" };
-        let text = format!("Messages wait for {target}{effect}: {problem}");
-        let help = format!("Check the service {target}. No message is lost.");
-        Finding::new(level, AlertKind::NoProgress, text, help)
+        waiting_channel(channel, problem, critical_seconds)
     } else {
         return None;
     };
-    Some(finding.with_since(seconds_before(now, *stalled_seconds)).with_events(*backlog).with_key(target))
+    let since = seconds_before(now, channel.stalled);
+    Some(finding.with_since(since).with_events(channel.backlog).with_key(&channel.target))
+}
+
+fn halted_channel(name: &str, target: &str, problem: &str) -> Finding {
+    let text = format!("The channel to {target} has halted: {problem}");
+    let help = format!(
+        "Restore both services from the same backup. Or make their states agree yourself, and run `disruptor \
+         service resume-channel {name} {target}`."
+    );
+    Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help)
+}
+
+/// Reports a channel whose messages wait. That is critical if it is full, or has stalled for
+/// `critical_seconds`.
+fn waiting_channel(channel: &ServiceChannel, problem: &str, critical_seconds: f64) -> Finding {
+    let target = &channel.target;
+    let is_critical = channel.full || channel.stalled >= critical_seconds;
+    let consequence = if channel.full { ", so the service refuses calls" } else { "" };
+    let text = format!("Messages wait for {target}{consequence}: {problem}");
+    let help = format!("Check the service {target}. No message is lost.");
+    Finding::new(finding::level(is_critical), AlertKind::NoProgress, text, help)
 }
 
 fn seconds_before(now: SystemTime, seconds: f64) -> Option<SystemTime> {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use disruptor_api::{Alert, AlertLevel, StageStatus};
+use disruptor_api::{Alert, AlertLevel, PipelineStatus, ServiceStatus, StageStatus};
 use disruptor_engine::supervise::LatencyHistogram;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet, text};
@@ -69,28 +69,37 @@ impl Observer {
     /// Returns the metrics of the sources whose names pass `is_wanted`. With `http`, the server's own metrics
     /// and alerts are included.
     fn scrape(&self, http: Option<HttpMetrics>, is_wanted: &dyn Fn(&str) -> bool) -> String {
-        let mut replicas = Vec::new();
-        if let Some(cluster) = &self.cluster {
-            for (name, status) in cluster.statuses().into_iter().filter(|(name, _)| is_wanted(name)) {
-                if let Some(details) = cluster.details(&name) {
-                    replicas.push(Replica { pipeline: name, status, details });
-                }
-            }
-        }
-        let any_pipeline = None;
-        let mut alerts = self.last_alerts(any_pipeline);
-        let includes_server = http.is_some();
-        // An alert without a pipeline is about the server.
-        alerts.retain(|alert| alert.pipeline.as_deref().map_or(includes_server, is_wanted));
+        let replicas = self.wanted_replicas(is_wanted);
+        let alerts = self.wanted_alerts(is_wanted, http.is_some());
         let samples = self.samples(&self.outages(), is_wanted);
         let disk = lock(&self.disk).clone();
-        let mut registry = Registry::with_prefix("disruptor");
-        let mut text = String::new();
         let mut scrubs = self.scrubs.records();
         scrubs.retain(|name, _| is_wanted(name));
+
+        let mut registry = Registry::with_prefix("disruptor");
         registry.register_collector(Box::new(Scrape { http, samples, replicas, alerts, disk, scrubs }));
+        let mut text = String::new();
         text::encode_registry(&mut text, &registry).expect("a string takes all text");
         text
+    }
+
+    fn wanted_replicas(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Replica> {
+        let Some(cluster) = &self.cluster else { return Vec::new() };
+        let mut replicas = Vec::new();
+        for (name, status) in cluster.statuses().into_iter().filter(|(name, _)| is_wanted(name)) {
+            if let Some(details) = cluster.details(&name) {
+                replicas.push(Replica { pipeline: name, status, details });
+            }
+        }
+        replicas
+    }
+
+    fn wanted_alerts(&self, is_wanted: &dyn Fn(&str) -> bool, includes_server: bool) -> Vec<Alert> {
+        let any_pipeline = None;
+        let mut alerts = self.last_alerts(any_pipeline);
+        // An alert without a pipeline is about the server.
+        alerts.retain(|alert| alert.pipeline.as_deref().map_or(includes_server, is_wanted));
+        alerts
     }
 }
 
@@ -156,10 +165,26 @@ impl Scrape {
         family(out, "alerts", "Active alerts", [AlertLevel::Critical, AlertLevel::Warning].map(count))
     }
 
+    fn pipelines(&self) -> impl Iterator<Item = &PipelineStatus> {
+        self.samples.iter().map(|sample| &sample.status)
+    }
+
     fn encode_pipelines(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let pipelines = || self.samples.iter().map(|sample| &sample.status);
-        let kinds = pipelines().map(|it| (labels(&it.name, [("source", &it.source.to_string())]), 1_u64));
-        family(out, "pipeline_info", "Always 1; the label `source` says what runs the pipeline", kinds)?;
+        self.encode_pipeline_info(out)?;
+        self.encode_pipeline_statuses(out)?;
+        self.encode_pipeline_sizes(out)?;
+        self.encode_groups(out)?;
+        self.encode_inputs(out)?;
+        self.encode_idleness(out)
+    }
+
+    fn encode_pipeline_info(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let kinds =
+            self.pipelines().map(|it| (labels(&it.name, [("source", &it.source.to_string())]), 1_u64));
+        family(out, "pipeline_info", "Always 1; the label `source` says what runs the pipeline", kinds)
+    }
+
+    fn encode_pipeline_statuses(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         for Metric { name, help, read } in PIPELINES {
             // Omit the counters of a pipeline that isn't open. Prometheus would interpret their value of 0 as
             // a counter reset.
@@ -167,49 +192,80 @@ impl Scrape {
             let shown = self.samples.iter().filter(|it| !(is_counter && it.is_closed));
             family(out, name, help, shown.map(|it| (labels(&it.status.name, []), read(&it.status))))?;
         }
-        let sizes = pipelines().filter_map(|it| {
+        Ok(())
+    }
+
+    fn encode_pipeline_sizes(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let sizes = self.pipelines().filter_map(|it| {
             let bytes = self.disk.bytes_by_source.get(&it.name)?;
             Some((labels(&it.name, []), *bytes))
         });
-        family(out, "pipeline_disk_bytes", "Size of the pipeline's directory", sizes)?;
+        family(out, "pipeline_disk_bytes", "Size of the pipeline's directory", sizes)
+    }
+
+    fn encode_groups(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         for Metric { name, help, read } in GROUPS {
-            let groups = pipelines().flat_map(|it| it.groups.iter().map(move |group| (&it.name, group)));
+            let groups = self.pipelines().flat_map(|it| it.groups.iter().map(move |group| (&it.name, group)));
             let values =
                 groups.map(|(pipeline, group)| (labels(pipeline, [("group", &group.name)]), read(group)));
             family(out, name, help, values)?;
         }
+        Ok(())
+    }
+
+    fn encode_inputs(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         for Metric { name, help, read } in INPUTS {
-            let inputs = pipelines().flat_map(|it| it.inputs.iter().map(move |input| (&it.name, input)));
+            let inputs = self.pipelines().flat_map(|it| it.inputs.iter().map(move |input| (&it.name, input)));
             let values =
                 inputs.map(|(pipeline, input)| (labels(pipeline, [("input", &input.name)]), read(input)));
             family(out, name, help, values)?;
         }
+        Ok(())
+    }
+
+    fn encode_idleness(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let served = self.samples.iter().filter(|it| it.status.source.is_served() && !it.is_closed);
         let idle = served.map(|it| (labels(&it.status.name, []), u64::from(it.is_idle)));
         family(out, "pipeline_idle", "1 while the pipeline has released its threads", idle)
     }
 
+    /// Returns the name and the status of each service.
+    fn services(&self) -> impl Iterator<Item = (&str, &ServiceStatus)> {
+        self.pipelines().filter_map(|it| Some((it.name.as_str(), it.service.as_ref()?)))
+    }
+
+    /// Writes the metrics of services, or nothing if there is no service.
     fn encode_services(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let all_services =
-            || self.samples.iter().filter_map(|it| Some((&it.status.name, it.status.service.as_ref()?)));
-        if all_services().next().is_none() {
+        if self.services().next().is_none() {
             return Ok(());
         }
         for Metric { name, help, read } in services::METRICS {
             let values =
-                all_services().filter_map(|(service, status)| Some((labels(service, []), read(status)?)));
+                self.services().filter_map(|(service, status)| Some((labels(service, []), read(status)?)));
             family(out, name, help, values)?;
         }
-        let channels =
-            || all_services().flat_map(|(sender, status)| status.channels.iter().map(move |it| (sender, it)));
-        if channels().next().is_some() {
-            for Metric { name, help, read } in services::CHANNEL_METRICS {
-                let values = channels()
-                    .map(|(sender, channel)| (labels(sender, [("target", &channel.target)]), read(channel)));
-                family(out, name, help, values)?;
-            }
+        self.encode_channels(out)?;
+        self.encode_phases(out)
+    }
+
+    /// Writes the metrics of channels, or nothing if there is no channel.
+    fn encode_channels(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        if self.services().all(|(_, status)| status.channels.is_empty()) {
+            return Ok(());
         }
-        let phases = all_services().flat_map(|(service, status)| {
+        for Metric { name, help, read } in services::CHANNEL_METRICS {
+            let channels = self
+                .services()
+                .flat_map(|(sender, status)| status.channels.iter().map(move |it| (sender, it)));
+            let values = channels
+                .map(|(sender, channel)| (labels(sender, [("target", &channel.target)]), read(channel)));
+            family(out, name, help, values)?;
+        }
+        Ok(())
+    }
+
+    fn encode_phases(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let phases = self.services().flat_map(|(service, status)| {
             services::PHASES.map(|phase| {
                 let is_current = status.phase == phase;
                 (labels(service, [("phase", &phase.to_string())]), u64::from(is_current))

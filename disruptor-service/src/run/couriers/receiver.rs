@@ -38,32 +38,16 @@ pub(crate) fn receive<D: Declaration>(shared: &Shared<D>, request: &[u8]) -> Vec
 
 /// Logs the entries for a request, and waits until the stages have handled them. Returns this receiver's
 /// position in the sender's channel, which tells the sender how many messages have arrived.
-fn answer<D: Declaration>(shared: &Shared<D>, Request { sender, action }: &Request<'_>) -> Answer {
+fn answer<D: Declaration>(shared: &Shared<D>, request: &Request<'_>) -> Answer {
     let unavailable = |error: CallError| format!("the receiver takes no messages: {error}");
     let writer = Writer::new(shared).map_err(unavailable)?;
-    let channels = &writer.ports.channels;
-    // First wait for this sender's earlier entries. Otherwise each attempt of its courier would log the batch
-    // again while the stages are stuck.
-    let earlier = lock(&channels.received).get(*sender).cloned();
-    if let Some(earlier) = earlier
-        && !earlier.is_lost()
-    {
-        writer.wait_for(&earlier).map_err(unavailable)?;
-    }
-    let mut entries = match *action {
-        Action::Deliver(ref batch) => {
-            batch.entries::<D>(sender, channels.inbox(sender), writer.max_input_bytes)?
-        }
-        Action::Confirm => vec![Entry::Channel(ChannelEntry::NOTHING)],
-        Action::Resume { from, to } => vec![Entry::Channel(ChannelEntry::Resume { sender, from, to })],
-    };
-    entries.truncate(writer.max_entries);
+    // Without this wait, each attempt of the sender would log the batch again while the stages are stuck.
+    writer.wait_for_earlier_entries(request.sender).map_err(unavailable)?;
+    let entries = writer.entries_for(request)?;
     if !entries.is_empty() {
-        let receipt = writer.append(&entries).map_err(unavailable)?;
-        lock(&channels.received).insert((*sender).to_owned(), receipt.clone());
-        writer.wait_for(&receipt).map_err(unavailable)?;
+        writer.log_and_wait(request.sender, &entries).map_err(unavailable)?;
     }
-    Ok(channels.inbox(sender))
+    Ok(writer.ports.channels.inbox(request.sender))
 }
 
 /// Writes the entries of channels to the log of a live run.
@@ -98,6 +82,39 @@ impl<'a, D: Declaration> Writer<'a, D> {
         self.wait_for(&self.append(&[Entry::Channel(ChannelEntry::NOTHING)])?)
     }
 
+    /// Waits until the stages have handled the last entry that was logged for this sender. Returns at once if
+    /// there is none, or if it was lost.
+    fn wait_for_earlier_entries(&self, sender: &str) -> Result<(), CallError> {
+        let last = lock(&self.ports.channels.received).get(sender).cloned();
+        match last {
+            Some(receipt) if !receipt.is_lost() => self.wait_for(&receipt),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the entries to log for a request, but no more than the log's queue holds.
+    fn entries_for<'r>(&self, request: &Request<'r>) -> Result<Vec<Entry<'r>>, String> {
+        let sender = request.sender;
+        let mut entries = match request.action {
+            Action::Deliver(ref batch) => {
+                batch.entries::<D>(sender, self.ports.channels.inbox(sender), self.max_input_bytes)?
+            }
+            // The commit of an entry that changes nothing proves that this replica still leads.
+            Action::Confirm => vec![Entry::Channel(ChannelEntry::NOTHING)],
+            Action::Resume { from, to } => vec![Entry::Channel(ChannelEntry::Resume { sender, from, to })],
+        };
+        entries.truncate(self.max_entries);
+        Ok(entries)
+    }
+
+    /// Logs a sender's entries, and waits until the stages have handled them.
+    fn log_and_wait(&self, sender: &str, entries: &[Entry<'_>]) -> Result<(), CallError> {
+        let receipt = self.append(entries)?;
+        // The sender's next request waits for this receipt too.
+        lock(&self.ports.channels.received).insert(sender.to_owned(), receipt.clone());
+        self.wait_for(&receipt)
+    }
+
     fn append(&self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
         self.poll(|| match self.shared.gate.append_for_channel(entries, self.arrived) {
             Err(CallError::Busy) => None,
@@ -105,16 +122,19 @@ impl<'a, D: Declaration> Writer<'a, D> {
         })
     }
 
-    /// Waits until the receipt's entry has passed the collector.
+    /// Waits until the receipt's entry has passed the collector, the last stage. Fails if the entry is lost.
     fn wait_for(&self, receipt: &Receipt) -> Result<(), CallError> {
         self.poll(|| {
-            // After a disk failure or a restart of the service, another entry may have this sequence. The
-            // checks below rule that out, but only if the progress is read before them.
+            // Read the progress first. The checks below then prove that it refers to this entry, and not to
+            // another with the same sequence.
             let is_processed = self.shared.gate.processed() > receipt.sequence();
+            // After a disk failure, another entry may have this sequence.
             if receipt.is_lost() {
                 return Some(Err(CallError::lost()));
             }
-            if is_processed && !self.ports.has_ended.get() { Some(Ok(())) } else { None }
+            // After a restart of the service, the progress may be that of another run.
+            let is_done = is_processed && !self.ports.has_ended.get();
+            is_done.then_some(Ok(()))
         })
     }
 
