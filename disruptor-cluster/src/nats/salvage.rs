@@ -1,7 +1,7 @@
 //! Sends a journal's intact events to a damaged replica. This needs no leader, and the journal may be damaged
 //! elsewhere, and open or closed.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,37 +25,52 @@ pub(super) async fn find_others(rpc: &Rpc, own_name: &str) -> Vec<Rpc> {
     names.filter(|name| !name.is_empty() && *name != own_name).map(|name| rpc.to_node(name)).collect()
 }
 
-/// Responds to the requests for this node's events. The term in a request is ignored, because the damaged
-/// replica checks by itself that the events belong to its history.
+/// Responds to the requests for this node's events, and to the roll calls of `find_others`. Returns `None`
+/// once a subscription has failed or ended.
 pub(super) async fn respond(cluster: Arc<Nats>, rpc: Rpc, journal: PathBuf) -> Option<()> {
     let name = &cluster.settings().node;
     let mut requests = rpc.to_node(name).subscribe_asks().await.ok()?;
     let mut roll_calls = rpc.subscribe_roll_calls().await.ok()?;
     let mut downloads = Downloads::default();
     loop {
-        let request = tokio::select! {
-            request = requests.next() => request?,
+        tokio::select! {
+            request = requests.next() => {
+                let request = request?;
+                let part_bytes = cluster.client().max_payload() / 2;
+                let response = next_part(&request.payload, &journal, &mut downloads, part_bytes).await;
+                if let Some((to, response)) = request.reply.zip(response) {
+                    rpc.respond(to, response.into()).await;
+                }
+            }
             call = roll_calls.next() => {
                 if let Some(to) = call?.reply {
                     rpc.respond(to, name.clone().into()).await;
                 }
-                continue;
             }
-        };
-        let part_bytes = cluster.client().max_payload() / 2;
-        downloads.forget_old();
-        let response = match rpc::decode_both::<Ask, ()>(&request.payload) {
-            Some((Ask::Stored { from, .. }, _)) => {
-                let journal = journal.clone();
-                // An empty response lets the other replica ask the next node at once.
-                let events = unblock(move || salvage_events(&journal, from)).await.unwrap_or_default();
-                downloads.begin(Encoder::default().events(&events).into(), part_bytes)
-            }
-            Some((Ask::Part { id, offset }, _)) => downloads.part(id, offset, part_bytes),
-            _ => None,
-        };
-        if let Some((to, response)) = request.reply.zip(response) {
-            rpc.respond(to, response.into()).await;
         }
+    }
+}
+
+/// Returns the part of a download that a request asks for: the first part of the journal's intact events, or
+/// a later part. Returns `None` for an unknown part, and for any other request.
+async fn next_part(
+    request: &[u8],
+    journal: &Path,
+    downloads: &mut Downloads,
+    part_bytes: usize,
+) -> Option<Vec<u8>> {
+    downloads.forget_old();
+    let (ask, _) = rpc::decode_both::<Ask, ()>(request)?;
+    match ask {
+        // The term is ignored, because the damaged replica checks by itself that the events belong to its
+        // history.
+        Ask::Stored { from, .. } => {
+            let journal = journal.to_path_buf();
+            // An empty response lets the other replica ask the next node at once.
+            let events = unblock(move || salvage_events(&journal, from)).await.unwrap_or_default();
+            downloads.begin(Encoder::default().events(&events).into(), part_bytes)
+        }
+        Ask::Part { id, offset } => downloads.part(id, offset, part_bytes),
+        _ => None,
     }
 }

@@ -33,16 +33,20 @@ impl Consumer {
         }
         self.load()?;
         self.next += 1;
-        let own_exception = lock(&named.exceptions).get(sequence).map(|outcome| match outcome {
-            Outcome::Dead(_) => Found::Dead,
-            _ => Found::Rejected,
-        });
+        Ok(Some(self.classify(sequence, named)))
+    }
+
+    /// Returns what is already known about an event of the loaded batch.
+    #[inline]
+    fn classify(&self, sequence: Sequence, named: &Named) -> Found {
+        // The exceptions are the events that this consumer has dead-lettered or rejected.
+        match lock(&named.exceptions).get(sequence) {
+            Some(Outcome::Dead(_)) => return Found::Dead,
+            Some(_) => return Found::Rejected,
+            None => {}
+        }
         let is_timer = self.batch.get(sequence).is_some_and(Event::is_timer);
-        Ok(Some(match own_exception {
-            Some(found) => found,
-            None if is_timer || named.withheld_by(sequence).is_some() => Found::Withheld,
-            None => Found::Event,
-        }))
+        if is_timer || named.withheld_by(sequence).is_some() { Found::Withheld } else { Found::Event }
     }
 
     /// Makes an earlier event the current one again, so that it can be rejected or dead-lettered.

@@ -47,6 +47,26 @@ struct Commits {
     round: u64,
 }
 
+/// What a task remembers of its entry in `Commits::waiting`.
+struct Registration {
+    round: u64,
+    waker: Waker,
+}
+
+impl Commits {
+    /// Makes the commit of `sequence` wake a task. `last` is the task's last registration, which is renewed
+    /// unless it still holds.
+    #[inline]
+    fn register(&mut self, sequence: Sequence, waker: &Waker, last: &mut Option<Registration>) {
+        // `Signal::wake` removes all entries, and begins a new round.
+        let still_holds = last.as_ref().is_some_and(|it| it.round == self.round && it.waker.will_wake(waker));
+        if !still_holds {
+            self.waiting.push((sequence, waker.clone()));
+            *last = Some(Registration { round: self.round, waker: waker.clone() });
+        }
+    }
+}
+
 impl Signal {
     pub(crate) fn new(committed: Sequence) -> Self {
         Self {
@@ -167,22 +187,12 @@ impl Signal {
         sequence: Sequence,
         mut check: impl FnMut() -> Option<T>,
     ) -> T {
-        // The round in which the task has registered, and its waker at that time. `wake` removes all
-        // registrations, and begins a new round.
-        let mut registration: Option<(u64, Waker)> = None;
+        let mut registration = None;
         std::future::poll_fn(|context| {
             if let Some(found) = check() {
                 return Poll::Ready(found);
             }
-            let mut commits = lock(&self.commits);
-            let is_registered = registration
-                .as_ref()
-                .is_some_and(|(round, waker)| *round == commits.round && waker.will_wake(context.waker()));
-            if !is_registered {
-                commits.waiting.push((sequence, context.waker().clone()));
-                registration = Some((commits.round, context.waker().clone()));
-            }
-            drop(commits);
+            lock(&self.commits).register(sequence, context.waker(), &mut registration);
             // Check again after registering, so that a commit that happened just before the registration
             // isn't missed.
             check().map_or(Poll::Pending, Poll::Ready)

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use disruptor_api::Definition;
 use disruptor_cluster::Listing;
 use disruptor_cluster::replication::copy_id;
 use disruptor_engine::files;
@@ -51,17 +52,20 @@ impl Record {
 
     /// Reads the records of all replicas in a data directory.
     pub(super) fn read_all(data: &Path) -> io::Result<BTreeMap<String, Self>> {
-        let read = |entry: fs::DirEntry| {
-            // Skip names with a dot. Such directories were moved aside, are being deleted, or are backups.
-            let name = entry.file_name().into_string().ok()?;
-            if name.contains('.') {
-                return None;
-            }
-            let record = Self::read(&entry.path())?;
-            let definition: serde_json::Value = serde_json::from_str(&record.listing.definition).ok()?;
-            if definition["name"] == name { Some((name, record)) } else { None }
-        };
-        Ok(fs::read_dir(data)?.flatten().filter_map(read).collect())
+        Ok(fs::read_dir(data)?.flatten().filter_map(|entry| Self::read_entry(&entry)).collect())
+    }
+
+    /// Returns the name and the record of the replica in this entry of the data directory. Returns `None` if
+    /// there is no record, or if it defines a pipeline whose name isn't the entry's.
+    fn read_entry(entry: &fs::DirEntry) -> Option<(String, Self)> {
+        let name = entry.file_name().into_string().ok()?;
+        // Directories with a dot in their names were moved aside, are being deleted, or are backups.
+        if name.contains('.') {
+            return None;
+        }
+        let record = Self::read(&entry.path())?;
+        let definition: serde_json::Value = serde_json::from_str(&record.listing.definition).ok()?;
+        if definition["name"] == name { Some((name, record)) } else { None }
     }
 
     /// Returns `None` if the file is missing or damaged.
@@ -69,20 +73,28 @@ impl Record {
         serde_json::from_slice(&files::read_sealed(&directory.join(RECORD)).ok()?).ok()
     }
 
-    /// Returns the record of the replica in this directory, or `None` if the directory has no replica with a
-    /// known id.
+    /// Returns the record that is stored in this directory. One that is missing, or has another id than the
+    /// replica, is rebuilt if the replica's other files allow that.
     fn read(directory: &Path) -> Option<Self> {
         let stored = Self::stored(directory);
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
         let id = copy_id(&directory.join(STREAM));
-        let (Some(definition), Some(id)) = (definition, id) else { return stored };
-        if stored.as_ref().is_some_and(|it| it.listing.id == id) {
+        let (Some(definition), Some(id)) = (definition, id) else {
+            // Rebuilding needs both.
             return stored;
+        };
+        match stored {
+            Some(record) if record.listing.id == id => Some(record),
+            // Earlier releases don't write the record, so it may be missing or stale.
+            _ => Self::rebuild(directory, id, &definition),
         }
-        // Earlier releases don't write the record, so it may be missing or stale. Rebuild it from the
-        // replica's other files.
-        let mut listing = Listing::of_replica(id, &crate::stages::to_stored(&definition).ok()?);
-        listing.has_events = !was_never_led(directory);
+    }
+
+    /// Makes a new record for the replica in this directory.
+    fn rebuild(directory: &Path, id: u64, definition: &Definition) -> Option<Self> {
+        let json = crate::stages::to_stored(definition).ok()?;
+        let mut listing = Listing::of_replica(id, &json);
+        listing.has_events = may_have_events(directory);
         Some(Self::new(listing))
     }
 
@@ -100,13 +112,17 @@ impl Record {
     }
 }
 
-/// Whether a replica has never seen a leader, and so certainly has no events. The stored position can't prove
-/// this, because it is written only periodically.
-fn was_never_led(directory: &Path) -> bool {
-    let position = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
-    // Only replicas on NATS record their leader.
-    !directory.join(STREAM).join(RAFT_DIRECTORY).exists()
-        && serde_json::from_slice::<serde_json::Value>(&position).is_ok_and(|json| json["leader"].is_null())
+/// Whether a replica may have events. Only one that has certainly never seen a leader has none.
+fn may_have_events(directory: &Path) -> bool {
+    let bytes = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
+    let is_on_raft = directory.join(STREAM).join(RAFT_DIRECTORY).exists();
+    if is_on_raft {
+        // Only replicas on NATS record their leader.
+        return true;
+    }
+    let Ok(json) = serde_json::from_slice::<serde_json::Value>(&bytes) else { return true };
+    // The position in the same file would prove nothing, because it is written only periodically.
+    !json["leader"].is_null()
 }
 
 /// Durably removes the files that mark a directory as a replica. The events are kept.

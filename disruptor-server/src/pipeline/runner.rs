@@ -76,10 +76,14 @@ impl Runner {
     fn run(self: Arc<Self>) {
         let waker = Waker::from(Arc::clone(&self));
         let mut state = lock(&self.state);
-        while std::mem::take(&mut state.is_woken) {
+        while state.is_woken {
+            state.is_woken = false;
             let mut job = state.job.take().expect("only this thread takes the job");
+            // A wake-up during the job takes the lock, and sets `is_woken` again.
             drop(state);
-            if job(&waker).is_ready() {
+            let is_done = job(&waker).is_ready();
+            if is_done {
+                // The job isn't put back, so later wake-ups start no thread.
                 return;
             }
             state = lock(&self.state);

@@ -150,6 +150,30 @@ pub(crate) fn with_scheme(url: &str, scheme: &str) -> String {
     if url.contains("://") { url.to_owned() } else { format!("{scheme}://{url}") }
 }
 
+/// Returns a problem with this key of `server.cluster`.
+fn problem_at(key: &str, text: String) -> Problem {
+    Problem::new(text).at(format!("/{key}"))
+}
+
+/// Returns a problem unless `url` is an HTTP or HTTPS URL.
+fn url_problem(url: &str) -> Option<Problem> {
+    if url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
+        return None;
+    }
+    Some(problem_at("url", format!("`{}` isn't a URL such as http://10.0.0.1:8080", url.escape_debug())))
+}
+
+/// Returns a problem if `bootstrap_expect` is 0, or more than the number of `peers`.
+fn bootstrap_problem(options: &ClusterOptions) -> Option<Problem> {
+    let peers = options.peers.as_ref()?.len();
+    let expected = options.bootstrap_expect?;
+    if (1..=peers).contains(&expected) {
+        return None;
+    }
+    let text = format!("`bootstrap_expect` is {expected}; choose 1 to {peers}, the number of `peers`");
+    Some(problem_at("bootstrap_expect", text))
+}
+
 impl ClusterOptions {
     /// Returns where others reach a server that listens at `local`. A wildcard such as 0.0.0.0 is replaced
     /// with this server's host in `peers`.
@@ -201,32 +225,36 @@ impl ClusterSettings {
     /// can't work. The problems' JSON pointers are relative to `server.cluster`.
     pub(crate) fn check(&self, options: &ClusterOptions) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let mut add = |key: &str, text: String| problems.push(Problem::new(text).at(format!("/{key}")));
         let url = with_scheme(self.url.as_deref().unwrap_or(super::ADDRESS), "http");
-        if !url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
-            add("url", format!("`{}` isn't a URL such as http://10.0.0.1:8080", url.escape_debug()));
-        }
-        if let Some(peers) = &options.peers
-            && let Some(expected) = options.bootstrap_expect
-            && !(1..=peers.len()).contains(&expected)
-        {
-            let named = peers.len();
-            let text =
-                format!("`bootstrap_expect` is {expected}; choose 1 to {named}, the number of `peers`");
-            add("bootstrap_expect", text);
-        }
+        problems.extend(url_problem(&url));
+        problems.extend(bootstrap_problem(options));
         let settings = self.with_placeholders(options);
-        let replication = settings.check_replication(options, &url);
-        if let Err(error @ disruptor_cluster::Error::Setting { setting, .. }) = &replication {
-            add(if *setting == "cluster" { "name" } else { setting }, error.to_string());
-            return problems;
-        }
-        if let Err(error) = settings.for_gossip(&url).and_then(|gossip| gossip.check()) {
-            let key =
-                if let membership::Error::Setting { setting, .. } = error { setting } else { "secrets" };
-            add(key, error.to_string());
-        }
+        // Replication and gossip share settings, so at most one of them reports a problem.
+        let refusal = settings.replication_problem(options, &url).or_else(|| settings.gossip_problem(&url));
+        problems.extend(refusal);
         problems
+    }
+
+    /// Returns the problem of the first setting that replication would refuse. Other errors are ignored.
+    fn replication_problem(&self, options: &ClusterOptions, url: &str) -> Option<Problem> {
+        let error = self.check_replication(options, url).err()?;
+        let key = match error {
+            // The configuration has another key for this setting.
+            disruptor_cluster::Error::Setting { setting: "cluster", .. } => "name",
+            disruptor_cluster::Error::Setting { setting, .. } => setting,
+            _ => return None,
+        };
+        Some(problem_at(key, error.to_string()))
+    }
+
+    /// Returns the first problem for which gossip would refuse to start.
+    fn gossip_problem(&self, url: &str) -> Option<Problem> {
+        let error = self.for_gossip(url).and_then(|gossip| gossip.check()).err()?;
+        let key = match error {
+            membership::Error::Setting { setting, .. } => setting,
+            _ => "secrets",
+        };
+        Some(problem_at(key, error.to_string()))
     }
 
     /// Returns a copy to check, with placeholders for what a server with `peers` learns only when it starts.

@@ -90,6 +90,21 @@ struct Stored {
     decisions: Decisions,
 }
 
+/// A place from which this build can replay the log.
+struct Start {
+    /// The first entry that is replayed.
+    first: Sequence,
+    /// The stored data, reduced so that a replay of it begins at `first`.
+    survey: Survey,
+}
+
+impl Start {
+    /// Returns the last entry that the state already includes when the replay begins, or -1 for none.
+    fn last_included(&self) -> Sequence {
+        self.first - 1
+    }
+}
+
 impl<D: Declaration> Replay<D> {
     /// Recovers as [`start`](crate::Builder::start) would. Then it replays as much of the log as retention
     /// has kept, and compares the replies, outputs and snapshots with the hashes in the log.
@@ -100,35 +115,32 @@ impl<D: Declaration> Replay<D> {
         let mut stored = self.open()?;
         let manifest = self.plan(stored.survey.clone())?.manifest;
         let recovery = self.recover(&mut stored, &manifest)?;
-        // The recovery hasn't checked the entries before `recovery.first`, so replay again from the oldest
-        // possible start. This build can't reproduce the results before `replays_from`.
-        let mut earlier = self.earlier_starts(&stored, &manifest);
-        earlier.retain(|(first, _)| (manifest.replays_from..recovery.first).contains(first));
-        // The list has the latest start first.
-        let Some((_, oldest)) = earlier.pop() else { return Ok(recovery) };
-        let from_oldest = self.check(&stored, &oldest, &manifest)?;
-        let difference = from_oldest.difference.or(recovery.difference);
-        Ok(Verification { difference, starts: recovery.starts, ..from_oldest })
+        // The recovery hasn't checked the entries before `recovery.first`, so replay again from further back.
+        let Some(oldest) = self.oldest_start_before(recovery.first, &stored, &manifest) else {
+            return Ok(recovery);
+        };
+        let mut verified = self.check(&stored, &oldest.survey, &manifest)?;
+        verified.difference = verified.difference.or(recovery.difference);
+        // Only the recovery shows what a real start would do.
+        verified.starts = recovery.starts;
+        Ok(verified)
     }
 
-    /// Replays from the snapshot that a real start would choose. Like that start, it skips a call that the
-    /// service refuses, and applies the skips and accepted divergences of the builder's settings. Each such
-    /// decision is added to `stored`, in memory only, and the replay then begins again.
+    /// Returns the oldest start before `end` from which this build can reproduce the recorded results.
+    fn oldest_start_before(&self, end: Sequence, stored: &Stored, manifest: &Manifest) -> Option<Start> {
+        // This build can't reproduce the results before `replays_from`.
+        let wanted = manifest.replays_from..end;
+        let mut oldest_first = self.possible_starts(stored, manifest).into_iter().rev();
+        oldest_first.find(|start| wanted.contains(&start.first))
+    }
+
+    /// Replays as a real start would, and finds out whether this build starts. If the builder's settings
+    /// accept a divergence, that is recorded in `stored`, in memory only, and the replay begins again.
     fn recover(&self, stored: &mut Stored, manifest: &Manifest) -> Result<Verification, Failure> {
-        let log_end = stored.survey.log.end;
         let mut unused_skips = self.shared.config.skips.clone();
         let mut unused_acceptances = self.shared.config.accepted_divergences.clone();
         loop {
-            let verified = match self.check(stored, &stored.survey, manifest) {
-                Ok(verified) => verified,
-                Err(failure) => {
-                    if !self.would_skip(stored, &failure, &mut unused_skips)? {
-                        return Err(failure);
-                    }
-                    stored.decisions.allow(&failure, Some(manifest), log_end);
-                    continue;
-                }
-            };
+            let verified = self.check_with_skips(stored, manifest, &mut unused_skips)?;
             let Some(difference) = &verified.difference else {
                 return Ok(Verification { starts: true, ..verified });
             };
@@ -137,26 +149,49 @@ impl<D: Declaration> Replay<D> {
                 return Ok(Verification { starts: false, ..verified });
             }
             // Accepting one divergence turns off the comparison of all hashes that are in the log so far.
-            stored.decisions.accepted_below = log_end;
+            stored.decisions.accepted_below = stored.survey.log.end;
         }
     }
 
-    /// Returns true if a real start would skip this failure: by itself, or by using up one of the `skips`.
-    fn would_skip(
+    /// Replays from the snapshot that a real start would choose. After a failure that such a start would
+    /// skip, the skip is recorded in `stored`, in memory only, and the replay begins again.
+    fn check_with_skips(
+        &self,
+        stored: &mut Stored,
+        manifest: &Manifest,
+        unused_skips: &mut Vec<Sequence>,
+    ) -> Result<Verification, Failure> {
+        loop {
+            let failure = match self.check(stored, &stored.survey, manifest) {
+                Ok(verified) => return Ok(verified),
+                Err(failure) => failure,
+            };
+            let is_skipped = self.decide_to_skip(stored, &failure, unused_skips)?;
+            if !is_skipped {
+                return Err(failure);
+            }
+            stored.decisions.allow(&failure, Some(manifest), stored.survey.log.end);
+        }
+    }
+
+    /// Returns true if a real start would skip this failure. If that takes one of the operator's
+    /// `unused_skips`, it is removed from the list.
+    fn decide_to_skip(
         &self,
         stored: &Stored,
         failure: &Failure,
-        skips: &mut Vec<Sequence>,
+        unused_skips: &mut Vec<Sequence>,
     ) -> Result<bool, Failure> {
-        let sequence = match failure.sequence {
-            Some(sequence) if failure.can_be_skipped() => sequence,
-            _ => return Ok(false),
-        };
-        // The leader skips a call whose output can't be stored, unless an earlier run has handled the call.
-        if failure.is_refusal && !self.is_handled(stored, sequence)? {
+        let Some(sequence) = failure.sequence else { return Ok(false) };
+        if !failure.can_be_skipped() {
+            return Ok(false);
+        }
+        // The leader refuses a call whose output can't be stored, and skips it without being asked.
+        if failure.is_refusal && !self.may_be_handled(stored, sequence)? {
             return Ok(true);
         }
-        Ok(use_up(skips, sequence) && self.may_skip(stored, failure, sequence)?)
+        let has_operator_asked = use_up(unused_skips, sequence);
+        Ok(has_operator_asked && !self.is_too_late_to_skip(stored, failure, sequence)?)
     }
 
     /// Returns the state after the entry with this sequence.
@@ -165,23 +200,8 @@ impl<D: Declaration> Replay<D> {
     /// Returns a [`Failure`] if the log doesn't have that sequence, or if a stage fails before it.
     pub fn state_at(&self, sequence: Sequence) -> Result<StateAt<D>, Failure> {
         let stored = self.open()?;
-        let starts = self.earlier_starts(&stored, &self.plan(stored.survey.clone())?.manifest);
-        let last = stored.survey.log.end - 1;
-        if last < 0 {
-            return Err(unreadable("the log is empty"));
-        }
-        // A replay that starts at `first` begins with the state after the entry `first - 1`. `starts` has the
-        // latest start first.
-        let oldest = starts.last().map_or(0, |(first, _)| (first - 1).max(0));
-        let survey = match starts.into_iter().find(|(first, _)| *first <= sequence + 1) {
-            Some((_, survey)) if (oldest..=last).contains(&sequence) => survey,
-            _ => {
-                let reason =
-                    format!("the log has no state at sequence {sequence}; choose from {oldest} to {last}");
-                return Err(unreadable(reason));
-            }
-        };
-        let mut pass = self.start(&stored, survey)?;
+        let start = self.nearest_start(&stored, sequence)?;
+        let mut pass = self.start(&stored, start.survey)?;
         while pass.machine.next() <= sequence {
             let has_log_ended = pass.step()?.is_none();
             if has_log_ended {
@@ -191,25 +211,50 @@ impl<D: Declaration> Replay<D> {
         Ok(StateAt { saved: pass.machine.snapshot()?, machine: pass.machine })
     }
 
+    /// Returns the latest start from which a replay reaches the state after `sequence`. Fails if the log has
+    /// no such state.
+    fn nearest_start(&self, stored: &Stored, sequence: Sequence) -> Result<Start, Failure> {
+        let manifest = self.plan(stored.survey.clone())?.manifest;
+        let latest_first = self.possible_starts(stored, &manifest);
+        let last = stored.survey.log.end - 1;
+        if last < 0 {
+            return Err(unreadable("the log is empty"));
+        }
+        let oldest = latest_first.last().map_or(0, Start::last_included).max(0);
+        let no_state = || {
+            unreadable(format!("the log has no state at sequence {sequence}; choose from {oldest} to {last}"))
+        };
+        if !(oldest..=last).contains(&sequence) {
+            return Err(no_state());
+        }
+        latest_first.into_iter().find(|start| start.last_included() <= sequence).ok_or_else(no_state)
+    }
+
     /// Prints the state at this sequence or, for `None`, the result of [`verify`](Self::verify). Returns the
     /// program's exit code: 1 for a difference or a failure, and 2 if the log can't be read.
     #[must_use]
     pub fn print(&self, state_at: Option<Sequence>) -> ExitCode {
-        let result = match state_at {
-            Some(sequence) => self.state_at(sequence).map(|state| (state.to_string(), 0)),
-            None => self.verify().map(|it| (it.to_string(), u8::from(it.difference.is_some()))),
+        let printed = match state_at {
+            Some(sequence) => self.print_state(sequence),
+            None => self.print_verification(),
         };
-        // Ignore errors while printing, so that the exit code is correct even if the output is closed.
-        ExitCode::from(match result {
-            Ok((text, code)) => {
-                drop(writeln!(io::stdout(), "{text}"));
-                code
-            }
-            Err(failure) => {
-                drop(writeln!(io::stderr(), "error: {failure}"));
-                if failure.kind == FailureKind::Unreadable { 2 } else { 1 }
-            }
+        printed.unwrap_or_else(|failure| {
+            print_line(io::stderr(), format_args!("error: {failure}"));
+            ExitCode::from(if failure.kind == FailureKind::Unreadable { 2 } else { 1 })
         })
+    }
+
+    fn print_state(&self, sequence: Sequence) -> Result<ExitCode, Failure> {
+        let text = self.state_at(sequence)?.to_string();
+        print_line(io::stdout(), text);
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn print_verification(&self) -> Result<ExitCode, Failure> {
+        let verified = self.verify()?;
+        let text = verified.to_string();
+        print_line(io::stdout(), text);
+        Ok(if verified.difference.is_some() { ExitCode::from(1) } else { ExitCode::SUCCESS })
     }
 
     fn open(&self) -> Result<Stored, Failure> {
@@ -227,23 +272,33 @@ impl<D: Declaration> Replay<D> {
     }
 
     /// Returns true if an earlier run may have handled this entry.
-    fn is_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
-        let outputs = recorded_outputs(&self.outputs, sequence..Sequence::MAX);
-        // If the outputs can't be read, assume that there are some. `may_skip` assumes the opposite.
-        let may_have_output = outputs.is_none_or(|it| !it.is_empty());
-        Ok(may_have_output || self.is_handled_without_outputs(stored, sequence)?)
+    fn may_be_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
+        let Some(outputs) = recorded_outputs(&self.outputs, sequence..Sequence::MAX) else {
+            // The outputs can't be read, so there may be some.
+            return Ok(true);
+        };
+        Ok(!outputs.is_empty() || self.is_handled_without_outputs(stored, sequence)?)
     }
 
-    /// Returns true if the operator may skip the failure at this sequence. An input may be skipped unless the
-    /// stored data shows that an earlier run has handled it. A timer or an effect may be skipped unless an
-    /// effect has acted on that sequence.
-    fn may_skip(&self, stored: &Stored, failure: &Failure, sequence: Sequence) -> Result<bool, Failure> {
-        if failure.kind != FailureKind::Input {
-            return Ok(effect_beyond(&stored.log, sequence)?.is_none());
+    /// Returns true if the stored data proves that an earlier run has handled this entry.
+    fn is_surely_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
+        // Outputs that can't be read prove nothing.
+        let outputs = recorded_outputs(&self.outputs, sequence..Sequence::MAX).unwrap_or_default();
+        Ok(!outputs.is_empty() || self.is_handled_without_outputs(stored, sequence)?)
+    }
+
+    /// Returns true if an earlier run has got so far that the operator may no longer skip this failure.
+    fn is_too_late_to_skip(
+        &self,
+        stored: &Stored,
+        failure: &Failure,
+        sequence: Sequence,
+    ) -> Result<bool, Failure> {
+        if failure.kind == FailureKind::Input {
+            return self.is_surely_handled(stored, sequence);
         }
-        let has_output =
-            recorded_outputs(&self.outputs, sequence..Sequence::MAX).is_some_and(|it| !it.is_empty());
-        Ok(!has_output && !self.is_handled_without_outputs(stored, sequence)?)
+        // For a timer or an effect, it is too late only once an effect has acted on that sequence.
+        Ok(effect_beyond(&stored.log, sequence)?.is_some())
     }
 
     /// Returns true if a snapshot, the log or an effect shows that the stages have handled this entry. The
@@ -260,17 +315,23 @@ impl<D: Declaration> Replay<D> {
     }
 
     /// Returns the places from which this build can replay under `manifest`, the latest first: each usable
-    /// snapshot, and sequence 0 if the whole log can be replayed. Each place has its first sequence, and a
-    /// survey that makes `plan` start there.
-    fn earlier_starts(&self, stored: &Stored, manifest: &Manifest) -> Vec<(Sequence, Survey)> {
-        let snapshots = stored.survey.snapshots.iter().map(|it| (it.snapshot.cursor.next, Some(it)));
-        let whole_log = (0, None);
-        let candidates = snapshots
-            .chain([whole_log])
-            .map(|(first, snapshot)| (first, stored.survey.with_only(snapshot, manifest)));
-        let start_of = |plan: Plan| plan.snapshot.map_or(0, |snapshot| snapshot.cursor.next);
-        // A candidate is usable if `plan` accepts its survey, and really starts there.
-        candidates.filter(|(first, survey)| self.plan(survey.clone()).map(start_of) == Ok(*first)).collect()
+    /// snapshot, and sequence 0 if the whole log can be replayed.
+    fn possible_starts(&self, stored: &Stored, manifest: &Manifest) -> Vec<Start> {
+        let mut starts = Vec::new();
+        for candidate in &stored.survey.snapshots {
+            let survey = stored.survey.with_only(Some(candidate), manifest);
+            starts.extend(self.start_if_usable(candidate.snapshot.cursor.next, survey));
+        }
+        let without_snapshots = stored.survey.with_only(None, manifest);
+        starts.extend(self.start_if_usable(0, without_snapshots));
+        starts
+    }
+
+    /// Returns a start at `first`, if this build accepts the surveyed data and would really begin there.
+    fn start_if_usable(&self, first: Sequence, survey: Survey) -> Option<Start> {
+        let plan = self.plan(survey.clone()).ok()?;
+        let planned_first = plan.snapshot.map_or(0, |snapshot| snapshot.cursor.next);
+        (planned_first == first).then_some(Start { first, survey })
     }
 
     fn start(&self, stored: &Stored, survey: Survey) -> Result<Pass<D>, Failure> {
@@ -281,8 +342,7 @@ impl<D: Declaration> Replay<D> {
         Ok(Pass { entries: stored.log.journal.replay(machine.next()).map_err(unreadable)?, machine })
     }
 
-    /// Replays from the start that `plan` chooses for `survey`, and compares the results with the recorded
-    /// ones. After a divergence, it replays again to describe the difference.
+    /// Replays from where this build would start on `survey`, and compares its results with the stored ones.
     fn check(&self, stored: &Stored, survey: &Survey, manifest: &Manifest) -> Result<Verification, Failure> {
         let pass = self.start(stored, survey.clone())?;
         let compared = Compared {
@@ -292,10 +352,19 @@ impl<D: Declaration> Replay<D> {
             build: self.shared.config.version,
             outputs: &self.outputs,
         };
-        let (report, divergence) = pass.verify(compared)?;
-        let explain = |failure| self.start(stored, survey.clone())?.explain(failure, &self.outputs);
-        Ok(Verification { difference: divergence.map(explain).transpose()?, ..report })
+        let (mut report, divergence) = pass.verify(compared)?;
+        if let Some(divergence) = divergence {
+            // The first pass has kept too little to describe the difference, so replay again.
+            let second_pass = self.start(stored, survey.clone())?;
+            report.difference = Some(second_pass.explain(divergence, &self.outputs)?);
+        }
+        Ok(report)
     }
+}
+
+/// Prints a line, and ignores errors, so that the exit code is correct even if the output is closed.
+fn print_line(mut output: impl Write, text: impl fmt::Display) {
+    drop(writeln!(output, "{text}"));
 }
 
 /// Returns true if the sequence is among the `allowed` ones, and removes it, so that each permission is used

@@ -30,6 +30,14 @@ struct NewWorker<S> {
     timers: Timers,
 }
 
+impl<S: State> NewWorker<S> {
+    /// Encodes the worker as a snapshot stores it. `ids` is its counter for `next_id`.
+    fn encode(self, ids: u64) -> Result<Vec<u8>, String> {
+        let state = save_state(&self.state)?;
+        Ok(WorkerState { ids, timers: self.timers, state: &state }.encode())
+    }
+}
+
 impl<S> Workers<S> {
     /// Returns the state of the worker that gets the calls with this key. It begins as the initial state.
     pub fn of(&mut self, key: &impl ShardKey) -> &mut S {
@@ -120,22 +128,35 @@ fn convert<S: State>(
 ) -> Result<Vec<Vec<u8>>, String> {
     let new = vec![NewWorker { state: initial.clone(), timers: Timers::default() }; new_workers];
     let mut workers = Workers { new, timers: Timers::default(), collision: None };
-    let old_workers = saved.len() as u64;
-    let mut highest_id = 0;
+    let mut most_ids = 0;
     for bytes in saved {
-        let WorkerState { ids, timers, state } = WorkerState::decode(bytes)?;
-        let mut old = initial.clone();
-        load_state(&mut old, state)?;
-        workers.timers = timers;
-        // `ids` is this worker's counter for `next_id`. The workers' ids interleave, so no id of this worker
-        // exceeds that counter times the number of workers.
-        highest_id = highest_id.max(ids * old_workers);
-        catch(|| divide(old, &mut workers)).map_err(|panic| format!("`reshard` {panic}"))?;
-        workers.check_moved_timers()?;
+        let old = WorkerState::decode(bytes)?;
+        most_ids = most_ids.max(old.ids);
+        move_old_worker(old, initial, &mut workers, divide)?;
     }
-    // With this counter, every id that a new worker issues is above `highest_id`.
-    let ids = highest_id.div_ceil(new_workers as u64);
-    let encode =
-        |NewWorker { state, timers }| Ok(WorkerState { ids, timers, state: &save_state(&state)? }.encode());
-    workers.new.into_iter().map(encode).collect()
+    let ids = new_id_counter(most_ids, saved.len(), new_workers);
+    workers.new.into_iter().map(|worker| worker.encode(ids)).collect()
+}
+
+/// Loads one old worker's state, and lets `divide` move that state and the timers to the new `workers`.
+fn move_old_worker<S: State>(
+    old: WorkerState<'_>,
+    initial: &S,
+    workers: &mut Workers<S>,
+    divide: &dyn Fn(S, &mut Workers<S>),
+) -> Result<(), String> {
+    let mut state = initial.clone();
+    load_state(&mut state, old.state)?;
+    workers.timers = old.timers;
+    catch(|| divide(state, workers)).map_err(|panic| format!("`reshard` {panic}"))?;
+    workers.check_moved_timers()
+}
+
+/// Returns the counter for `next_id` with which the new workers issue only ids above all old ones. No old
+/// worker has issued more than `most_ids` ids.
+fn new_id_counter(most_ids: u64, old_workers: usize, new_workers: usize) -> u64 {
+    // The workers' ids interleave, so a worker's ids so far are at most its counter times the number of
+    // workers, and its later ids are above that.
+    let highest_id = most_ids * old_workers as u64;
+    highest_id.div_ceil(new_workers as u64)
 }

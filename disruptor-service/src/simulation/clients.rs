@@ -34,6 +34,25 @@ fn fault<T>(text: String) -> Result<T, Found> {
     Err(Found(Fault::Delivery, text))
 }
 
+/// Returns the session's new messages as a client receives them, and advances `resume` past them.
+fn receive_all(attachment: &mut Attachment, resume: &mut Resume) -> Vec<Vec<u8>> {
+    let mut messages = Vec::new();
+    // One read passes on only a limited number of messages.
+    let mut has_more = true;
+    while has_more {
+        attachment.read(Sequence::MAX, |number, message| {
+            resume.received = number + 1;
+            resume.time = message.time;
+            messages.push(message.json.to_vec());
+            true
+        });
+        has_more = attachment.next_sequence != Sequence::MAX;
+    }
+    // The last message isn't acknowledged, as if its acknowledgement were still in flight.
+    attachment.acknowledge(resume.received.saturating_sub(1));
+    messages
+}
+
 impl Clients {
     pub(super) fn all(&self) -> Vec<u64> {
         self.clients.keys().copied().collect()
@@ -57,8 +76,8 @@ impl Clients {
         if is_repeated { fault(format!("The stages got {event:?} twice.")) } else { Ok(()) }
     }
 
-    /// Resumes a client's session, and returns `None`. If the client has no open session, it returns a new id
-    /// instead. The caller must then log the opening of a session for that id, and call this again.
+    /// Connects a client to its open session, and returns `None`. A client without one gets a new id, which
+    /// is returned: log the opening of a session for that id, and then call this again.
     pub(super) fn connect(
         &mut self,
         number: u64,
@@ -67,23 +86,38 @@ impl Clients {
         now: u64,
     ) -> Result<Option<u128>, Found> {
         self.disconnect(number, now);
-        let client = self.clients.get_mut(&number).filter(|client| client.caller == *caller);
-        if let Some(client) = client {
-            let is_open = client.resume.session.is_some_and(|session| self.open.contains_key(&session));
-            if let Attached::Open(attachment) = Attachment::attach(sessions, client.id, client.resume) {
-                client.resume.session = Some(attachment.session);
-                client.attachment = Some(attachment);
-                return Ok(None);
-            }
-            if is_open {
-                return fault(format!("Client {number} can't resume its open session."));
-            }
+        let has_resumed = self.try_to_resume(number, caller, sessions)?;
+        if has_resumed {
+            return Ok(None);
         }
         self.ids += 1;
         let client =
             Client { id: self.ids, caller: caller.clone(), resume: Resume::default(), attachment: None };
         self.clients.insert(number, client);
         Ok(Some(self.ids))
+    }
+
+    /// Attaches a client to its session. Returns false if it has no open session as this `caller`.
+    fn try_to_resume(
+        &mut self,
+        number: u64,
+        caller: &Caller,
+        sessions: &Arc<Mutex<Sessions>>,
+    ) -> Result<bool, Found> {
+        let Some(client) = self.clients.get_mut(&number) else { return Ok(false) };
+        if client.caller != *caller {
+            return Ok(false);
+        }
+        if let Attached::Open(attachment) = Attachment::attach(sessions, client.id, client.resume) {
+            client.resume.session = Some(attachment.session);
+            client.attachment = Some(attachment);
+            return Ok(true);
+        }
+        // The leader has refused the client, which is wrong if the session is open in the reference replica.
+        if client.resume.session.is_some_and(|session| self.open.contains_key(&session)) {
+            return fault(format!("Client {number} can't resume its open session."));
+        }
+        Ok(false)
     }
 
     pub(super) fn origin(&self, number: u64) -> Origin {
@@ -104,29 +138,15 @@ impl Clients {
         }
     }
 
-    /// Reads all new messages of the client with this number, if it is connected, and returns how many there
-    /// were. Fails unless they are those that the stages have sent. The last message isn't acknowledged, as
-    /// if its acknowledgement were still in flight.
+    /// Reads a connected client's new messages, and returns how many there were. Fails unless they are those
+    /// that the stages have sent.
     pub(super) fn read(&mut self, number: u64) -> Result<u64, Found> {
         let Some(Client { resume, attachment: Some(attachment), .. }) = self.clients.get_mut(&number) else {
             return Ok(0);
         };
         let Some(sent) = self.open.get(&attachment.session) else { return Ok(0) };
         let expected = &sent[resume.received as usize..];
-        let mut found = Vec::new();
-        loop {
-            attachment.read(Sequence::MAX, |message_number, message| {
-                resume.received = message_number + 1;
-                resume.time = message.time;
-                found.push(message.json.to_vec());
-                true
-            });
-            let has_read_all = attachment.next_sequence == Sequence::MAX;
-            if has_read_all {
-                break;
-            }
-        }
-        attachment.acknowledge(resume.received.saturating_sub(1));
+        let found = receive_all(attachment, resume);
         if found == expected {
             return Ok(found.len() as u64);
         }

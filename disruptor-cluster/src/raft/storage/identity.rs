@@ -83,14 +83,26 @@ impl Lineage {
         self.boots.drain(..self.boots.len().saturating_sub(MAX_BOOTS));
     }
 
-    /// Whether this disk once had the stamp that a peer has seen. If not, the disk is an outdated copy.
+    /// Whether this disk may once have had the stamp that a peer has seen. If not, it is an outdated copy.
     fn includes(&self, seen: Stamp) -> bool {
-        let is_too_old_to_tell = self.boots.len() == MAX_BOOTS && seen.count < self.boots[0].count;
+        self.is_of_current_boot(seen) || self.has_reached(seen) || self.is_too_old_to_tell(seen)
+    }
+
+    /// Whether the stamp is from the current boot. It may be a little ahead, because a ping with a later
+    /// stamp can overtake the greeting that carries this lineage.
+    fn is_of_current_boot(&self, seen: Stamp) -> bool {
         let current = self.stamp();
-        let is_of_this_boot =
-            seen.boot == current.boot && seen.count <= current.count + MAX_OVERTAKING_STAMPS;
-        let is_recorded = self.boots.iter().any(|last| last.boot == seen.boot && last.count >= seen.count);
-        is_of_this_boot || is_recorded || is_too_old_to_tell
+        seen.boot == current.boot && seen.count <= current.count + MAX_OVERTAKING_STAMPS
+    }
+
+    /// Whether the stamp's boot is one of this disk's, and has counted at least as far as the stamp.
+    fn has_reached(&self, seen: Stamp) -> bool {
+        self.boots.iter().any(|last| last.boot == seen.boot && last.count >= seen.count)
+    }
+
+    /// Whether the stamp may be from a boot that was dropped because the list of boots is full.
+    fn is_too_old_to_tell(&self, seen: Stamp) -> bool {
+        self.boots.len() == MAX_BOOTS && seen.count < self.boots[0].count
     }
 }
 
@@ -100,6 +112,40 @@ struct Stored {
     birth: Option<u64>,
     /// The latest stamp of each peer.
     seen: BTreeMap<DiskId, Stamp>,
+}
+
+impl Stored {
+    /// Returns `None` if the file is missing or damaged. The disk then gets a new id, which is always safe.
+    fn read(path: &Path) -> io::Result<Option<Self>> {
+        match read_file::<Self>(path) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
+            read => read,
+        }
+    }
+
+    /// Adds a new boot to the file at `path`, and returns the contents that the node goes on with. `birth` is
+    /// the directory's birth time.
+    fn add_boot(path: &Path, birth: Option<u64>) -> io::Result<Self> {
+        let previous = Self::read(path)?;
+        let new_disk = Self { lineage: Lineage::new(), birth, seen: BTreeMap::new() };
+        let mut next = previous.clone().unwrap_or(new_disk);
+        next.lineage.reboot();
+        if next.has_other_birth(birth) {
+            // The directory is a copy. With the count 0, peers don't take its stamp for the original's.
+            next.lineage.set_count(0);
+        }
+        match write_file(path, &next) {
+            Ok(()) => Ok(next),
+            // A node with a full disk must start, so that retention can make room. It continues its last
+            // boot, if it has one.
+            Err(error) => previous.ok_or(error),
+        }
+    }
+
+    /// Whether the stored birth time and the `actual` one are both known, and differ.
+    fn has_other_birth(&self, actual: Option<u64>) -> bool {
+        self.birth.zip(actual).is_some_and(|(stored, actual)| stored != actual)
+    }
 }
 
 pub(crate) struct Identity {
@@ -118,17 +164,23 @@ pub(crate) struct Identity {
     _lock: File,
 }
 
-/// Creates the node's directory if it is missing, and locks it for as long as the returned file is open.
-fn create_and_lock(directory: &Path) -> io::Result<File> {
+/// Durably creates the node's directory if it is missing. Only the owner may enter a new one, because the
+/// list of pipelines can have secrets.
+fn create_private_directory(directory: &Path) -> io::Result<()> {
+    // The parents get the usual permissions.
     if let Some(parent) = directory.parent() {
         files::create_directories(parent)?;
     }
     if !directory.is_dir() {
-        // Only the owner may enter, because the list of pipelines can have secrets.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
-    // This syncs the name of an empty directory, which may also be left from an earlier attempt.
-    files::create_directories(directory)?;
+    // The directory exists now, so this only syncs its name if it is empty. An empty directory is new, or
+    // left from an earlier attempt.
+    files::create_directories(directory)
+}
+
+/// Locks the directory for as long as the returned file is open. Waits up to `LOCK_TIMEOUT` for the lock.
+fn lock_directory(directory: &Path) -> io::Result<File> {
     let file = File::open(directory)?;
     let started = std::time::Instant::now();
     while rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
@@ -143,26 +195,11 @@ fn create_and_lock(directory: &Path) -> io::Result<File> {
 impl Identity {
     /// Creates and locks the node's directory, and stores the stamp of a new boot.
     pub(crate) fn open(directory: &Path, world: &dyn World) -> io::Result<Self> {
-        let _lock = create_and_lock(directory)?;
+        create_private_directory(directory)?;
+        let _lock = lock_directory(directory)?;
         let path = directory.join(FILE);
         let birth = world.birth(directory);
-        let previous = match read_file::<Stored>(&path) {
-            // A new id is always safe.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
-            read => read?,
-        };
-        let mut stored =
-            previous.clone().unwrap_or(Stored { lineage: Lineage::new(), birth, seen: BTreeMap::new() });
-        stored.lineage.reboot();
-        // A copied directory gets the count 0, so that peers don't take its stamp for the original's.
-        if stored.birth.zip(birth).is_some_and(|(stored, actual)| stored != actual) {
-            stored.lineage.set_count(0);
-        }
-        if let Err(error) = write_file(&path, &stored) {
-            // A node with a full disk must start, so that retention can make room. It continues its last
-            // boot.
-            stored = previous.ok_or(error)?;
-        }
+        let stored = Stored::add_boot(&path, birth)?;
         Ok(Self {
             path,
             birth,
@@ -231,7 +268,7 @@ impl Identity {
     /// Whether the directory is a copy, as its changed birth time shows, and the node hasn't yet decided
     /// whether it keeps its id or takes a new one.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        lock(&self.stored).birth.zip(self.birth).is_some_and(|(stored, actual)| stored != actual)
+        lock(&self.stored).has_other_birth(self.birth)
     }
 
     /// Accepts the directory's present birth time as its own, so that it no longer counts as a copy. Wakes
@@ -253,25 +290,40 @@ impl Identity {
         }
     }
 
-    /// Advances the stamp, and stores those of the peers.
+    /// Keeps writing this disk's next stamp to its file, along with the stamps that were seen from peers.
     pub(crate) async fn keep_stamping(&self, world: &Arc<dyn World>) {
         loop {
+            // An urgent change cuts the interval short.
             let _ = tokio::time::timeout(STAMP_INTERVAL, self.is_urgent.notified()).await;
-            let mut next = lock(&self.stored).clone();
-            let path = self.path.clone();
-            let job_world = Arc::clone(world);
-            let count = if self.is_in_doubt() { 0 } else { next.lineage.next_count() };
-            next.lineage.set_count(count);
+            let next = self.copy_with_next_stamp();
             let lineage = next.lineage.clone();
-            *lock(&self.writing_since) = Some(Instant::now());
-            let written =
-                world.unblock(move || job_world.check_disk().and_then(|()| write_file(&path, &next))).await;
-            *lock(&self.writing_since) = None;
-            // Peers learn only of stored stamps. The disk may have taken a new id during the write.
+            let written = self.write(next, world).await;
+            // Peers may learn only of a stored stamp, so it takes effect only now. If the disk has taken a
+            // new id during the write, the stamp is obsolete.
             if written.is_ok() && lineage.disk == self.id() {
                 lock(&self.stored).lineage = lineage;
             }
         }
+    }
+
+    /// Returns what the next write stores.
+    fn copy_with_next_stamp(&self) -> Stored {
+        let mut next = lock(&self.stored).clone();
+        // A possible copy has the count 0, so that peers don't take its stamp for the original's.
+        let count = if self.is_in_doubt() { 0 } else { next.lineage.next_count() };
+        next.lineage.set_count(count);
+        next
+    }
+
+    /// Replaces the file in a blocking job. `writing_since` is set meanwhile.
+    async fn write(&self, next: Stored, world: &Arc<dyn World>) -> io::Result<()> {
+        let path = self.path.clone();
+        let job_world = Arc::clone(world);
+        let job = move || job_world.check_disk().and_then(|()| write_file(&path, &next));
+        *lock(&self.writing_since) = Some(Instant::now());
+        let written = world.unblock(job).await;
+        *lock(&self.writing_since) = None;
+        written
     }
 }
 

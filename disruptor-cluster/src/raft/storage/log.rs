@@ -82,6 +82,14 @@ struct Written {
     highest_index: u64,
 }
 
+/// What a write to the `Wal` needs from the `State`, so that it can run without the state's lock.
+struct NextWrite {
+    records: Vec<Record>,
+    /// The sequence in the `Wal` at which the records begin.
+    first_record: Sequence,
+    is_log_closed: bool,
+}
+
 #[derive(Default)]
 pub(crate) struct State {
     entries: VecDeque<Held>,
@@ -203,30 +211,53 @@ impl State {
     }
 
     /// Takes the records for the next write, which include the commit if that is new.
-    fn take_records(&mut self) -> Vec<Record> {
+    fn take_next_write(&mut self) -> NextWrite {
         let mut records = std::mem::take(&mut self.unwritten);
         if std::mem::take(&mut self.has_new_commit) {
             // The commit goes last, so that it never survives without its entry.
             records.extend(self.committed.map(Record::Committed));
         }
-        records
+        NextWrite { records, first_record: self.end, is_log_closed: self.is_closed }
     }
 
-    /// Updates the state after a write of `records`, which began at the sequence `first_record` of the `Wal`.
-    /// `written` has the new end of the `Wal`, or an error, which closes the log.
-    fn finish_write(&mut self, first_record: Sequence, records: &[Record], written: &io::Result<Sequence>) {
-        assert_eq!(self.end, first_record, "only one job at a time writes the log");
+    /// Updates the state after a write. `new_end` is the end of the `Wal` after it, or the write's error.
+    fn finish_write(&mut self, write: &NextWrite, new_end: &io::Result<Sequence>) {
+        assert_eq!(self.end, write.first_record, "only one job at a time writes the log");
+        self.measure_write_time();
+        match new_end {
+            Ok(end) => self.end = *end,
+            Err(_) => self.is_closed = true,
+        }
+        // A restart must read these entries again, until a checkpoint covers them.
+        if let Some(highest_index) = entries_in(&write.records).map(|entry| entry.id.index).max() {
+            self.writes.push_back(Written { first_record: write.first_record, highest_index });
+        }
+    }
+
+    /// Records how long the write took that has just ended.
+    fn measure_write_time(&mut self) {
         let now = Instant::now();
         self.write_time = self.writing_since.map(|since| now - since);
         // The job may go on with another write, and clears this field only when it ends.
         self.writing_since = Some(now);
-        match written {
-            Ok(end) => self.end = *end,
-            Err(_) => self.is_closed = true,
-        }
-        if let Some(highest_index) = entries_in(records).map(|entry| entry.id.index).max() {
-            self.writes.push_back(Written { first_record, highest_index });
-        }
+    }
+
+    /// Whether an entry is missing among those that follow `applied`, or the log ends before its commit.
+    fn lacks_entries_after(&self, applied: Option<Id>) -> bool {
+        let expected_indexes = next_index(applied)..;
+        let has_gap = self.entries().zip(expected_indexes).any(|(entry, index)| entry.log_id.index != index);
+        let ends_before_commit = self.last() < self.committed;
+        has_gap || ends_before_commit
+    }
+}
+
+/// Tells each callback whether its write has succeeded.
+fn call_back(callbacks: Vec<Callback>, written: &io::Result<Sequence>) {
+    for callback in callbacks {
+        callback(match written {
+            Ok(_) => Ok(()),
+            Err(error) => Err(io::Error::other(error.to_string())),
+        });
     }
 }
 
@@ -263,10 +294,7 @@ impl Log {
         if let Some(applied) = applied {
             state.purge(applied);
         }
-        let expected_indexes = next_index(applied)..;
-        let has_gap = state.entries().zip(expected_indexes).any(|(entry, index)| entry.log_id.index != index);
-        let ends_before_commit = state.last() < state.committed;
-        if has_gap || ends_before_commit {
+        if state.lacks_entries_after(applied) {
             return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log lacks entries"));
         }
         let shared = Shared {
@@ -347,33 +375,37 @@ impl Log {
     fn write_all(&self, runtime: &Handle) {
         let mut state = self.state();
         while !state.callbacks.is_empty() {
-            let records = state.take_records();
+            let write = state.take_next_write();
             let callbacks = std::mem::take(&mut state.callbacks);
-            let first_record = state.end;
-            let is_closed = state.is_closed;
             drop(state);
-            let events_end = last_events_end(&records);
-            let has_events = events_end.is_some();
-            let may_write = if is_closed { Err(closed()) } else { self.0.world.check_disk() };
-            let written = may_write.and_then(|()| self.wal().write(&records, has_events));
-            self.state().finish_write(first_record, &records, &written);
-            let is_synced = written.is_ok();
-            // Run the callbacks on the runtime. They wake several tasks, and each wake-up from this thread
-            // would cost a system call. The runtime has one thread, so the callbacks stay in order.
-            runtime.spawn(async move {
-                for callback in callbacks {
-                    callback(match &written {
-                        Ok(_) => Ok(()),
-                        Err(error) => Err(io::Error::other(error.to_string())),
-                    });
-                }
-            });
-            if is_synced && let Some(end) = events_end {
-                self.0.stream.synced(end);
-            }
+            self.write_and_report(&write, callbacks, runtime);
             state = self.state();
         }
         state.writing_since = None;
+    }
+
+    /// Does one write, and reports the result to the state and the callbacks. The stream learns which of its
+    /// events are now synced.
+    fn write_and_report(&self, write: &NextWrite, callbacks: Vec<Callback>, runtime: &Handle) {
+        let events_end = last_events_end(&write.records);
+        let written = self.write_to_disk(write, events_end.is_some());
+        self.state().finish_write(write, &written);
+        let is_synced = written.is_ok();
+        // Run the callbacks on the runtime. They wake several tasks, and each wake-up from this thread would
+        // cost a system call. The runtime has one thread, so the callbacks stay in order.
+        runtime.spawn(async move { call_back(callbacks, &written) });
+        if is_synced && let Some(end) = events_end {
+            self.0.stream.synced(end);
+        }
+    }
+
+    /// Appends the records with one sync, and returns the new end of the `Wal`.
+    fn write_to_disk(&self, write: &NextWrite, has_events: bool) -> io::Result<Sequence> {
+        if write.is_log_closed {
+            return Err(closed());
+        }
+        self.0.world.check_disk()?;
+        self.wal().write(&write.records, has_events)
     }
 
     /// Changes the state, and waits until the record of that change is durable.

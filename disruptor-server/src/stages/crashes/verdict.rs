@@ -4,6 +4,8 @@
 //! that the event is at fault, because the kernel's OOM killer and an operator send the same signal. Repeated
 //! kills therefore only halt the stage, so no event is lost.
 
+use std::cmp::Ordering;
+
 use serde::{Deserialize, Serialize};
 
 use super::log::{Crash, Place};
@@ -64,6 +66,7 @@ pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
         let age = now.saturating_sub(record.time);
         match record.verdict {
             Verdict::Halted => true,
+            // Only its `stage_signals` would carry over to a later crash.
             Verdict::Cleared => age < RELATED_SECONDS && record.stage_signals > 0,
             // Keep unresolved records longer. The stage may not have retried yet, because it is stopped or
             // the server was down.
@@ -72,56 +75,75 @@ pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
     });
 }
 
-/// Adds a crash to the records of the stages that were running, and gives each a new verdict. A fatal signal
-/// counts only against the stage that raised it, and a kill counts against all of them.
+/// Adds a crash to the records of the stages that were running, and gives each a new verdict.
 pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
-    // Each stage is judged once. For the stage that raised the signal, the signal replaces its marker.
-    let others = crash.marked.iter().filter(|place| crash.fatal.is_none_or(|fatal| fatal.id != place.id));
-    for &place in others.chain(&crash.fatal) {
+    match crash.fatal {
+        Some(fatal) => judge_signal(records, fatal, &crash.marked, now),
+        None => judge_kill(records, &crash.marked, now),
+    }
+}
+
+/// Counts a kill against every stage that was `running`.
+fn judge_kill(records: &mut Vec<Record>, running: &[Place], now: u64) {
+    for &place in running {
         let mut record = carry_over(records, place, now);
-        if crash.fatal == Some(place) {
-            record.signals += 1;
-            record.stage_signals += 1;
-        } else if crash.fatal.is_none() {
-            record.kills += 1;
-        }
-        record.verdict = decide(&record, crash);
+        record.kills += 1;
+        record.verdict = verdict_on_kills(record.kills);
         records.push(record);
     }
 }
 
-/// Removes the stage's earlier record, and returns one for a crash at `place` that has the counts so far. The
-/// counts of a place carry over only if the stage has crashed there last, and hasn't got past it since.
-fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
-    let fresh =
-        Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
-    let Some(index) = records.iter().position(|it| it.place.id == place.id) else { return fresh };
-    let earlier = records.swap_remove(index);
-    let is_repeat = earlier.place == place && earlier.verdict != Verdict::Cleared;
-    let (signals, kills) = if is_repeat { (earlier.signals, earlier.kills) } else { (0, 0) };
-    Record { signals, kills, stage_signals: earlier.stage_signals, ..fresh }
+/// Counts a fatal signal against the stage that raised it at `fatal`. The other stages that were `running`
+/// get a new verdict too, but nothing is added to their counts.
+fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now: u64) {
+    for &place in running.iter().filter(|place| place.id != fatal.id) {
+        let mut bystander = carry_over(records, place, now);
+        bystander.verdict = verdict_on_kills(bystander.kills);
+        records.push(bystander);
+    }
+    let mut culprit = carry_over(records, fatal, now);
+    culprit.signals += 1;
+    culprit.stage_signals += 1;
+    let ran_alone = *running == [fatal];
+    culprit.verdict = verdict_on_culprit(&culprit, ran_alone);
+    records.push(culprit);
 }
 
-/// Returns the verdict on a record whose counts already include this crash. An event that has caused enough
-/// fatal signals becomes a dead letter. The stage halts if the same happens in an activity between events, if
-/// it has caused too many signals in total, or after too many kills. Otherwise it tries again, after a pause
-/// if one more kill would halt it.
-fn decide(record: &Record, crash: &Crash) -> Verdict {
-    let Record { place, signals, kills, stage_signals, .. } = *record;
-    let is_culprit = crash.fatal == Some(place);
-    let ran_alone = crash.marked == [place];
-    let needed = if ran_alone { SIGNALS_WHEN_ALONE } else { SIGNALS_AMONG_OTHERS };
-    let is_proven = is_culprit && signals >= needed;
-    let crashes_often = is_culprit && stage_signals >= MAX_STAGE_SIGNALS;
-    let is_event = place.sequence >= 0;
-    if is_proven && is_event {
-        Verdict::DeadLetter
-    } else if is_proven || crashes_often || kills > KILLS_BEFORE_PAUSE {
-        Verdict::Halted
-    } else if kills == KILLS_BEFORE_PAUSE {
-        Verdict::Paused
-    } else {
-        Verdict::Suspect
+/// Removes the stage's earlier record, and returns one for a crash at `place` that has the counts so far.
+fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
+    let mut record =
+        Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
+    let Some(index) = records.iter().position(|it| it.place.id == place.id) else { return record };
+    let earlier = records.swap_remove(index);
+    record.stage_signals = earlier.stage_signals;
+    // The other counts belong to one place, and end once the stage has got past it.
+    if earlier.place == place && earlier.verdict != Verdict::Cleared {
+        record.signals = earlier.signals;
+        record.kills = earlier.kills;
+    }
+    record
+}
+
+/// Returns the verdict on the stage that has raised a fatal signal. Its record already counts that signal.
+fn verdict_on_culprit(record: &Record, ran_alone: bool) -> Verdict {
+    let needed_signals = if ran_alone { SIGNALS_WHEN_ALONE } else { SIGNALS_AMONG_OTHERS };
+    if record.signals >= needed_signals {
+        // A negative sequence is an activity between events, which can't become a dead letter.
+        let is_event = record.place.sequence >= 0;
+        return if is_event { Verdict::DeadLetter } else { Verdict::Halted };
+    }
+    if record.stage_signals >= MAX_STAGE_SIGNALS {
+        return Verdict::Halted;
+    }
+    verdict_on_kills(record.kills)
+}
+
+/// Returns the verdict that follows from this many kills at the same place.
+fn verdict_on_kills(kills: u32) -> Verdict {
+    match kills.cmp(&KILLS_BEFORE_PAUSE) {
+        Ordering::Less => Verdict::Suspect,
+        Ordering::Equal => Verdict::Paused,
+        Ordering::Greater => Verdict::Halted,
     }
 }
 

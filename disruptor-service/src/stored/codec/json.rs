@@ -27,8 +27,12 @@ impl Format for Json {
 
     #[inline]
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
-        // One check of the whole text costs less than one for each string.
-        Ok(str::from_utf8(bytes).map_or_else(|_| serde_json::from_slice(bytes), serde_json::from_str)?)
+        // One UTF-8 check of the whole text costs less than the one that `from_slice` makes for each string.
+        match str::from_utf8(bytes) {
+            Ok(text) => Ok(serde_json::from_str(text)?),
+            // Leave it to the parser to report the invalid bytes, or to skip them in a value that is ignored.
+            Err(_) => Ok(serde_json::from_slice(bytes)?),
+        }
     }
 
     fn explain(written: &Trace, read: Result<&Trace, &str>) -> String {
@@ -66,17 +70,24 @@ fn explain_error(written: &Trace, error: &str) -> String {
     if error.starts_with("recursion limit exceeded") {
         return Refusal::TooDeep.to_string();
     }
-    let maps: Vec<_> = written.paths(|field| field.has_number_keys).map(describe).collect();
-    // Serde buffers the content of these types, and doesn't convert buffered keys to numbers.
-    let is_buffered = error.starts_with("invalid type: string") || error.contains("untagged enum");
-    let fix = if is_buffered && !maps.is_empty() {
-        format!(
-            "the keys of {} aren't strings, which serde can't read inside `tag`, `untagged` or \
-             `flatten`: use string keys, or remove that attribute",
-            maps.join(" and of ")
-        )
-    } else {
+    let fix = fix_for_number_keys(written, error).unwrap_or_else(|| {
         "check that the type's `Deserialize` accepts what its `Serialize` writes".to_owned()
-    };
+    });
     format!("its JSON wouldn't read back ({error}): {fix}")
+}
+
+/// Says how to fix the maps with numbers as keys, if the value has any and they may have caused this error.
+fn fix_for_number_keys(written: &Trace, error: &str) -> Option<String> {
+    let maps: Vec<_> = written.paths(|field| field.has_number_keys).map(describe).collect();
+    // Inside `tag`, `untagged` and `flatten`, serde buffers the content, and doesn't convert buffered keys to
+    // numbers. It then fails with one of these errors.
+    let is_typical_error = error.starts_with("invalid type: string") || error.contains("untagged enum");
+    if maps.is_empty() || !is_typical_error {
+        return None;
+    }
+    Some(format!(
+        "the keys of {} aren't strings, which serde can't read inside `tag`, `untagged` or \
+         `flatten`: use string keys, or remove that attribute",
+        maps.join(" and of ")
+    ))
 }

@@ -16,6 +16,7 @@ mod leader;
 mod opening;
 mod run;
 
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 use std::time::Duration;
 
@@ -60,6 +61,13 @@ struct Wishes {
     scrub: bool,
 }
 
+impl Wishes {
+    /// Whether the replica was told to stop, or its time to leave the group is up.
+    fn is_time_to_stop(&self) -> bool {
+        self.stop.is_some() || self.leave.is_some_and(|until| Instant::now() >= until)
+    }
+}
+
 pub(super) struct Group {
     node: Arc<Node>,
     site: Arc<Site>,
@@ -83,6 +91,14 @@ impl Drop for Counted {
     fn drop(&mut self) {
         self.0.send_modify(|groups| *groups -= 1);
     }
+}
+
+/// Removes a group's site from the node, unless a later group with the same key has replaced it.
+fn remove_site(node: &Node, site: &Arc<Site>) {
+    lock(&node.sites).retain(|key, listed| {
+        let is_this_site = *key == site.key && listed.as_ptr() == Arc::as_ptr(site);
+        !is_this_site
+    });
 }
 
 impl Group {
@@ -115,7 +131,7 @@ impl Group {
     pub(super) async fn run(mut self) {
         let mut repair = Repair::Nothing;
         let mut backoff = RETRY_BACKOFF;
-        while self.wishes.stop.is_none() && self.wishes.leave.is_none_or(|until| Instant::now() < until) {
+        while !self.wishes.is_time_to_stop() {
             let started = Instant::now();
             match Box::pin(self.open(&mut repair)).await {
                 Ok(Next::Open(next)) => {
@@ -124,24 +140,34 @@ impl Group {
                 }
                 Ok(Next::Stop) => break,
                 Err(error) => {
-                    let node = &self.node.endpoint.settings.node;
-                    tracing::warn!(node, group = self.key.name, %error, "the replica has failed");
-                    self.publish_status(false, |status| status.problem = Some(error.to_string()));
+                    self.report_failure(&error);
+                    // A problem of the host takes `HOST_RETRY_DELAY` to end a run, so only a clearly longer
+                    // run counts as a success.
                     if started.elapsed() > 2 * HOST_RETRY_DELAY {
                         backoff.reset();
                     }
-                    if let Ok(command) =
-                        tokio::time::timeout(backoff.next_delay(), self.commands.recv()).await
-                    {
-                        self.handle_command(command);
-                    }
+                    self.sleep_or_handle_command(backoff.next_delay()).await;
                 }
             }
         }
         let Self { node, site, host, .. } = self;
-        // Remove this group's site from the node, unless a later group with the same key has replaced it.
-        lock(&node.sites).retain(|key, it| *key != site.key || it.as_ptr() != Arc::as_ptr(&site));
+        remove_site(&node, &site);
         node.endpoint.world.unblock(move || drop(host)).await;
+    }
+
+    /// Logs why a run has failed, and shows that in the status.
+    fn report_failure(&mut self, error: &io::Error) {
+        let node = &self.node.endpoint.settings.node;
+        tracing::warn!(node, group = self.key.name, %error, "the replica has failed");
+        let is_available = false;
+        self.publish_status(is_available, |status| status.problem = Some(error.to_string()));
+    }
+
+    /// Sleeps for `delay`. A command that arrives earlier is handled, and ends the sleep.
+    async fn sleep_or_handle_command(&mut self, delay: Duration) {
+        if let Ok(command) = tokio::time::timeout(delay, self.commands.recv()).await {
+            self.handle_command(command);
+        }
     }
 
     fn healer(&self) -> Healer {
@@ -175,24 +201,32 @@ impl Group {
         self.lines = lines;
     }
 
-    /// Publishes the voters, and what needs an operator's attention.
+    /// Publishes the details: the voters, a warning for the operator, and whether a request to resolve is
+    /// still open. A leader also logs a change of the voters.
     fn show_details(&mut self, run: &Run<'_>, warning: Option<String>) {
         let voters = run.replica.voter_names();
-        let is_small =
-            (1..MIN_VOTERS).contains(&voters.len()) && self.node.endpoint.settings.peers.len() >= MIN_VOTERS;
-        let small = "fewer than three replicas vote, so the loss of one server stops the pipeline; start or \
-                     add a server";
-        let warning = warning.or_else(|| is_small.then(|| small.to_owned()));
+        let warning = warning.or_else(|| self.warning_of_few_voters(voters.len()));
         if run.replica.leading().is_some() && self.status_publisher.details.borrow().voters != voters {
             self.lines.push(format!("the voters are {}", voters.join(", ")));
         }
-        let is_resolving = self.wishes.resolve.is_some();
         self.status_publisher.details.send_modify(|details| {
             details.voters = voters;
             details.warning = warning;
-            // A queued command may be a request to resolve, so don't clear the flag while there is one.
-            details.is_resolving &= is_resolving || !self.commands.is_empty();
+            // Whoever asks to resolve sets the flag, and then queues a command. So the flag stays while any
+            // command is queued.
+            if self.wishes.resolve.is_none() && self.commands.is_empty() {
+                details.is_resolving = false;
+            }
         });
+    }
+
+    /// Returns a warning if the group has too few voters, although the cluster has enough servers.
+    fn warning_of_few_voters(&self, voters: usize) -> Option<String> {
+        let has_few_voters = (1..MIN_VOTERS).contains(&voters);
+        let has_enough_servers = self.node.endpoint.settings.peers.len() >= MIN_VOTERS;
+        let text = "fewer than three replicas vote, so the loss of one server stops the pipeline; start or \
+                    add a server";
+        (has_few_voters && has_enough_servers).then(|| text.to_owned())
     }
 
     /// Records a command in `wishes`, where the following turns find it. `None` means that the application
