@@ -113,15 +113,7 @@ impl DeadLetters {
         if let Some(stream) = open.clone() {
             return Ok(Self { stream });
         }
-        let max_bytes = core.options.max_event.saturating_add(MAX_HEAD_BYTES).max(4 << 20);
-        // A segment must hold the largest dead letter, with 1 MiB to spare.
-        let segment_bytes = (max_bytes as u64).min(1 << 30).next_multiple_of(1 << 20) + (1 << 20);
-        // Use a small queue and window, because dead letters are few and rarely read.
-        let options = Options::new().ring(64).window(1 << 20).max_event(max_bytes);
-        let options = options.memory(core.options.memory.clone());
-        let options = options.segment_size(segment_bytes.clamp(16 << 20, 1 << 30));
-        let findings = Some(Arc::clone(core.findings()));
-        let options = Options { idle: core.options.idle.clone(), is_nested: true, findings, ..options };
+        let options = stream_options(core);
         let opened = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)));
         let stream = opened.map_err(|error| core.noticed(error))?;
         *open = Some(stream.clone());
@@ -141,26 +133,27 @@ impl DeadLetters {
         consumer: &str,
         letters: impl IntoIterator<Item = Failed<'a>>,
     ) -> Result<(), Error> {
-        // This only checks that the budget has room. A server keeps an index of the dead letters in memory,
-        // and charges it to the same purpose.
-        drop(self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?);
+        self.check_budget()?;
         let mut publisher = self.stream.publisher();
         let mut receipts = Vec::new();
-        for Failed { sequence, reason, stored } in letters {
-            let reason = cut_reason(reason);
-            let mut payload = sequence.to_le_bytes().to_vec();
-            for text in [consumer, reason] {
-                payload.extend((text.len() as u16).to_le_bytes());
-                payload.extend(text.as_bytes());
-            }
-            payload.extend(stored);
+        for letter in letters {
+            let payload = encode(consumer, letter);
             // The checksum covers the event, because another event may have failed with the same sequence.
-            let id = format!("{consumer}/{sequence}/{:08x}", crc32c::crc32c(&payload));
-            receipts.push(publisher.publish(Message::new(&payload).id(&id)).map_err(|it| self.failed(&it))?);
+            let id = format!("{consumer}/{}/{:08x}", letter.sequence, crc32c::crc32c(&payload));
+            let message = Message::new(&payload).id(&id);
+            receipts.push(publisher.publish(message).map_err(|error| self.failed(&error))?);
         }
         for receipt in &receipts {
             self.wait(receipt)?;
         }
+        Ok(())
+    }
+
+    /// Fails if the memory budget has no room for outcomes. A server charges its index of the dead letters to
+    /// that purpose, so nothing stays reserved here.
+    fn check_budget(&self) -> Result<(), Error> {
+        let probe = self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?;
+        drop(probe);
         Ok(())
     }
 
@@ -277,6 +270,39 @@ impl DeadLetters {
         let letter = decode(&stored).ok_or(ConsumeError::Envelope { sequence: number })?;
         Ok(Some(take(&letter)))
     }
+}
+
+/// Returns the options for the stream that holds the dead letters of `core`.
+fn stream_options(core: &StreamCore) -> Options {
+    let max_letter_bytes = core.options.max_event.saturating_add(MAX_HEAD_BYTES).max(4 << 20);
+    // Use a small queue and window, because dead letters are few and rarely read.
+    let options = Options::new()
+        .ring(64)
+        .window(1 << 20)
+        .max_event(max_letter_bytes)
+        .memory(core.options.memory.clone())
+        .segment_size(segment_bytes(max_letter_bytes));
+    let findings = Some(Arc::clone(core.findings()));
+    Options { idle: core.options.idle.clone(), is_nested: true, findings, ..options }
+}
+
+/// Returns a segment size that holds the largest dead letter with 1 MiB to spare, within 16 MiB to 1 GiB.
+fn segment_bytes(max_letter_bytes: usize) -> u64 {
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+    let rounded_up = (max_letter_bytes as u64).min(GIB).next_multiple_of(MIB);
+    (rounded_up + MIB).clamp(16 * MIB, GIB)
+}
+
+/// Returns the payload of a dead letter, which `split` takes apart.
+fn encode(consumer: &str, failed: Failed<'_>) -> Vec<u8> {
+    let mut payload = failed.sequence.to_le_bytes().to_vec();
+    for text in [consumer, cut_reason(failed.reason)] {
+        payload.extend((text.len() as u16).to_le_bytes());
+        payload.extend(text.as_bytes());
+    }
+    payload.extend(failed.stored);
+    payload
 }
 
 /// Splits a stored dead letter into the name of the consumer that failed, and the event with the reason.

@@ -41,8 +41,9 @@ pub(super) struct Services {
     about: About,
     pipelines: Arc<BTreeMap<String, Pipeline>>,
     /// Maps the number of each pipeline's last change to its name.
-    changes: BTreeMap<u64, String>,
-    changed: HashMap<String, u64>,
+    name_by_change: BTreeMap<u64, String>,
+    /// The same in the other direction.
+    change_by_name: HashMap<String, u64>,
     /// The number of the last change. Change 1 is the node's own details.
     last: u64,
     /// The change number of the last removal. The list has no tombstones, so a node with an older copy must
@@ -69,13 +70,42 @@ impl Ask {
     }
 }
 
+/// The change numbers with which a part of a list begins. The part's records follow them.
+struct PartHead {
+    /// The change that the part follows, or 0 if it begins the whole list.
+    since: u64,
+    /// The list's last removal.
+    removed: u64,
+    /// The last change that the part covers.
+    until: u64,
+    /// The list's last change.
+    last: u64,
+}
+
+impl PartHead {
+    fn write(&self, part: &mut Vec<u8>) {
+        for number in [self.since, self.removed, self.until, self.last] {
+            part.extend(number.to_be_bytes());
+        }
+    }
+
+    fn read(part: &mut &[u8]) -> Result<Self, Refused> {
+        Ok(Self {
+            since: part.try_get_u64()?,
+            removed: part.try_get_u64()?,
+            until: part.try_get_u64()?,
+            last: part.try_get_u64()?,
+        })
+    }
+}
+
 impl Services {
     pub(super) fn new(about: About) -> Self {
         Self {
             about,
             pipelines: Arc::default(),
-            changes: BTreeMap::new(),
-            changed: HashMap::new(),
+            name_by_change: BTreeMap::new(),
+            change_by_name: HashMap::new(),
             last: 1,
             removed: 0,
         }
@@ -106,19 +136,24 @@ impl Services {
         if known.is_none() && self.pipelines.len() == MAX_PIPELINES {
             return Err(Error::TooMany { name, limit: MAX_PIPELINES });
         }
-        self.last += 1;
-        if let Some(before) = self.changed.insert(name.clone(), self.last) {
-            self.changes.remove(&before);
-        }
-        self.changes.insert(self.last, name.clone());
+        self.record_change(&name);
         Arc::make_mut(&mut self.pipelines).insert(name, pipeline);
         Ok(true)
     }
 
+    /// Gives a pipeline the next change number, in place of its previous one.
+    fn record_change(&mut self, name: &str) {
+        self.last += 1;
+        if let Some(previous) = self.change_by_name.insert(name.to_owned(), self.last) {
+            self.name_by_change.remove(&previous);
+        }
+        self.name_by_change.insert(self.last, name.to_owned());
+    }
+
     /// Removes a pipeline. Returns whether it was there.
     pub(super) fn remove(&mut self, name: &str) -> bool {
-        let Some(change) = self.changed.remove(name) else { return false };
-        self.changes.remove(&change);
+        let Some(change) = self.change_by_name.remove(name) else { return false };
+        self.name_by_change.remove(&change);
         Arc::make_mut(&mut self.pipelines).remove(name);
         self.last += 1;
         self.removed = self.last;
@@ -126,39 +161,51 @@ impl Services {
     }
 
     /// Encodes the changes that the asking node's copy lacks, as many as fit into `room` bytes.
-    ///
-    /// The part begins with four change numbers: the change that the part follows (0 if it begins the whole
-    /// list), the list's last removal, the last change that the part covers, and the list's last change.
     pub(super) fn part(&self, ask: Ask, room: usize) -> Vec<u8> {
         // A copy that has missed a removal must begin again, with the whole list.
         let since = if ask.removed == self.removed { ask.have.min(self.last) } else { 0 };
         let mut records = Vec::new();
         if since == 0 {
-            let mut record = vec![ABOUT];
-            put_record(&mut record, self.about.version.as_bytes());
-            put_record(&mut record, self.about.http.as_deref().unwrap_or_default().as_bytes());
-            put_record(&mut records, &record);
+            put_record(&mut records, &about_record(&self.about));
         }
-        // Change 1 is the node's details, which the copy has already or gets with this part.
-        let mut last_written = since.max(1);
-        let mut is_full = false;
-        for (&change, name) in self.changes.range(since + 1..) {
-            let record = pipeline_record(&self.pipelines[name]);
-            is_full = PART_HEAD_BYTES + records.len() + 1 + record.len() > room;
-            if is_full {
-                break;
-            }
-            put_record(&mut records, &record);
-            last_written = change;
-        }
-        let until = if is_full { last_written } else { self.last };
+        let until = self.put_changes(&mut records, since, room);
         let mut part = Vec::with_capacity(PART_HEAD_BYTES + records.len());
-        for number in [since, self.removed, until, self.last] {
-            part.extend(number.to_be_bytes());
-        }
+        PartHead { since, removed: self.removed, until, last: self.last }.write(&mut part);
         part.extend(records);
         part
     }
+
+    /// Appends the pipelines that have changed after change `since`, as long as the whole part fits into
+    /// `room` bytes. Returns the last change that the part then covers.
+    fn put_changes(&self, records: &mut Vec<u8>, since: u64, room: usize) -> u64 {
+        // Change 1 is the node's details, which the copy has already or gets with this part.
+        let mut covered = since.max(1);
+        for (&change, name) in self.name_by_change.range(since + 1..) {
+            let record = pipeline_record(&self.pipelines[name]);
+            let bytes_with_length = 1 + record.len();
+            if PART_HEAD_BYTES + records.len() + bytes_with_length > room {
+                return covered;
+            }
+            put_record(records, &record);
+            covered = change;
+        }
+        self.last
+    }
+}
+
+fn about_record(about: &About) -> Vec<u8> {
+    let mut record = vec![ABOUT];
+    put_record(&mut record, about.version.as_bytes());
+    put_record(&mut record, about.http.as_deref().unwrap_or_default().as_bytes());
+    record
+}
+
+/// Decodes what follows the first byte of an `about_record`.
+fn read_about(mut record: &[u8]) -> Result<About, Refused> {
+    let version = take_text(&mut record)?.to_owned();
+    let http = take_text(&mut record)?;
+    let http = if http.is_empty() { None } else { Some(http.to_owned()) };
+    Ok(About { http, version })
 }
 
 fn pipeline_record(pipeline: &Pipeline) -> Vec<u8> {
@@ -211,28 +258,42 @@ impl Copied {
     /// Applies a part that `Services::part` has encoded. Returns whether the copy is now up to date, or
     /// `None` if the part is out of sequence.
     pub(super) fn apply(&mut self, mut part: &[u8]) -> Result<Option<bool>, Refused> {
-        let part = &mut part;
-        let since = part.try_get_u64()?;
-        let removed = part.try_get_u64()?;
-        let until = part.try_get_u64()?;
-        let last = part.try_get_u64()?;
-        // A part from change 0 starts the whole list again, which an empty copy needs, and so does a copy
-        // that has missed a removal. Any other part must continue where the copy ends.
-        let begins_new_list = since == 0 && (self.have == 0 || removed != self.removed);
-        if begins_new_list {
+        let head = PartHead::read(&mut part)?;
+        if self.starts_over_with(&head) {
             self.coming = Some(BTreeMap::new());
-        } else if (since, removed) != (self.have, self.removed) {
+        } else if !self.continues_with(&head) {
             return Ok(None);
         }
+        self.apply_records(part)?;
+        self.have = head.until;
+        self.removed = head.removed;
+        if head.until < head.last {
+            return Ok(Some(false));
+        }
+        if let Some(complete) = self.coming.take() {
+            self.pipelines = Arc::new(complete);
+        }
+        Ok(Some(true))
+    }
+
+    /// Whether the part begins the whole list, and the copy needs that: it is empty, or has missed a removal.
+    fn starts_over_with(&self, head: &PartHead) -> bool {
+        head.since == 0 && (self.have == 0 || head.removed != self.removed)
+    }
+
+    /// Whether the part begins where the copy ends, with no removal in between.
+    fn continues_with(&self, head: &PartHead) -> bool {
+        head.since == self.have && head.removed == self.removed
+    }
+
+    /// Applies a part's records. Pipelines go into the partly received list if there is one, and otherwise
+    /// into the visible list.
+    fn apply_records(&mut self, mut records: &[u8]) -> Result<(), Refused> {
         let list = self.coming.as_mut().unwrap_or_else(|| Arc::make_mut(&mut self.pipelines));
-        while part.has_remaining() {
-            let mut record = take_record(part)?;
+        while records.has_remaining() {
+            let mut record = take_record(&mut records)?;
             match record.try_get_u8()? {
-                ABOUT => {
-                    let version = take_text(&mut record)?.to_owned();
-                    let http = Some(take_text(&mut record)?.to_owned()).filter(|http| !http.is_empty());
-                    self.about = Arc::new(About { http, version });
-                }
+                ABOUT => self.about = Arc::new(read_about(record)?),
                 PIPELINE => {
                     let pipeline = read_pipeline(record)?;
                     list.insert(pipeline.name.clone(), pipeline);
@@ -241,13 +302,7 @@ impl Copied {
                 _ => {}
             }
         }
-        self.have = until;
-        self.removed = removed;
-        let is_up_to_date = until >= last;
-        if is_up_to_date && let Some(list) = self.coming.take() {
-            self.pipelines = Arc::new(list);
-        }
-        Ok(Some(is_up_to_date))
+        Ok(())
     }
 }
 

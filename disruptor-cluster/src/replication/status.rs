@@ -63,6 +63,15 @@ impl Status {
         })
     }
 
+    /// Returns a line for the log that names the leader, if this is a standby that knows one.
+    fn describe_standby(&self) -> Option<String> {
+        if self.role != Role::Standby {
+            return None;
+        }
+        let leader = self.leader.as_ref()?;
+        Some(format!("this server is a standby of `{leader}`, in epoch {}", self.epoch))
+    }
+
     /// Returns the result of a promotion whose timeout was `limit`.
     ///
     /// # Errors
@@ -112,6 +121,15 @@ impl Details {
     }
 }
 
+/// How a stream's leader compares with the last one that this node has seen.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeaderChange {
+    Unchanged,
+    /// The node has seen no leader before.
+    First,
+    Failover,
+}
+
 /// Publishes a node's status.
 #[derive(Default)]
 pub(crate) struct StatusPublisher {
@@ -146,21 +164,32 @@ impl StatusPublisher {
         let mut status = before.clone();
         change(&mut status);
         let mut lines = Vec::from_iter(status.describe_role_change(before.role));
-        let has_new_leader = is_available && status.leader != self.last_leader;
-        let is_failover = has_new_leader && self.last_leader.is_some();
-        if has_new_leader && let Some(leader) = &status.leader {
-            self.last_leader = Some(leader.clone());
-            if status.role == Role::Standby {
-                lines.push(format!("this server is a standby of `{leader}`, in epoch {}", status.epoch));
-            }
+        // A leader counts only once the stream is available.
+        let leader = if is_available { self.remember_leader(&status) } else { LeaderChange::Unchanged };
+        if leader != LeaderChange::Unchanged {
+            lines.extend(status.describe_standby());
         }
         self.details.send_modify(|details| {
             details.is_available = is_available;
-            details.failovers += u64::from(is_failover);
+            if leader == LeaderChange::Failover {
+                details.failovers += 1;
+            }
         });
         if status != before {
             self.status.send_replace(status);
         }
         lines
+    }
+
+    /// Remembers the leader that the status names, and returns how it compares with the last one.
+    fn remember_leader(&mut self, status: &Status) -> LeaderChange {
+        if status.leader == self.last_leader {
+            return LeaderChange::Unchanged;
+        }
+        let change = if self.last_leader.is_some() { LeaderChange::Failover } else { LeaderChange::First };
+        if let Some(leader) = &status.leader {
+            self.last_leader = Some(leader.clone());
+        }
+        change
     }
 }

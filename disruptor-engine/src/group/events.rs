@@ -81,17 +81,24 @@ fn load(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError>
     Ok(())
 }
 
-/// Like `load`, but if the event is only a little ahead of the current batch, the consumer reads the batches
-/// in between, which is cheaper than searching the journal. If that fails, it searches after all.
+/// Like `load`, but reaches a nearby event by reading the batches in between, which is cheaper than searching
+/// the journal.
 fn load_nearby(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError> {
-    while consumer.batch.get(sequence).is_none() {
-        let end = consumer.batch.end();
-        let is_near = end > 0 && (end..end + MAX_GAP_EVENTS).contains(&sequence);
-        if !is_near || load(consumer, end).is_err() {
-            return load(consumer, sequence);
+    while is_shortly_after(&consumer.batch, sequence) {
+        let next = consumer.batch.end();
+        if load(consumer, next).is_err() {
+            break;
         }
     }
-    Ok(())
+    // Unless the loop has reached the event, this searches for it after all.
+    load(consumer, sequence)
+}
+
+/// Whether the event is among the `MAX_GAP_EVENTS` events that follow a consumer's batch.
+fn is_shortly_after(batch: &Batch, sequence: Sequence) -> bool {
+    let end = batch.end();
+    let is_loaded = end > 0;
+    is_loaded && (end..end + MAX_GAP_EVENTS).contains(&sequence)
 }
 
 impl Events {
@@ -112,34 +119,33 @@ impl Events {
     /// Returns a batch that contains the committed event which the group reads for the first time.
     #[inline]
     pub(super) fn new_batch(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
-        let is_new = true;
-        self.find(sequence, is_new)
+        if self.ahead.batch.get(sequence).is_some() {
+            return Ok(&self.ahead.batch);
+        }
+        let Some(end) = self.end_of_cached_batch(sequence) else { return self.load_new(sequence) };
+        // Move `ahead` to this batch, so that the following events are found without a search of the cache.
+        self.ahead.batch = Arc::clone(&self.cache[&end]);
+        self.ahead.next = sequence;
+        Ok(&self.cache[&end])
     }
 
     /// Returns a batch that contains a committed event which the group reads again.
     #[inline]
     pub(super) fn batch(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
-        let is_new = false;
-        self.find(sequence, is_new)
-    }
-
-    /// Returns a batch that contains this committed event, from memory if possible. `is_new` says whether the
-    /// group reads the event for the first time.
-    #[inline]
-    fn find(&mut self, sequence: Sequence, is_new: bool) -> Result<&Arc<Batch>, ConsumeError> {
         if self.ahead.batch.get(sequence).is_some() {
             return Ok(&self.ahead.batch);
         }
-        let cached = self.cache.range(sequence + 1..).next().filter(|(_, batch)| batch.first() <= sequence);
-        if let Some(end) = cached.map(|(end, _)| *end) {
-            if is_new {
-                // The following events are then found without a search of the cache.
-                self.ahead.batch = Arc::clone(&self.cache[&end]);
-                self.ahead.next = sequence;
-            }
-            return Ok(&self.cache[&end]);
+        match self.end_of_cached_batch(sequence) {
+            Some(end) => Ok(&self.cache[&end]),
+            None => self.load_again(sequence),
         }
-        if is_new { self.load_new(sequence) } else { self.load_again(sequence) }
+    }
+
+    /// If a cached batch contains this event, returns the batch's end, which is its key in the cache.
+    #[inline]
+    fn end_of_cached_batch(&self, sequence: Sequence) -> Option<Sequence> {
+        let (end, batch) = self.cache.range(sequence + 1..).next()?;
+        if batch.first() <= sequence { Some(*end) } else { None }
     }
 
     /// Loads and caches the batch of an event that the group reads for the first time, and reads ahead.
@@ -166,37 +172,56 @@ impl Events {
         Ok(&self.behind.batch)
     }
 
-    /// Caches the batches that follow the current batch of `self.ahead`, as long as the journal's file is
-    /// open and the cache has room. Then puts that consumer back at its current batch.
+    /// Caches up to about `READ_AHEAD_BYTES` of the batches that follow the current batch of `self.ahead`.
+    /// That consumer keeps its place.
     fn read_ahead(&mut self) {
-        let wanted_batch = Arc::clone(&self.ahead.batch);
-        let wanted_next = self.ahead.next;
+        let current_batch = Arc::clone(&self.ahead.batch);
+        let current_next = self.ahead.next;
         let mut bytes = 0;
-        while bytes < READ_AHEAD_BYTES && self.ahead.reads_files() && self.is_cached(&self.ahead.batch) {
+        while bytes < READ_AHEAD_BYTES && self.may_read_ahead() {
             let next = self.ahead.batch.end();
-            // An error is met again when the group reaches that event.
-            if next >= self.ahead.limit() || load(&mut self.ahead, next).is_err() {
+            if load(&mut self.ahead, next).is_err() {
+                // The error is met again when the group reaches that event.
                 break;
             }
             bytes += self.ahead.batch.held_bytes();
             self.keep(Arc::clone(&self.ahead.batch));
         }
-        self.ahead.batch = wanted_batch;
-        self.ahead.next = wanted_next;
+        self.ahead.batch = current_batch;
+        self.ahead.next = current_next;
+    }
+
+    /// Whether the journal's file is open, the cache had room for the batch of `self.ahead`, and more events
+    /// follow that batch.
+    fn may_read_ahead(&self) -> bool {
+        let batch = &self.ahead.batch;
+        self.ahead.reads_files() && self.is_cached(batch) && batch.end() < self.ahead.limit()
     }
 
     pub(super) fn is_cached(&self, batch: &Batch) -> bool {
         self.cache.contains_key(&batch.end())
     }
 
-    /// Caches a batch if there is room. The oldest events are delivered first, so newer batches give way.
+    /// Caches a batch if there is room.
     fn keep(&mut self, batch: Arc<Batch>) {
         self.cached_bytes += batch.held_bytes();
         if let Some(replaced) = self.cache.insert(batch.end(), batch) {
             self.cached_bytes -= replaced.held_bytes();
         }
-        while self.cached_bytes > MAX_CACHE_BYTES || !self.reserve() {
-            let Some((_, newest)) = self.cache.pop_last() else { break };
+        self.trim_cache();
+    }
+
+    /// Drops batches until the cache is within its limit, and the memory for it is reserved.
+    fn trim_cache(&mut self) {
+        loop {
+            if self.cached_bytes <= MAX_CACHE_BYTES {
+                let is_reserved = self.reserve();
+                if is_reserved {
+                    return;
+                }
+            }
+            // The oldest events are delivered first, so the newest batch gives way.
+            let Some((_, newest)) = self.cache.pop_last() else { return };
             self.cached_bytes -= newest.held_bytes();
         }
     }

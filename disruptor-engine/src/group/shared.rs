@@ -1,6 +1,7 @@
 //! The part of a group that all its handles share: locking, saving and waking.
 
 use std::future::poll_fn;
+use std::ops::Range;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::Poll;
@@ -50,6 +51,78 @@ struct Summary {
     is_removed: bool,
 }
 
+impl Summary {
+    /// Whether the state differs from this summary in a way that the waiting workers must see.
+    fn must_wake_for(&self, state: &GroupState, figures: &Figures) -> bool {
+        let has_become_ready = figures.has_ready && !self.has_ready;
+        let has_gained_room = figures.has_room && !self.has_room;
+        let is_rewound = state.dispatcher.frontier < self.frontier;
+        has_become_ready
+            || has_gained_room
+            || is_rewound
+            || is_earlier(figures.next_due, self.next_due)
+            || state.options != self.info.options
+    }
+
+    /// Brings the summary up to date with the state. A new version of the state clears the group's problem.
+    fn update(&mut self, state: &GroupState, figures: &Figures) {
+        if self.info.options != state.options {
+            self.info.options = state.options.clone();
+        }
+        if self.version != state.version {
+            self.version = state.version;
+            self.changed = Some(Instant::now());
+            self.info.problem = None;
+        }
+        self.frontier = state.dispatcher.frontier;
+        self.has_ready = figures.has_ready;
+        self.has_room = figures.has_room;
+        self.next_due = figures.next_due;
+        self.info.position = state.position();
+        self.info.counts = state.dispatcher.counts;
+        self.info.lag = figures.open.lag;
+        self.info.pending = figures.open.pending;
+        self.info.waiting = figures.open.waiting;
+    }
+
+    /// Whether a lease or a delay has run out.
+    fn has_expired(&self) -> bool {
+        self.next_due.is_some_and(|due| due <= Instant::now())
+    }
+
+    /// Whether the state must be refreshed even if no worker comes.
+    fn needs_refresh(&self) -> bool {
+        // The leases of a group that was just loaded have no deadlines until it is refreshed.
+        let lacks_deadlines = self.info.pending > 0 && self.next_due.is_none();
+        self.has_expired() || lacks_deadlines || self.info.problem.is_some()
+    }
+}
+
+/// Whether the deadline `new` comes before `old`. `None` stands for never.
+fn is_earlier(new: Option<Instant>, old: Option<Instant>) -> bool {
+    match (new, old) {
+        (Some(new), Some(old)) => new < old,
+        (Some(_), None) => true,
+        (None, _) => false,
+    }
+}
+
+/// The figures of a summary that are computed before it is locked.
+struct Figures {
+    has_ready: bool,
+    has_room: bool,
+    next_due: Option<Instant>,
+    open: OpenCounts,
+}
+
+impl Figures {
+    fn of(state: &GroupState) -> Self {
+        let has_ready = state.dispatcher.first_ready().is_some() || !state.unresolved.is_empty();
+        let open = count_open(state, has_ready);
+        Self { has_ready, has_room: state.has_room(), next_due: state.next_due(), open }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Saving {
     is_busy: bool,
@@ -70,6 +143,16 @@ struct SavedFrontier {
     frontier: Sequence,
 }
 
+impl SavedFrontier {
+    /// Returns `None` if the group follows a consumer, because such a group hands out no range leases.
+    fn of(state: &GroupState) -> Option<Self> {
+        if state.options.after.is_some() {
+            return None;
+        }
+        Some(Self { run: state.run.id, frontier: state.dispatcher.frontier })
+    }
+}
+
 /// A group's open events, counted as in the fields of `GroupInfo` with the same names.
 struct OpenCounts {
     lag: u64,
@@ -77,18 +160,35 @@ struct OpenCounts {
     waiting: u64,
 }
 
-/// Counts the open events, including the stored ones that aren't in the dispatcher yet. `has_ready` says
-/// whether a pull may get one of them now.
+/// Counts the events that the group has read and not finished. `has_ready` says whether a pull may get one of
+/// them now.
 fn count_open(state: &GroupState, has_ready: bool) -> OpenCounts {
     let tally = state.dispatcher.tally();
+    // `unresolved` has the events of a loaded state that aren't in the dispatcher yet.
     let lag = (state.dispatcher.open_events() + state.unresolved.len()) as u64 - tally.acked;
-    let is_pending = |phase| matches!(phase, Phase::Leased { is_acked: false, .. });
-    let unresolved_pending = state.unresolved.iter().filter(|(_, event)| is_pending(event.phase)).count();
-    let pending = tally.leased + unresolved_pending as u64;
-    // Events may be queued behind a delayed event, so no open event counts as waiting until the delay ends.
-    let is_paused = tally.delayed > 0 && !has_ready;
-    let waiting = if is_paused { 0 } else { lag - tally.delayed - pending };
-    OpenCounts { lag, pending, waiting }
+    let pending = tally.leased + count_unresolved_leased(state);
+    if tally.delayed > 0 && !has_ready {
+        // The other events may be queued behind a delayed one, so none counts as waiting for a worker.
+        return OpenCounts { lag, pending, waiting: 0 };
+    }
+    OpenCounts { lag, pending, waiting: lag - tally.delayed - pending }
+}
+
+/// Counts the events in `state.unresolved` that are with a worker, and not acknowledged.
+fn count_unresolved_leased(state: &GroupState) -> u64 {
+    let phases = state.unresolved.iter().map(|(_, event)| event.phase);
+    phases.filter(|phase| matches!(phase, Phase::Leased { is_acked: false, .. })).count() as u64
+}
+
+/// Returns the range of the offered events, if they are consecutive first deliveries without keys.
+fn plain_range(offers: &[Offer]) -> Option<Range<Sequence>> {
+    let first = offers.first()?.sequence;
+    for (expected, offer) in (first..).zip(offers) {
+        if !offer.is_plain || offer.sequence != expected {
+            return None;
+        }
+    }
+    Some(first..first + offers.len() as Sequence)
 }
 
 /// An event that a pull has leased, but that no worker has received.
@@ -182,43 +282,16 @@ impl Shared {
     }
 
     /// Updates the summary, and wakes the waiting workers if they have something to do. An `error` of the
-    /// stream becomes the group's problem, and a change without such an error clears the problem.
+    /// stream becomes the group's problem.
     fn summarize(&self, state: &GroupState, error: Option<&GroupError>) {
-        let dispatcher = &state.dispatcher;
-        let has_ready = dispatcher.first_ready().is_some() || !state.unresolved.is_empty();
-        let open = count_open(state, has_ready);
-        let has_room = state.has_room();
-        let next_due = state.next_due();
-
+        let figures = Figures::of(state);
         let mut summary = lock(&self.summary);
-        let is_unblocked = (has_ready && !summary.has_ready) || (has_room && !summary.has_room);
-        let is_due_earlier = next_due.is_some_and(|new| summary.next_due.is_none_or(|old| new < old));
-        let is_rewound = dispatcher.frontier < summary.frontier;
-        let has_new_options = state.options != summary.info.options;
-        let must_wake = is_unblocked || is_due_earlier || is_rewound || has_new_options;
-
-        if has_new_options {
-            summary.info.options = state.options.clone();
-        }
-        if summary.version != state.version {
-            summary.version = state.version;
-            summary.changed = Some(Instant::now());
-            summary.info.problem = None;
-        }
+        let must_wake = summary.must_wake_for(state, &figures);
+        summary.update(state, &figures);
         if let Some(error @ GroupError::Stream(_)) = error {
             summary.info.problem = Some(error.to_string());
         }
-        summary.frontier = dispatcher.frontier;
-        summary.has_ready = has_ready;
-        summary.has_room = has_room;
-        summary.next_due = next_due;
-        let info = &mut summary.info;
-        info.position = state.position();
-        info.counts = dispatcher.counts;
-        info.lag = open.lag;
-        info.pending = open.pending;
-        info.waiting = open.waiting;
-        let has_workers = info.waiting_workers > 0;
+        let has_workers = summary.info.waiting_workers > 0;
         drop(summary);
         if must_wake && has_workers {
             self.core.signal.wake_readers();
@@ -252,14 +325,18 @@ impl Shared {
         info
     }
 
-    /// Whether a pull may return an event or an error now. A missing upstream consumer is such an error.
+    /// Whether a pull may return an event or an error now.
     pub(super) fn is_ready(&self) -> bool {
         let summary = lock(&self.summary);
-        summary.has_ready
-            || summary.is_removed
-            || self.limit(&summary).is_none_or(|limit| summary.has_room && summary.frontier < limit)
-            || summary.next_due.is_some_and(|due| due <= Instant::now())
-            || self.core.signal.has_ended()
+        if summary.has_ready || summary.is_removed {
+            return true;
+        }
+        let Some(limit) = self.limit(&summary) else {
+            // The upstream consumer is missing, which a pull reports as an error.
+            return true;
+        };
+        let may_read_new_event = summary.has_room && summary.frontier < limit;
+        may_read_new_event || summary.has_expired() || self.core.signal.has_ended()
     }
 
     /// Registers a waiting worker. Also returns when the next lease or delay ends.
@@ -274,7 +351,7 @@ impl Shared {
     /// wait.
     fn has_news(&self, due: Option<Instant>) -> bool {
         let next_due = lock(&self.summary).next_due;
-        self.is_ready() || next_due.is_some_and(|new| due.is_none_or(|old| new < old))
+        self.is_ready() || is_earlier(next_due, due)
     }
 
     /// Blocks until the group may be ready, or until the deadline.
@@ -283,37 +360,41 @@ impl Shared {
         self.core.signal.wait_until(deadline.into_iter().chain(due).min(), || self.has_news(due));
     }
 
+    /// Waits in a task until the group may be ready.
     pub(super) async fn wait_async(&self) {
         let (_waiting, due) = self.begin_waiting();
         let mut timer = due.map(|due| Delay::new(due.saturating_duration_since(Instant::now())));
         let mut news = pin!(self.core.signal.wait_until_async(|| self.has_news(due)));
-        poll_fn(|context| match news.as_mut().poll(context) {
-            Poll::Pending => timer.as_mut().map_or(Poll::Pending, |timer| Pin::new(timer).poll(context)),
-            ready => ready,
+        // Wait for the news or for the timer, whichever comes first.
+        poll_fn(|context| {
+            if news.as_mut().poll(context).is_ready() {
+                return Poll::Ready(());
+            }
+            match &mut timer {
+                Some(timer) => Pin::new(timer).poll(context),
+                None => Poll::Pending,
+            }
         })
         .await;
     }
 
-    /// Replaces a pull's lease, `counted`, with a [range lease](lease), and returns the new lease. A range
-    /// lease names its events, so they can be delivered before the group's state is saved.
-    ///
-    /// Returns `None` unless the offers are a short range of consecutive first deliveries without keys, near
-    /// the frontier that the replicas have confirmed. The caller must then save the state first.
-    pub(super) fn lease_range(&self, counted: u64, offers: &[Offer]) -> Option<u64> {
-        let SavedFrontier { run, frontier } = lock(&self.saving).confirmed?;
-        let first = offers.first()?.sequence;
-        let events = first..first + offers.len() as Sequence;
-        let is_plain_range = offers
-            .iter()
-            .zip(events.clone())
-            .all(|(offer, sequence)| offer.is_plain && offer.sequence == sequence);
-        let is_near = lease::run_of(counted) == run && events.end <= frontier + MAX_UNRECORDED_EVENTS;
-        if !is_plain_range || !is_near {
+    /// Tries to replace a pull's lease with a [range lease](lease), which names its events, so that they can
+    /// be delivered before the group's state is saved. Returns the new lease, or `None` if the caller must
+    /// save the state first.
+    pub(super) fn lease_range(&self, old_lease: u64, offers: &[Offer]) -> Option<u64> {
+        let confirmed = lock(&self.saving).confirmed?;
+        let events = plain_range(offers)?;
+        // After a crash, the group may have only the state that the replicas have confirmed. So the lease
+        // must be from that state's run, and the events must be near the last ones that this state had read.
+        let is_same_run = lease::run_of(old_lease) == confirmed.run;
+        let is_near = events.end <= confirmed.frontier + MAX_UNRECORDED_EVENTS;
+        if !is_same_run || !is_near {
             return None;
         }
-        let range_lease = lease::of_range(run, events.clone())?;
+        // This fails if the range is too long for a lease.
+        let range_lease = lease::of_range(confirmed.run, events.clone())?;
         let mut state = lock(&self.state);
-        state.dispatcher.replace_lease(events, counted, range_lease);
+        state.dispatcher.replace_lease(events, old_lease, range_lease);
         state.version += 1;
         self.summarize(&state, None);
         Some(range_lease)
@@ -329,28 +410,28 @@ impl Shared {
     }
 
     /// Waits until all earlier changes are on disk. One thread saves at a time, and its sync covers the
-    /// changes of all threads that were waiting. That thread also updates the group's problem, and stores the
-    /// position from time to time.
+    /// changes of all threads that were waiting.
     fn save(&self) -> Result<(), GroupError> {
         if !self.begin_save() {
             return Ok(());
         }
-        let written = self.write();
-        if written.is_err() {
-            // The disk may have the old or the new state, so the next save must write the whole state.
-            lock(&self.state).dispatcher.changes = None;
-        }
-        let is_position_due = self.end_save(written.as_ref().ok().copied());
-        match &written {
-            Ok(_) => lock(&self.summary).info.problem = None,
-            Err(error @ GroupError::Stream(_)) => lock(&self.summary).info.problem = Some(error.to_string()),
-            Err(_) => {}
-        }
-        written?;
+        let version = self.write().inspect_err(|error| self.end_failed_save(error))?;
+        let is_position_due = self.end_save(Some(version));
+        lock(&self.summary).info.problem = None;
         if is_position_due {
             self.store_position()?;
         }
         Ok(())
+    }
+
+    /// Ends this thread's turn to save after a failure. An error of the stream becomes the group's problem.
+    fn end_failed_save(&self, error: &GroupError) {
+        // The disk may have the old or the new state, so the next save must write the whole state.
+        lock(&self.state).dispatcher.changes = None;
+        self.end_save(None);
+        if matches!(error, GroupError::Stream(_)) {
+            lock(&self.summary).info.problem = Some(error.to_string());
+        }
     }
 
     /// Waits for this thread's turn to save, which `end_save` ends. Returns false instead if all earlier
@@ -390,24 +471,31 @@ impl Shared {
         let position = state.position();
         let frontier = state.dispatcher.frontier;
         let encoded = state.encode();
-        let follows_consumer = state.options.after.is_some();
-        let saved_frontier =
-            if follows_consumer { None } else { Some(SavedFrontier { run: state.run.id, frontier }) };
+        let saved_frontier = SavedFrontier::of(&state);
         drop(state);
-        if self.named.position().is_none_or(|old| position < old) {
-            // After a rewind, retention must keep the earlier events before the state refers to them.
-            self.named.move_to(position);
-            self.store_position()?;
-        }
+
+        self.retain_events_from(position)?;
         files::point("group.save");
         // A replica applies the state only once it has all events below this sequence.
-        let next = frontier.max(self.core.signal.committed());
-        encoded.write(&self.core.consumers, &self.named, next)?;
+        let required_end = frontier.max(self.core.signal.committed());
+        encoded.write(&self.core.consumers, &self.named, required_end)?;
         files::point("group.saved");
+
+        // Only now may the consumer move forward, which lets retention remove the finished events.
         self.named.move_to(position);
         self.core.notes.announce();
         lock(&self.saving).saved = saved_frontier;
         Ok(version)
+    }
+
+    /// Makes retention keep the events from `position` on, before a saved state refers to them. The group's
+    /// consumer does that already, unless it has no position yet, or the group was rewound.
+    fn retain_events_from(&self, position: Sequence) -> Result<(), Error> {
+        if self.named.position().is_some_and(|retained| retained <= position) {
+            return Ok(());
+        }
+        self.named.move_to(position);
+        self.store_position()
     }
 
     /// Stores the group's position if it has changed, so that retention can remove the events before it.
@@ -430,22 +518,19 @@ impl Shared {
     /// position, and frees the buffers of a group that is no longer used.
     pub(super) fn maintain(&self) -> Result<(), GroupError> {
         let summary = lock(&self.summary);
-        // The leases of a group that was just loaded have no deadlines until it is refreshed.
-        let has_unresolved_leases = summary.info.pending > 0 && summary.next_due.is_none();
-        let has_expired = summary.next_due.is_some_and(|due| due <= Instant::now());
-        let must_refresh = has_expired || has_unresolved_leases || summary.info.problem.is_some();
+        let must_refresh = summary.needs_refresh();
         let last_change = summary.changed;
         drop(summary);
-        let is_unused = last_change.is_none();
-        if is_unused && !must_refresh {
-            return Ok(());
-        }
         if must_refresh {
             self.change(GroupState::refresh)?;
+        } else if last_change.is_none() {
+            // Nothing has changed since the group was loaded, or since its buffers were freed.
+            return Ok(());
         }
         self.save()?;
         self.store_position()?;
-        if last_change.is_none_or(|time| time.elapsed() >= RELEASE_TIMEOUT) {
+        let is_in_use = last_change.is_some_and(|time| time.elapsed() < RELEASE_TIMEOUT);
+        if !is_in_use {
             self.release_if_unchanged(last_change);
         }
         Ok(())

@@ -8,8 +8,9 @@
 //! A failed write is never retried here, because the disk may have any part of it. The writer abandons its
 //! queue and ends, and `recovery` reads from the disk which events are stored.
 
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 use disruptor_journal::{Journal, Retention, Tail};
@@ -40,6 +41,79 @@ pub(super) struct Writer {
     waiting: Waiting,
     index_trigger: UpdateTrigger,
     _memory: Reservation,
+}
+
+/// Decides when the writer applies retention.
+struct RetentionSchedule {
+    /// `None` if retention has no limit by age or by size.
+    period: Option<Duration>,
+    due_at: Option<Instant>,
+    /// Present if replicas share their retention. The journal then only reports here which events it would
+    /// remove, and `propose_retention` passes that on.
+    shared_tail: Option<Tail>,
+    /// The end of those events in the last round, or 0.
+    reported_end: Sequence,
+}
+
+impl RetentionSchedule {
+    fn new(core: &StreamCore, journal: &Journal) -> Self {
+        let period = core.retention_period();
+        // Retention runs at once, because that may be why the stream was woken, or the disk may be full.
+        let due_at = period.map(|_| Instant::now());
+        let shared_tail = if core.options.shares_retention { Some(journal.tail()) } else { None };
+        Self { period, due_at, shared_tail, reported_end: 0 }
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        // The journal also checks its size whenever a segment is full, and may then find more to remove.
+        let has_found_more = self.expirable_end() > self.reported_end;
+        has_found_more || self.due_at.is_some_and(|due_at| due_at <= now)
+    }
+
+    /// Returns the end of the events that the journal would remove, or 0 unless replicas share their
+    /// retention.
+    fn expirable_end(&self) -> Sequence {
+        self.shared_tail.as_ref().map_or(0, Tail::expirable)
+    }
+}
+
+/// Decides when the writer checks whether the stream can go idle.
+struct IdleCheck<'a> {
+    activity: &'a mut Activity,
+    due_at: Instant,
+}
+
+impl<'a> IdleCheck<'a> {
+    fn new(activity: &'a mut Activity) -> Self {
+        let due_at = activity.next_check();
+        Self { activity, due_at }
+    }
+
+    /// Calls `begin_suspension` if the check is due. Returns its guard if the stream goes idle now.
+    fn run_if_due<'core>(
+        &mut self,
+        now: Instant,
+        core: &'core StreamCore,
+        journal: &Journal,
+    ) -> Option<MutexGuard<'core, ()>> {
+        if now < self.due_at {
+            return None;
+        }
+        let paused_timers = core.begin_suspension(self.activity, journal);
+        if paused_timers.is_none() {
+            self.due_at = self.activity.next_check();
+        }
+        paused_timers
+    }
+}
+
+/// What the writer keeps of the written batches, to prepare the next one.
+struct Leftovers {
+    /// The size of the last batch. The next one is likely as large.
+    bytes: usize,
+    events: usize,
+    /// A batch that no reader holds, so that its buffers can be reused.
+    reusable: Option<Batch>,
 }
 
 impl StreamCore {
@@ -92,62 +166,57 @@ impl Writer {
 
     /// Writes events. Between two writes, it applies retention and checks whether the stream can go idle,
     /// when those are due.
-    fn write_until_stopped(mut self, mut activity: Option<&mut Activity>) -> Result<Stopped, String> {
+    fn write_until_stopped(mut self, activity: Option<&mut Activity>) -> Result<Stopped, String> {
         let core = Arc::clone(&self.core);
-        let period = core.retention_period();
-        // Retention runs at once, because that may be why the stream was woken, or the disk may be full.
-        let mut retention_at = period.map(|_| Instant::now());
-        let mut idle_check_at = activity.as_deref().map(Activity::next_check);
-        // If replicas share their retention, the journal only reports which events it would remove, and
-        // `propose_retention` passes that on. `expirable` is the end of those events at the last report.
-        let shared_tail = if core.options.shares_retention { Some(self.journal.tail()) } else { None };
-        let mut expirable = 0;
+        let mut retention = RetentionSchedule::new(&core, &self.journal);
+        let mut idle_check = activity.map(IdleCheck::new);
         loop {
-            let deadline = retention_at.into_iter().chain(idle_check_at).min();
-            match self.write_next(&core, deadline) {
-                Ok(Taken::Events | Taken::Nothing) => {}
-                Ok(Taken::End) => return Ok(Stopped::Closed),
-                Err(reason) => {
-                    self.queue.close();
-                    return Err(reason);
-                }
+            let idle_check_at = idle_check.as_ref().map(|check| check.due_at);
+            let deadline = [retention.due_at, idle_check_at].into_iter().flatten().min();
+            let taken = self.write_next(&core, deadline).inspect_err(|_| self.queue.close())?;
+            if matches!(taken, Taken::End) {
+                return Ok(Stopped::Closed);
             }
             if deadline.is_none() {
+                // The stream neither applies retention nor goes idle.
                 continue;
             }
             let now = Instant::now();
-            // The journal also checks its size whenever a segment is full, and may then find more to remove.
-            let has_surplus = shared_tail.as_ref().is_some_and(|tail| tail.expirable() > expirable);
-            if has_surplus || retention_at.is_some_and(|at| at <= now) {
-                expirable = self.apply_retention(shared_tail.as_ref());
-                retention_at = period.map(|period| Instant::now() + period);
+            if retention.is_due(now) {
+                self.apply_retention(&mut retention);
             }
-            if let Some(activity) = activity.as_deref_mut()
-                && idle_check_at.is_some_and(|at| at <= now)
+            if let Some(check) = &mut idle_check
+                && let Some(paused_timers) = check.run_if_due(now, &core, &self.journal)
             {
-                if let Some(paused) = core.begin_suspension(activity, &self.journal) {
-                    let Self { journal, queue, waiting, _memory, .. } = self;
-                    drop(waiting);
-                    drop(_memory);
-                    drop(shared_tail);
-                    return core.suspend(paused, *journal, queue.epoch);
-                }
-                idle_check_at = Some(activity.next_check());
+                return self.go_idle(paused_timers, retention);
             }
         }
     }
 
-    /// Runs one round of retention. If replicas share their retention, returns the end of the events that the
-    /// journal would remove, as read from `shared_tail`, and otherwise 0.
-    fn apply_retention(&mut self, shared_tail: Option<&Tail>) -> Sequence {
+    /// Runs one round of retention, and schedules the next.
+    fn apply_retention(&mut self, schedule: &mut RetentionSchedule) {
         let round = self.core.retention_round();
         self.core.update_retention();
         // An error can be ignored here. The next write then fails too, which reopens the journal.
         let _ = self.journal.apply_retention();
-        let expirable = shared_tail.map_or(0, Tail::expirable);
-        self.core.propose_retention(expirable, round);
+        schedule.reported_end = schedule.expirable_end();
+        self.core.propose_retention(schedule.reported_end, round);
         self.core.remove_expired_runs();
-        expirable
+        schedule.due_at = schedule.period.map(|period| Instant::now() + period);
+    }
+
+    /// Frees what the writer holds, and then suspends the journal. `paused_timers` is the guard from
+    /// `begin_suspension`.
+    fn go_idle(
+        self,
+        paused_timers: MutexGuard<'_, ()>,
+        retention: RetentionSchedule,
+    ) -> Result<Stopped, String> {
+        let Self { core, journal, queue, waiting, _memory, .. } = self;
+        drop(waiting);
+        drop(_memory);
+        drop(retention);
+        core.suspend(paused_timers, *journal, queue.epoch)
     }
 
     /// Waits until the deadline for events, and writes them.
@@ -171,27 +240,40 @@ impl Writer {
         let first = self.journal.next_sequence();
         let end = self.waiting.batches.last().map_or(first, Batch::end);
         self.append_waiting(end)?;
-        let Self { core, queue, waiting, index_trigger, .. } = self;
-        let Waiting { batches, reservations, since, .. } = waiting;
-        reservations.clear();
-        // The next batch is likely as large as the last one.
-        let last_bytes = batches.last().map_or(0, Batch::size);
-        let last_events = batches.last().map_or(0, |batch| batch.ends().len());
+        self.waiting.reservations.clear();
+        let Leftovers { bytes, events, reusable } = self.hand_to_readers();
+        self.announce_sync(first..end);
+        if bytes < FULL_BATCH_BYTES {
+            // Leave an empty batch in `waiting`, as the buffer for the next events.
+            self.waiting.batches.push(Batch::recycle(reusable, bytes, events));
+        }
+        self.index_trigger.end_batch(&self.core);
+        Ok(())
+    }
+
+    /// Takes the written batches out of `waiting`. They stay in memory if the stream has live consumers.
+    fn hand_to_readers(&mut self) -> Leftovers {
+        let batches = &mut self.waiting.batches;
+        let bytes = batches.last().map_or(0, Batch::size);
+        let events = batches.last().map_or(0, |batch| batch.ends().len());
         let mut reusable = None;
         for batch in batches.drain(..) {
-            let freed = if core.has_live_consumers() { core.window.push(batch) } else { Some(batch) };
+            // The window may give a batch back, such as one that it has evicted.
+            let freed =
+                if self.core.has_live_consumers() { self.core.window.push(batch) } else { Some(batch) };
             reusable = freed.or(reusable);
         }
-        core.latencies.sync(first..end, since.take().expect("events are waiting"), core.has_confirmer());
+        Leftovers { bytes, events, reusable }
+    }
+
+    /// Records how long these events have waited, and tells the queue and the stream that they are on disk.
+    fn announce_sync(&mut self, events: Range<Sequence>) {
+        let end = events.end;
+        let since = self.waiting.since.take().expect("events are waiting");
+        self.core.latencies.sync(events, since, self.core.has_confirmer());
         // Release first, so that a publisher that sees the sync finds the room.
-        queue.release(end);
-        core.sync_to(end);
-        if last_bytes < FULL_BATCH_BYTES {
-            // Leave an empty batch in `waiting`, as the buffer for the next events.
-            batches.push(Batch::recycle(reusable, last_bytes, last_events));
-        }
-        index_trigger.end_batch(core);
-        Ok(())
+        self.queue.release(end);
+        self.core.sync_to(end);
     }
 
     /// Appends the waiting events, which end at `end`, to the journal, and registers their timers. The last
@@ -221,11 +303,25 @@ impl Writer {
 
     /// Writes the events that a write-ahead log has committed, once they are due.
     fn write_committed(&mut self, unwritten: &Unwritten, deadline: Option<Instant>) -> Result<Taken, String> {
-        let Self { core, journal, index_trigger, .. } = self;
         let mut batches = Vec::new();
-        let taken = unwritten.take_committed(core, &mut batches, deadline);
+        let taken = unwritten.take_committed(&self.core, &mut batches, deadline);
         let Some(end) = batches.last().map(|batch| batch.end()) else { return Ok(taken) };
-        for batch in &batches {
+        self.append_committed(&batches, end)?;
+        if self.core.has_live_consumers() {
+            for batch in batches {
+                self.core.window.push(batch);
+            }
+        }
+        unwritten.set_written(end);
+        self.index_trigger.end_batch(&self.core);
+        Ok(taken)
+    }
+
+    /// Appends the events of these batches that the journal doesn't have yet. The batches end at `end`, and
+    /// their last event syncs the journal.
+    fn append_committed(&mut self, batches: &[Arc<Batch>], end: Sequence) -> Result<(), String> {
+        let Self { journal, index_trigger, .. } = self;
+        for batch in batches {
             // A journal that failed may have stored a part of the first batch.
             let stored_count =
                 usize::try_from(journal.next_sequence() - batch.first()).expect("there is no gap");
@@ -235,13 +331,6 @@ impl Writer {
                 index_trigger.add(event);
             }
         }
-        if core.has_live_consumers() {
-            for batch in batches {
-                core.window.push(batch);
-            }
-        }
-        unwritten.set_written(end);
-        index_trigger.end_batch(core);
-        Ok(taken)
+        Ok(())
     }
 }

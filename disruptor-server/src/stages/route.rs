@@ -52,12 +52,7 @@ impl<'a> Kind<'a> for &'a RouteStage {
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
-        let view = |text: &Option<String>, is_map| {
-            let Some(text) = text else { return View::default() };
-            View::new(vec![PureStage::compile(context.name, text, is_map).expect("the filter was checked")])
-        };
-        let views = [view(&self.when, AS_FILTER), view(&self.by, AS_MAP)];
-        let router = Router { views, cases: self.cases.clone(), otherwise: self.to.clone() };
+        let router = Router::new(context.name, self);
         let neighbours = Arc::clone(&context.environment.neighbours);
         let source = context.source();
         let stream = context.stream.clone();
@@ -102,7 +97,19 @@ fn passes(key: &str, view: &mut View, event: &Event<'_>) -> Result<bool, Unroute
     }
 }
 
+/// Compiles a filter of the stage with this name. Returns an empty view if the definition omits the filter.
+fn compile_view(name: &str, filter: Option<&str>, is_map: bool) -> View {
+    let Some(filter) = filter else { return View::default() };
+    View::new(vec![PureStage::compile(name, filter, is_map).expect("the filter was checked")])
+}
+
 impl Router {
+    fn new(name: &str, stage: &RouteStage) -> Self {
+        let when = compile_view(name, stage.when.as_deref(), AS_FILTER);
+        let by = compile_view(name, stage.by.as_deref(), AS_MAP);
+        Self { views: [when, by], cases: stage.cases.clone(), otherwise: stage.to.clone() }
+    }
+
     /// Returns the pipeline for an event that passes `when`: the case that `by` selects, or else the default.
     fn choose(&mut self, event: &Event<'_>) -> Result<&str, Unrouted> {
         let [when, by] = &mut self.views;
@@ -157,10 +164,15 @@ impl Handler for Route {
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         match self.router.choose(event) {
-            // Skip an event that an earlier attempt has delivered, in this run or before a restart.
-            Ok(target) if self.deliveries.has_delivered(target, event.sequence) => {}
-            Ok(target) if self.ahead.has(target, || self.deliveries.id_of(event)) => {}
-            Ok(target) => self.deliveries.add(target, event),
+            Ok(target) => {
+                // An earlier attempt may have delivered the event. `deliveries` knows the attempts of this
+                // run, and `ahead` those before a restart.
+                let is_delivered = self.deliveries.has_delivered(target, event.sequence)
+                    || self.ahead.has(target, || self.deliveries.id_of(event));
+                if !is_delivered {
+                    self.deliveries.add(target, event);
+                }
+            }
             Err(Unrouted::Unmatched) => {}
             Err(Unrouted::Interrupted) => return Ok(Taken::Deferred),
             Err(Unrouted::Failed(reason)) => return Err(Failure::Event(reason)),

@@ -25,7 +25,7 @@ use crate::ring::ports::{Peers, Ports};
 use crate::ring::side_run::STUCK_HALT_TIMEOUT;
 use crate::setup::builder::Builder;
 use crate::snapshot::Saved;
-use crate::stages::wiring::Wiring;
+use crate::stages::wiring::{Launched, Wiring};
 
 /// How often a stage process retries connecting to the main process.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(25);
@@ -140,18 +140,10 @@ impl<D: Declaration> Builder<D> {
         let (sender, parts) = channel();
         let effects = EffectPort::unstored::<D>();
         let ports = Arc::new(Ports::new::<D>(effects, Default::default(), Arc::default(), sender));
-        let writer = stream.try_clone().map_err(|error| format!("cannot duplicate a socket: {error}"))?;
-        let uplink = &Arc::new(Uplink::new(writer, &ports));
-        ports.peers.get_or_init(|| Arc::clone(uplink) as _);
+        let uplink = open_uplink(stream, &ports)?;
         apply(&start.status, &ports);
-        let mut wiring = Wiring::new(Arc::clone(&ports), start.basis, states, &self.config);
-        wiring.elsewhere = (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect();
-        wiring.role = Some(Role::Stages { ring: start.ring });
-        let caught = catch(|| (self.recipe.launch)(&mut wiring));
-        drop(wiring);
-        let result =
-            caught.unwrap_or_else(|panic| Err(Failure::storage(format!("creating the stages {panic}"))));
-        let launched = match result {
+        let interval = progress_interval(&start.stages, &ports);
+        let launched = match self.launch_accepted(start, states, &ports) {
             Ok(launched) => launched,
             Err(failure) if failure.kind == FailureKind::Version => return Err(failure.reason),
             Err(failure) => {
@@ -159,32 +151,46 @@ impl<D: Declaration> Builder<D> {
                 return Ok(());
             }
         };
-        let has_effect = ports.effects.iter().any(|effect| start.stages.contains(&effect.stage));
-        let interval = if has_effect { PROGRESS_INTERVAL } else { Duration::MAX };
         thread::scope(|scope| {
-            let thread = thread::Builder::new().name(format!("{}/snapshots", D::NAME));
-            let ports = &ports;
-            match thread.spawn_scoped(scope, move || send_parts(&parts, uplink, ports, interval)) {
-                Ok(_) => uplink.tell(ports, &Up::Ready, &[]),
-                Err(error) => uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]),
-            }
-            let followed = self.follow(scope, offer, reader, uplink, ports);
-            ports.is_stopping.set(true);
-            drop(stream.shutdown(Shutdown::Both));
-            ports.identities.close();
-            // The main process has waited for a side run's stages already, unless it has died.
-            let timeout = if ports.side_run.is_aside() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
-            (launched.join)(timeout);
-            ports.contribute(Part::End);
+            Self::spawn_part_sender(scope, parts, &uplink, &ports, interval);
+            let followed = self.follow(scope, offer, reader, &uplink, &ports);
+            end_run(stream, &ports, launched.join);
             followed
         })
     }
 
+    /// Creates and starts the stages that the main process has accepted. A panic becomes a failure.
+    fn launch_accepted(
+        &self,
+        start: Start,
+        states: Vec<Saved>,
+        ports: &Arc<Ports>,
+    ) -> Result<Launched<D>, Failure> {
+        let mut wiring = Wiring::new(Arc::clone(ports), start.basis, states, &self.config);
+        wiring.elsewhere = (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect();
+        wiring.role = Some(Role::Stages { ring: start.ring });
+        let caught = catch(|| (self.recipe.launch)(&mut wiring));
+        drop(wiring);
+        caught.unwrap_or_else(|panic| Err(Failure::storage(format!("creating the stages {panic}"))))
+    }
+
+    /// Starts the thread that runs `send_parts`. Then tells the main process that this process is ready, or
+    /// why the thread couldn't start.
+    fn spawn_part_sender<'scope>(
+        scope: &'scope thread::Scope<'scope, '_>,
+        parts: Receiver<Part>,
+        uplink: &'scope Uplink,
+        ports: &'scope Ports,
+        interval: Duration,
+    ) {
+        let thread = thread::Builder::new().name(format!("{}/snapshots", D::NAME));
+        match thread.spawn_scoped(scope, move || send_parts(&parts, uplink, ports, interval)) {
+            Ok(_) => uplink.tell(ports, &Up::Ready, &[]),
+            Err(error) => uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]),
+        }
+    }
+
     /// Acts on the main process's messages until the run ends.
-    ///
-    /// If an effect is stuck, the main process turns the run into a side run, and starts other runs beside
-    /// it. A new thread then takes over the side run's connection, and this thread joins those other runs
-    /// until the side run has ended.
     fn follow<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
@@ -193,17 +199,31 @@ impl<D: Declaration> Builder<D> {
         uplink: &'scope Arc<Uplink>,
         ports: &'scope Arc<Ports>,
     ) -> Result<(), String> {
-        let config = &self.config;
         while !ports.side_run.is_aside() {
-            if !handle_next(config, &mut reader, uplink, ports) {
+            let goes_on = handle_next(&self.config, &mut reader, uplink, ports);
+            if !goes_on {
                 return Ok(());
             }
         }
+        self.follow_side_run(scope, offer, reader, uplink, ports)
+    }
+
+    /// Follows a side run on a new thread, and meanwhile joins the service's other runs on this thread.
+    ///
+    /// A side run is a run with a stuck effect, beside which the main process starts other runs.
+    fn follow_side_run<'scope>(
+        &'scope self,
+        scope: &'scope thread::Scope<'scope, '_>,
+        offer: &Offer<'_>,
+        reader: BufReader<&'scope UnixStream>,
+        uplink: &'scope Arc<Uplink>,
+        ports: &'scope Arc<Ports>,
+    ) -> Result<(), String> {
+        let config = &self.config;
         // Joining a run clones the handlers, which happens on this thread. So the side run gets the new
         // thread.
         let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
-        let follow = move || while handle_next(config, &mut reader, uplink, ports) {};
-        match thread.spawn_scoped(scope, follow) {
+        match thread.spawn_scoped(scope, move || handle_until_end(config, reader, uplink, ports)) {
             Ok(side_run) => self.join_runs(offer, &|| !side_run.is_finished()),
             Err(error) => {
                 uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]);
@@ -213,10 +233,44 @@ impl<D: Declaration> Builder<D> {
     }
 }
 
+/// Returns the uplink on which this run's stages write to the main process, and registers it in the ports.
+fn open_uplink(stream: &UnixStream, ports: &Ports) -> Result<Arc<Uplink>, String> {
+    let writer = stream.try_clone().map_err(|error| format!("cannot duplicate a socket: {error}"))?;
+    let uplink = Arc::new(Uplink::new(writer, ports));
+    ports.peers.get_or_init(|| Arc::clone(&uplink) as _);
+    Ok(uplink)
+}
+
+/// Returns how often to report the progress of effects: never, unless one of these stages is an effect.
+fn progress_interval(stages: &[usize], ports: &Ports) -> Duration {
+    let has_effect = ports.effects.iter().any(|effect| stages.contains(&effect.stage));
+    if has_effect { PROGRESS_INTERVAL } else { Duration::MAX }
+}
+
+/// Closes a run's connection, and ends its stages and `send_parts`. `join_stages` waits for the stages, up to
+/// a timeout.
+fn end_run(stream: &UnixStream, ports: &Ports, join_stages: impl FnOnce(Duration)) {
+    ports.is_stopping.set(true);
+    drop(stream.shutdown(Shutdown::Both));
+    ports.identities.close();
+    // The main process has waited for a side run's stages already, unless it has died.
+    let timeout = if ports.side_run.is_aside() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
+    join_stages(timeout);
+    ports.contribute(Part::End);
+}
+
 /// Returns true if the main process isn't running, or doesn't need any stage at the moment.
 fn is_temporary(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, Interrupted, NotFound};
     matches!(error.kind(), NotFound | ConnectionRefused | ConnectionReset | Interrupted)
+}
+
+/// Calls `handle_next` until the run has ended.
+fn handle_until_end(config: &Config, mut reader: impl Read, uplink: &Arc<Uplink>, ports: &Arc<Ports>) {
+    let mut goes_on = true;
+    while goes_on {
+        goes_on = handle_next(config, &mut reader, uplink, ports);
+    }
 }
 
 /// Waits for a message of the main process, and acts on it. Returns false if the run has ended.
@@ -252,25 +306,33 @@ fn apply(status: &Status, ports: &Ports) {
     }
 }
 
-/// Serializes the states that the workers have frozen for a snapshot, and sends them to the main process.
-/// This keeps that work off the stages' threads. Whenever no part arrives within `interval`, it sends what
-/// has changed in the ports, such as the positions of effects.
+/// Sends the stages' parts of each snapshot to the main process, until the run ends.
 fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: Duration) {
     loop {
         match parts.recv_timeout(interval) {
-            // After an error, the thread that reads from the connection ends the run.
-            Err(RecvTimeoutError::Timeout) => drop(uplink.send(ports)),
-            Ok(Part::State(FrozenState { worker, frozen, pause })) => {
-                let saved = frozen();
-                for chunk in saved.iter().flat_map(|bytes| bytes.chunks(CHUNK_BYTES)) {
-                    uplink.tell(ports, &Up::StateChunk { worker }, chunk);
-                }
-                uplink.tell(ports, &Up::State { worker, pause, error: saved.err() }, &[]);
-            }
+            Ok(Part::State(state)) => send_state(state, uplink, ports),
             Ok(Part::Effect { effect, is_in_batch }) => {
                 uplink.tell(ports, &Up::Effect { effect, is_in_batch }, &[])
             }
-            _ => return,
+            Err(RecvTimeoutError::Timeout) => {
+                // No part has come, so send what has changed in the ports, such as the positions of effects.
+                // After an error, the thread that reads from the connection ends the run.
+                drop(uplink.send(ports));
+            }
+            // `end_run` sends `Part::End`.
+            Ok(_) | Err(RecvTimeoutError::Disconnected) => return,
         }
     }
+}
+
+/// Serializes a worker's frozen state, and sends it in chunks. This keeps that work off the stages' threads.
+fn send_state(state: FrozenState, uplink: &Uplink, ports: &Ports) {
+    let FrozenState { worker, frozen: serialize, pause } = state;
+    let serialized = serialize();
+    if let Ok(bytes) = &serialized {
+        for chunk in bytes.chunks(CHUNK_BYTES) {
+            uplink.tell(ports, &Up::StateChunk { worker }, chunk);
+        }
+    }
+    uplink.tell(ports, &Up::State { worker, pause, error: serialized.err() }, &[]);
 }

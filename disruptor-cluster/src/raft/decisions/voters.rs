@@ -62,29 +62,49 @@ impl Facts<'_> {
     /// Returns the next change, if one is needed. In this order, a leader finishes a joint change, adds new
     /// replicas as learners, changes the voters, and removes the learners that are of no use.
     pub(crate) fn plan(&self) -> Option<ChangeMembers<ReplicaId, Member>> {
-        let Self { members, present, .. } = *self;
-        let [voters] = &members.voters[..] else {
-            // An earlier leader has left its change half done.
-            return members.voters.last().cloned().map(ChangeMembers::ReplaceAllVoters);
+        let [voters] = &self.members.voters[..] else {
+            // There are two sets of voters, so an earlier leader has left its change half done.
+            return self.members.voters.last().cloned().map(ChangeMembers::ReplaceAllVoters);
         };
-        let unrecorded = self.staying().filter(|(id, it)| members.all.get(id) != Some(&it.member));
-        let new: BTreeMap<_, _> = unrecorded.map(|(id, it)| (id, it.member.clone())).collect();
-        if !new.is_empty() {
-            return Some(ChangeMembers::SetNodes(new));
+        let unrecorded = self.unrecorded_replicas();
+        if !unrecorded.is_empty() {
+            return Some(ChangeMembers::SetNodes(unrecorded));
         }
+        let wanted = self.wanted_voters(voters);
+        if wanted != *voters {
+            // Without a majority of the new voters, nothing would commit any more, not even another change.
+            let is_safe = self.is_majority_present(&wanted);
+            return is_safe.then_some(ChangeMembers::ReplaceAllVoters(wanted));
+        }
+        let useless = self.useless_learners(voters);
+        if useless.is_empty() { None } else { Some(ChangeMembers::RemoveNodes(useless)) }
+    }
+
+    /// Returns the staying replicas that aren't members yet, or are recorded with another name or disk.
+    fn unrecorded_replicas(&self) -> BTreeMap<ReplicaId, Member> {
+        let unrecorded = self.staying().filter(|(id, it)| self.members.all.get(id) != Some(&it.member));
+        unrecorded.map(|(id, it)| (id, it.member.clone())).collect()
+    }
+
+    /// Returns who should vote after the next change.
+    fn wanted_voters(&self, voters: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
+        let leaves = |id: &ReplicaId| self.present.get(id).is_some_and(|it| it.leaves);
         let mut wanted = voters.clone();
-        wanted.retain(|id| present.get(id).is_none_or(|it| !it.leaves));
+        wanted.retain(|id| !leaves(id));
         self.add_voter(&mut wanted);
         self.remove_absent(&mut wanted);
         assert!(wanted.difference(voters).count() <= 1, "a change adds at most one voter");
-        if wanted != *voters {
-            // Without a majority of the new voters, nothing would commit any more, not even another change.
-            let has_majority = 2 * wanted.iter().filter(|id| present.contains_key(id)).count() > wanted.len();
-            return has_majority.then_some(ChangeMembers::ReplaceAllVoters(wanted));
-        }
-        let learners = members.all.keys().copied().filter(|id| !voters.contains(id));
-        let useless: BTreeSet<_> = learners.filter(|id| self.is_useless(*id)).collect();
-        (!useless.is_empty()).then_some(ChangeMembers::RemoveNodes(useless))
+        wanted
+    }
+
+    fn is_majority_present(&self, voters: &BTreeSet<ReplicaId>) -> bool {
+        let present = voters.iter().filter(|id| self.present.contains_key(id)).count();
+        2 * present > voters.len()
+    }
+
+    fn useless_learners(&self, voters: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
+        let learners = self.members.all.keys().copied().filter(|id| !voters.contains(id));
+        learners.filter(|id| self.is_useless(*id)).collect()
     }
 
     /// Whether a learner leaves, or is absent and has either been replaced on its server or long been gone.
@@ -97,49 +117,63 @@ impl Facts<'_> {
         is_replaced || self.gone.contains(&learner)
     }
 
-    /// Adds at most one learner that has caught up to `voters`. The learner replaces any absent voter of the
-    /// same server.
+    /// Promotes at most one learner, by adding it to `voters`.
     fn add_voter(&self, voters: &mut BTreeSet<ReplicaId>) {
-        // While an absent voter is due to be removed, no further server is added. If two new servers joined
-        // at once, the number of voters would be odd again, and the absent one would keep its vote.
-        let awaits_removal = self.has_spare(voters) && voters.iter().any(|id| !self.present.contains_key(id));
-        for (id, learner) in self.staying().filter(|(_, it)| it.may_vote) {
-            // A server that has lost its data returns as another replica.
-            let is_predecessor = |it: &&ReplicaId| self.members.all[*it].is_same_server(&learner.member);
-            let predecessors: Vec<_> = voters.iter().filter(is_predecessor).copied().collect();
-            // No server may have two votes, or its loss would count twice.
-            let has_vote = predecessors.iter().any(|it| self.present.contains_key(it));
-            let is_new_server = predecessors.is_empty();
-            if has_vote || (is_new_server && awaits_removal) {
-                continue;
+        let Some((id, learner)) = self.staying().find(|(_, it)| self.may_promote(it, voters)) else { return };
+        // A server that has lost its data returns as another replica, which replaces its absent voter.
+        voters.retain(|voter| !self.members.all[voter].is_same_server(&learner.member));
+        voters.insert(id);
+    }
+
+    /// Whether this replica may be added to `voters` now.
+    fn may_promote(&self, replica: &Present, voters: &BTreeSet<ReplicaId>) -> bool {
+        if !replica.may_vote {
+            return false;
+        }
+        let server = &replica.member;
+        // No server may have two votes, or its loss would count twice.
+        if self.has_present_voter_on(server, voters) {
+            return false;
+        }
+        let replaces_absent_voter = voters.iter().any(|voter| self.members.all[voter].is_same_server(server));
+        // A new server waits while an absent voter is due to be removed. If it joined now, the number of
+        // voters would be odd again, and the absent one would keep its vote.
+        replaces_absent_voter || !self.awaits_removal(voters)
+    }
+
+    /// Whether one of `voters` is present, and runs on this server.
+    fn has_present_voter_on(&self, server: &Member, voters: &BTreeSet<ReplicaId>) -> bool {
+        voters.iter().filter_map(|id| self.present.get(id)).any(|voter| voter.member.is_same_server(server))
+    }
+
+    /// Whether a voter is absent, and the group can spare one.
+    fn awaits_removal(&self, voters: &BTreeSet<ReplicaId>) -> bool {
+        self.has_spare(voters) && voters.iter().any(|id| !self.present.contains_key(id))
+    }
+
+    /// Removes the voters that have long been absent, where that is allowed.
+    fn remove_absent(&self, voters: &mut BTreeSet<ReplicaId>) {
+        for id in &self.gone {
+            if self.may_remove_absent(&self.members.all[id], voters) {
+                voters.remove(id);
             }
-            voters.retain(|it| !predecessors.contains(it));
-            voters.insert(id);
-            return;
         }
     }
 
-    /// Removes the voters that have long been absent, where that is allowed. Such a voter goes if its server
-    /// has another voter that is present. Otherwise, the list of pipelines drops it only if `has_spare`. A
-    /// pipeline drops it only after the list has, and keeps three voters, or as many as the list has if that
-    /// is fewer.
-    fn remove_absent(&self, voters: &mut BTreeSet<ReplicaId>) {
-        for id in &self.gone {
-            let server = &self.members.all[id];
-            let is_successor = |it: &ReplicaId| {
-                self.present.get(it).is_some_and(|voter| voter.member.is_same_server(server))
-            };
-            let may_go = match self.role {
-                // An earlier release may have given the server a second vote.
-                _ if voters.iter().any(is_successor) => true,
-                GroupRole::List => self.has_spare(voters),
-                GroupRole::Pipeline(None) => false,
-                GroupRole::Pipeline(Some(list)) => {
-                    !list.has_voter_on(server) && voters.len() > MIN_VOTERS.min(list.voting().count())
-                }
-            };
-            if may_go {
-                voters.remove(id);
+    /// Whether the absent voter on this server may be removed from `voters`.
+    fn may_remove_absent(&self, server: &Member, voters: &BTreeSet<ReplicaId>) -> bool {
+        // An earlier release may have given the server a second vote.
+        if self.has_present_voter_on(server, voters) {
+            return true;
+        }
+        match self.role {
+            GroupRole::List => self.has_spare(voters),
+            // A pipeline follows the list of pipelines, so it waits while the list's members are changing.
+            GroupRole::Pipeline(None) => false,
+            GroupRole::Pipeline(Some(list)) => {
+                let is_dropped_by_list = !list.has_voter_on(server);
+                let fewest_voters = MIN_VOTERS.min(list.voting().count());
+                is_dropped_by_list && voters.len() > fewest_voters
             }
         }
     }

@@ -12,6 +12,7 @@ use openraft::EntryPayload;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::type_config::alias;
 use serde::de::Error as _;
+use serde::ser::SerializeSeq as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::replication::consumers::ConsumerProgress;
@@ -264,23 +265,35 @@ impl fmt::Debug for Events {
 
 impl Serialize for Events {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        struct Lengths<'a>(&'a [usize]);
-        struct Raw<'a>(&'a [u8]);
+        let batch = &self.0;
+        (batch.first(), Lengths { ends: batch.ends() }, RawBytes(batch.bytes())).serialize(serializer)
+    }
+}
 
-        impl Serialize for Lengths<'_> {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                let mut begin = 0;
-                serializer.collect_seq(self.0.iter().map(|end| end - std::mem::replace(&mut begin, *end)))
-            }
+/// Serializes the length of each event, given the offsets at which the events end.
+struct Lengths<'a> {
+    ends: &'a [usize],
+}
+
+impl Serialize for Lengths<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut lengths = serializer.serialize_seq(Some(self.ends.len()))?;
+        let mut begin = 0;
+        for &end in self.ends {
+            let length: usize = end - begin;
+            lengths.serialize_element(&length)?;
+            begin = end;
         }
+        lengths.end()
+    }
+}
 
-        impl Serialize for Raw<'_> {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                serializer.serialize_bytes(self.0)
-            }
-        }
+/// Serializes bytes in one piece, whereas a plain slice would be serialized byte by byte.
+struct RawBytes<'a>(&'a [u8]);
 
-        (self.0.first(), Lengths(self.0.ends()), Raw(self.0.bytes())).serialize(serializer)
+impl Serialize for RawBytes<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0)
     }
 }
 

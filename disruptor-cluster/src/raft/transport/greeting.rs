@@ -42,27 +42,39 @@ pub(crate) async fn write_greeting(socket: &mut Socket, greeting: &Greeting) -> 
     socket.flush().await
 }
 
+/// Reads what `write_greeting` sends: `MAGIC`, the greeting's length, and the greeting.
 pub(crate) async fn read_greeting(socket: &mut Socket) -> io::Result<Greeting> {
-    let foreign = || {
-        let reason = "it speaks another protocol; check the port, the version, and that both servers have `secrets` or neither";
-        io::Error::new(ErrorKind::InvalidData, reason)
-    };
-    let mut head = [0; 12];
-    // Check each byte as it arrives. A peer that speaks TLS waits for a response, and its first byte already
-    // differs from `MAGIC`.
-    for (index, byte) in head.iter_mut().enumerate() {
+    read_magic(socket).await?;
+    let mut length = [0; 4];
+    for byte in &mut length {
         *byte = socket.read_u8().await?;
-        if MAGIC.get(index).is_some_and(|magic| magic != byte) {
-            // Send `MAGIC`, so that the peer notices the mismatch, too.
-            let _ = socket.write_all(&MAGIC).await;
-            return Err(foreign());
-        }
     }
-    let length = u32::from_le_bytes(*head.last_chunk().expect("it has four more bytes"));
+    let length = u32::from_le_bytes(length);
     if length > MAX_GREETING_BYTES {
-        return Err(foreign());
+        return Err(other_protocol());
     }
     let mut body = vec![0; length as usize];
     socket.read_exact(&mut body).await?;
-    postcard::from_bytes(&body).map_err(|_| foreign())
+    postcard::from_bytes(&body).map_err(|_| other_protocol())
+}
+
+/// Reads `MAGIC`, and fails at the first byte that differs.
+async fn read_magic(socket: &mut Socket) -> io::Result<()> {
+    // Check each byte as it arrives. A peer that speaks TLS waits for a response, and its first byte already
+    // differs from `MAGIC`.
+    for expected in MAGIC {
+        let byte = socket.read_u8().await?;
+        if byte != expected {
+            // Send `MAGIC`, so that the peer notices the mismatch, too.
+            let _ = socket.write_all(&MAGIC).await;
+            return Err(other_protocol());
+        }
+    }
+    Ok(())
+}
+
+fn other_protocol() -> io::Error {
+    let reason = "it speaks another protocol; check the port, the version, and that both servers have \
+                  `secrets` or neither";
+    io::Error::new(ErrorKind::InvalidData, reason)
 }

@@ -89,14 +89,19 @@ impl<M: MessageType> Ring<M> {
     /// don't count.
     pub(super) fn is_idle(&self, agents: &[Arc<Shared>]) -> bool {
         let published = self.monitor.published();
-        let is_done = |agent: &Shared| {
-            let progress = self.monitor.stage(&agent.name);
-            matches!(agent.progress.state(), AgentState::Paused | AgentState::Stopped)
-                || progress.is_none_or(|it| it.backlog == 0) && agent.outbox() == 0
-        };
         // While the agents are being checked, one agent may publish a message for an agent that was already
         // found idle. To detect that, check that the number of published messages hasn't changed.
-        agents.iter().all(|agent| is_done(agent)) && self.monitor.published() == published
+        agents.iter().all(|agent| self.is_done(agent)) && self.monitor.published() == published
+    }
+
+    /// Whether an agent is paused or stopped, or has no message left to handle or to publish.
+    fn is_done(&self, agent: &Shared) -> bool {
+        let stage = self.monitor.stage(&agent.name);
+        if matches!(agent.progress.state(), AgentState::Paused | AgentState::Stopped) {
+            return true;
+        }
+        let has_backlog = stage.is_some_and(|stage| stage.backlog != 0);
+        !has_backlog && agent.outbox() == 0
     }
 }
 

@@ -97,6 +97,19 @@ struct Inner {
     taken_bytes: usize,
 }
 
+impl Inner {
+    /// Remembers a task that has found nothing to take, so that it is woken later. Returns the task's result.
+    fn register_taker(&mut self, taker: &Waker) -> Taken {
+        self.taker = Some(taker.clone());
+        if self.is_open { Taken::Nothing } else { Taken::End }
+    }
+}
+
+#[inline]
+fn has_passed(time: Option<Instant>) -> bool {
+    time.is_some_and(|time| time <= Instant::now())
+}
+
 /// The events that the journal's thread writes with one sync.
 #[derive(Default)]
 pub(super) struct Waiting {
@@ -113,6 +126,16 @@ impl Waiting {
     /// Returns the memory of the events and their offsets.
     fn bytes(&self) -> usize {
         self.batches.iter().map(|batch| batch.size() + size_of_val(batch.ends())).sum()
+    }
+
+    /// Adds an empty batch with room for as much as the last batch of `taken` holds, unless that one is full.
+    /// The new batch then needn't grow under the lock.
+    fn preallocate_like(&mut self, taken: &Self) {
+        if let Some(last) = taken.batches.last()
+            && last.size() < FULL_BATCH_BYTES
+        {
+            self.batches.push(Batch::recycle(None, last.size(), last.ends().len()));
+        }
     }
 
     /// Sets the time of the events that were published without one.
@@ -280,31 +303,15 @@ impl Queue {
     }
 
     /// Waits until events are due for their sync, and swaps them with `empty`, whose buffers the next events
-    /// will use. Events are due once they are urgent, or their linger has ended. Returns `Taken::Nothing` at
-    /// the deadline, and `Taken::End` once the queue is closed and empty.
+    /// will use. Returns `Taken::Nothing` at the deadline, and `Taken::End` once the queue is closed and
+    /// empty.
     pub(super) fn take(&self, empty: &mut Waiting, wait: WaitStrategy, deadline: Option<Instant>) -> Taken {
-        // Relaxed: as in `wake`.
-        let is_urgent = || self.is_urgent.load(Ordering::Relaxed);
-        let has_passed = |time: Option<Instant>| time.is_some_and(|time| time <= Instant::now());
         let mut polls = 0;
         loop {
-            let should_park = !is_urgent() && matches!(wait.idle(polls), Idle::Park(_));
-            // On overflow, go on from a high count, so that the wait strategy doesn't start over.
-            polls = polls.checked_add(1).unwrap_or(1 << 31);
-            // While polling, take the lock only now and then, to check the linger and the deadline.
-            let keeps_polling = !should_park && !is_urgent() && polls % POLLS_PER_CLOCK_READ != 0;
-            if keeps_polling {
-                continue;
-            }
+            let should_park = self.poll_briefly(wait, &mut polls);
             let mut inner = lock(&self.inner);
-            let has_events = inner.waiting.since.is_some();
-            if has_events && (is_urgent() || has_passed(inner.lingers_until)) {
-                // A closed queue stays urgent, so that the next call finds its end at once.
-                // Relaxed: as in `wake`.
-                self.is_urgent.store(!inner.is_open, Ordering::Relaxed);
-                inner.lingers_until = None;
-                inner.taken_bytes = inner.waiting.bytes();
-                std::mem::swap(&mut inner.waiting, empty);
+            if self.has_due_events(&inner) {
+                self.swap_waiting(&mut inner, empty);
                 return Taken::Events;
             }
             if !inner.is_open {
@@ -317,6 +324,44 @@ impl Queue {
                 self.park(inner, deadline);
             }
         }
+    }
+
+    /// Polls without the lock until the queue is urgent, the wait strategy wants to park, or it is time to
+    /// check the linger and the deadline. Returns whether to park. `polls` counts the polls across calls.
+    #[inline]
+    fn poll_briefly(&self, wait: WaitStrategy, polls: &mut u32) -> bool {
+        loop {
+            let should_park = !self.is_urgent() && matches!(wait.idle(*polls), Idle::Park(_));
+            // On overflow, go on from a high count, so that the wait strategy doesn't start over.
+            *polls = polls.checked_add(1).unwrap_or(1 << 31);
+            if should_park || self.is_urgent() || polls.is_multiple_of(POLLS_PER_CLOCK_READ) {
+                return should_park;
+            }
+        }
+    }
+
+    #[inline]
+    fn is_urgent(&self) -> bool {
+        // Relaxed: as in `wake`.
+        self.is_urgent.load(Ordering::Relaxed)
+    }
+
+    /// Whether events are waiting, and either they are urgent or their linger has ended.
+    #[inline]
+    fn has_due_events(&self, inner: &Inner) -> bool {
+        let has_events = inner.waiting.since.is_some();
+        has_events && (self.is_urgent() || has_passed(inner.lingers_until))
+    }
+
+    /// Swaps the waiting events with `empty`, which ends their urgency and their linger.
+    #[inline]
+    fn swap_waiting(&self, inner: &mut Inner, empty: &mut Waiting) {
+        // A closed queue stays urgent, so that the next `take` finds its end at once.
+        // Relaxed: as in `wake`.
+        self.is_urgent.store(!inner.is_open, Ordering::Relaxed);
+        inner.lingers_until = None;
+        inner.taken_bytes = inner.waiting.bytes();
+        std::mem::swap(&mut inner.waiting, empty);
     }
 
     /// Unlocks the queue, and sleeps until `unpark` is called, the linger ends or the deadline passes.
@@ -337,22 +382,18 @@ impl Queue {
     pub(super) fn try_take(&self, empty: &mut Waiting, taker: &Waker) -> Taken {
         let mut inner = lock(&self.inner);
         let has_events = inner.waiting.since.is_some();
-        // Taking the events ends the urgency, unless the queue is closed.
-        let stays_urgent = !inner.is_open;
+        if !has_events {
+            return inner.register_taker(taker);
+        }
+        // Taking the events ends the urgency, but a closed queue stays urgent.
         // Relaxed: as in `wake`.
-        let is_due = has_events && self.is_urgent.swap(stays_urgent, Ordering::Relaxed);
-        if !is_due {
-            inner.taker = Some(taker.clone());
-            return if inner.is_open { Taken::Nothing } else { Taken::End };
+        let was_urgent = self.is_urgent.swap(!inner.is_open, Ordering::Relaxed);
+        if !was_urgent {
+            return inner.register_taker(taker);
         }
         std::mem::swap(&mut inner.waiting, empty);
         let taken = empty;
-        // Preallocate the next batch at the last one's size, so that it needn't grow under the lock.
-        if let Some(last) = taken.batches.last()
-            && last.size() < FULL_BATCH_BYTES
-        {
-            inner.waiting.batches.push(Batch::recycle(None, last.size(), last.ends().len()));
-        }
+        inner.waiting.preallocate_like(taken);
         Taken::Events
     }
 

@@ -77,26 +77,11 @@ pub(super) fn identify(
 ) -> Result<Arc<Grant>, ApiError> {
     let (scheme, secret) = credential.split_once(' ').unwrap_or_default();
     let secret = secret.trim();
-    let is_bearer = scheme.eq_ignore_ascii_case("bearer");
-    let is_ticket = scheme == SCHEME;
-    if is_bearer && let Some(grant) = policy.grant(&digest(secret.as_bytes())) {
-        return Ok(Arc::clone(grant));
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return identify_bearer(policy, secret, tickets);
     }
-    // Generated clients can send only bearer tokens, so a user's ticket may come with either scheme.
-    if (is_bearer || is_ticket) && names_user(secret) {
-        return identify_user(policy, secret, tickets.of_users);
-    }
-    if is_bearer {
-        let help = "add the token's hash to `server.tokens` in the configuration";
-        return Err(unauthorized("the server doesn't know this token", help));
-    }
-    if is_ticket {
-        let Some(purpose) = tickets.plain else {
-            let detail = "a ticket allows only reading events, or connecting to a service";
-            return Err(unauthorized(detail, SEND_TOKEN));
-        };
-        let help = "create a new ticket, and reconnect with `last_event_id`";
-        return verify(policy, secret, &policy.grants, purpose, help);
+    if scheme == SCHEME {
+        return identify_ticket(policy, secret, tickets);
     }
     let help = if tickets.plain.is_some() {
         "send the header `Authorization: Bearer TOKEN`; in a browser, use a ticket from POST …/tickets"
@@ -104,6 +89,32 @@ pub(super) fn identify(
         SEND_TOKEN
     };
     Err(unauthorized("the request has no token", help))
+}
+
+/// Returns what the holder of a bearer token may do.
+fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result<Arc<Grant>, ApiError> {
+    if let Some(grant) = policy.grant(&digest(token.as_bytes())) {
+        return Ok(Arc::clone(grant));
+    }
+    // Generated clients can send only bearer tokens, so a user's ticket may come as one.
+    if names_user(token) {
+        return identify_user(policy, token, tickets.of_users);
+    }
+    let help = "add the token's hash to `server.tokens` in the configuration";
+    Err(unauthorized("the server doesn't know this token", help))
+}
+
+/// Returns what the holder of a ticket may do, whether or not it names a user.
+fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Result<Arc<Grant>, ApiError> {
+    if names_user(ticket) {
+        return identify_user(policy, ticket, tickets.of_users);
+    }
+    let Some(purpose) = tickets.plain else {
+        let detail = "a ticket allows only reading events, or connecting to a service";
+        return Err(unauthorized(detail, SEND_TOKEN));
+    };
+    let help = "create a new ticket, and reconnect with `last_event_id`";
+    verify(policy, ticket, &policy.grants, purpose, help)
 }
 
 /// Returns what the holder of a user's ticket may do. `service` is `None` if the route takes no such ticket.

@@ -70,14 +70,25 @@ impl<'a> Queue<'a> {
         self.requests.is_empty()
     }
 
-    /// Returns whether another request may start. It may once the newest request is in the log or has its
-    /// response, which keeps the requests in order, and if the limits on requests in flight leave room. Polls
-    /// the newest request while it isn't in the log.
+    /// Returns whether another request may start. Polls the newest request while it isn't in the log.
     pub(super) fn poll_turn(&mut self, context: &mut Context<'_>) -> bool {
+        // A request must not overtake the one before it.
+        if !self.poll_newest(context) {
+            return false;
+        }
+        self.requests.len() < MAX_REQUESTS && self.bytes < MAX_BYTES
+    }
+
+    /// Polls the newest request, unless it is in the log. Returns true once it is in the log or has its
+    /// response, or if there is no request.
+    fn poll_newest(&mut self, context: &mut Context<'_>) -> bool {
         let Some(newest) = self.requests.back_mut() else { return true };
-        // The poll can log the request without finishing it, so look at the flag again afterwards.
-        let has_place = self.logged.get() || newest.poll(context) || self.logged.get();
-        has_place && self.requests.len() < MAX_REQUESTS && self.bytes < MAX_BYTES
+        if self.logged.get() {
+            return true;
+        }
+        let has_response = newest.poll(context);
+        // The poll can log the request without finishing it.
+        has_response || self.logged.get()
     }
 
     /// Whether several requests may be in flight at once. Tries to reserve the memory for that, unless it is

@@ -50,15 +50,19 @@ impl Claim {
     /// Returns true if this call repeats the first call: their HTTP bodies have the same hash, or their
     /// inputs decode to the same value.
     fn matches(&self, first_input: &[u8], first_body_hash: Option<u32>) -> bool {
-        // An earlier release stored no hash. If this call has no valid input either, hash the first call's
-        // input in place of its body, because the two are often the same JSON.
-        let first_body_hash = match first_body_hash {
-            None if self.input.is_err() => Some(Body::json(first_input).hash()),
-            stored => stored,
-        };
-        let is_same_body =
-            self.body.as_ref().zip(first_body_hash).is_some_and(|(body, hash)| body::has_hash(body, hash));
-        is_same_body || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, first_input))
+        self.has_same_body(first_input, first_body_hash)
+            || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, first_input))
+    }
+
+    /// Returns true if this call came over HTTP, and its body has the same hash as that of the first call.
+    fn has_same_body(&self, first_input: &[u8], first_body_hash: Option<u32>) -> bool {
+        let Some(own_body) = &self.body else { return false };
+        if let Some(hash) = first_body_hash {
+            return body::has_hash(own_body, hash);
+        }
+        // An earlier release stored no hash. If this call has no valid input to compare either, the first
+        // call's input stands in for its body, because the two are often the same JSON.
+        self.input.is_err() && body::has_hash(own_body, Body::json(first_input).hash())
     }
 
     /// Returns true if the first call and this one name different callers. A missing caller is no mismatch,
@@ -112,6 +116,28 @@ pub(crate) struct Doubt {
     pub(crate) deadline: Option<Instant>,
 }
 
+impl Doubt {
+    /// Verifies the claim on the reader's thread, because reading the log would block the task. The first
+    /// call must have an outcome already.
+    async fn verify_in_background(self: Box<Self>) -> Result<(), CallError> {
+        let (promise, verification) = promise(self.deadline);
+        let doubt = Arc::<Self>::from(self);
+        // The job holds only a weak reference. So if the caller gives up, its input is freed at once, and the
+        // job does nothing.
+        let weak = Arc::downgrade(&doubt);
+        doubt.reader.run(move || {
+            let Some(doubt) = weak.upgrade() else { return };
+            // The first call has an outcome, so its entry is committed, and `verify` needn't wait.
+            let verified = doubt.claim.verify(&doubt.log, Duration::ZERO);
+            drop(doubt);
+            let unused_sequence = -1;
+            promise.complete(verified.map(|()| Answer::new(unused_sequence, ())));
+        });
+        verification.await?;
+        Ok(())
+    }
+}
+
 impl<R> Sent<R> {
     /// Returns the pending reply. If the call claims to be a retry, this thread first verifies that claim.
     #[inline]
@@ -126,28 +152,14 @@ impl<R> Sent<R> {
         Ok(self.pending)
     }
 
-    /// Waits for the reply. If the call claims to be a retry, this then verifies the claim. Another thread
-    /// does that, because reading the log would block the task.
+    /// Waits for the reply. If the call claims to be a retry, this then verifies the claim.
     pub(crate) async fn answer(self) -> Result<Answer<R>, CallError> {
         let outcome = self.pending.await;
         let Some(doubt) = self.doubt else { return outcome };
         let is_from_first_call =
             matches!(outcome, Ok(_) | Err(CallError::Skipped { .. } | CallError::ReplyUnavailable { .. }));
         if is_from_first_call {
-            let (promise, verification) = promise(doubt.deadline);
-            let doubt = Arc::<Doubt>::from(doubt);
-            // The job holds only a weak reference. So if the caller gives up, its input is freed at once, and
-            // the job does nothing.
-            let weak = Arc::downgrade(&doubt);
-            doubt.reader.run(move || {
-                let Some(doubt) = weak.upgrade() else { return };
-                // The first call has an outcome, so its entry is committed, and `verify` needn't wait.
-                let verified = doubt.claim.verify(&doubt.log, Duration::ZERO);
-                drop(doubt);
-                // Nobody reads the sequence of this answer.
-                promise.complete(verified.map(|()| Answer::new(-1, ())));
-            });
-            verification.await?;
+            doubt.verify_in_background().await?;
         }
         outcome
     }
