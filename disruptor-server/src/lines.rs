@@ -28,9 +28,7 @@ pub(crate) struct Writer {
     frame: Frame,
     /// Whether only the data of events is written.
     is_bare: bool,
-    /// The last timestamp and its formatted string. The events of a batch share a timestamp.
-    time: SystemTime,
-    time_text: String,
+    last_time: LastTime,
     /// In an array, the sequence of the first event. A reader may serialize that event more than once.
     first: Option<Sequence>,
     /// Present for the outputs of a service whose contract describes them, unless they are stored as JSON.
@@ -38,13 +36,34 @@ pub(crate) struct Writer {
     converted: Vec<u8>,
 }
 
+/// The last timestamp and its formatted string. The events of a batch share a timestamp.
+#[derive(Debug)]
+struct LastTime {
+    time: SystemTime,
+    text: String,
+}
+
+impl LastTime {
+    fn new(time: SystemTime) -> Self {
+        Self { time, text: humantime::format_rfc3339_nanos(time).to_string() }
+    }
+
+    /// Returns the string for `time`, which is formatted only if it differs from the last timestamp.
+    #[inline]
+    fn format(&mut self, time: SystemTime) -> &str {
+        if time != self.time {
+            *self = Self::new(time);
+        }
+        &self.text
+    }
+}
+
 impl Writer {
     pub(crate) fn new(frame: Frame, is_bare: bool) -> Self {
         Self {
             frame,
             is_bare,
-            time: SystemTime::UNIX_EPOCH,
-            time_text: time_text(SystemTime::UNIX_EPOCH),
+            last_time: LastTime::new(SystemTime::UNIX_EPOCH),
             first: None,
             convert: None,
             converted: Vec::new(),
@@ -60,45 +79,18 @@ impl Writer {
         self.frame
     }
 
-    /// Appends an event in this writer's framing: as a JSON object with its sequence, time, fields and data,
-    /// or only its data if `is_bare` is set. Data that isn't JSON is converted if possible, and otherwise
-    /// written as a string or in base64.
+    /// Appends an event in this writer's framing: as a JSON object, or only its data if `is_bare` is set.
     pub(crate) fn write(&mut self, event: &Event<'_>, into: &mut BytesMut) {
         let mut digits = itoa::Buffer::new();
         let sequence = digits.format(event.sequence).as_bytes();
         self.open_frame(event.sequence, sequence, into);
         let begin = into.len();
-        self.converted.clear();
-        let data = if event.is_json() {
-            Data::Json(event.payload())
-        } else if let Some(convert) = self.convert {
-            match convert(event.payload(), &mut self.converted) {
-                Ok(()) => Data::Json(&self.converted),
-                Err(_) => Data::Binary(event.payload()),
-            }
-        } else {
-            Data::of_unmarked(event)
-        };
+        let data = data_of(event, self.convert, &mut self.converted);
         if self.is_bare {
             write_data(data, into);
         } else {
-            let time = event.time();
-            if time != self.time {
-                self.time = time;
-                self.time_text = time_text(time);
-            }
-            put(into, &[b"{\"sequence\":", sequence, b",\"time\":\"", self.time_text.as_bytes(), b"\""]);
-            if event.has_fields() {
-                write_fields(event, into);
-            }
-            match data {
-                Data::Json(_) => {}
-                Data::Text(_) => into.extend_from_slice(b",\"encoding\":\"text\""),
-                Data::Binary(_) => into.extend_from_slice(b",\"encoding\":\"base64\""),
-            }
-            into.extend_from_slice(b",\"data\":");
-            write_data(data, into);
-            into.extend_from_slice(b"}");
+            let time = self.last_time.format(event.time());
+            write_object(event, sequence, time, data, into);
         }
         self.close_frame(begin, into);
     }
@@ -142,8 +134,37 @@ fn put(into: &mut BytesMut, parts: &[&[u8]]) {
     }
 }
 
-fn time_text(time: SystemTime) -> String {
-    humantime::format_rfc3339_nanos(time).to_string()
+/// Returns an event's data in the form in which it is shown. Data that isn't JSON is converted if possible,
+/// and otherwise shown as a string or in base64. `converted` is the buffer for the output of `convert`.
+#[inline]
+fn data_of<'a>(event: &'a Event<'_>, convert: Option<WriteJson>, converted: &'a mut Vec<u8>) -> Data<'a> {
+    converted.clear();
+    if event.is_json() {
+        return Data::Json(event.payload());
+    }
+    let Some(convert) = convert else { return Data::of_unmarked(event) };
+    match convert(event.payload(), converted) {
+        Ok(()) => Data::Json(converted.as_slice()),
+        Err(_) => Data::Binary(event.payload()),
+    }
+}
+
+/// Appends an event as a JSON object with its sequence, time, fields and data. `sequence` and `time` are
+/// already formatted.
+#[inline]
+fn write_object(event: &Event<'_>, sequence: &[u8], time: &str, data: Data<'_>, into: &mut BytesMut) {
+    put(into, &[b"{\"sequence\":", sequence, b",\"time\":\"", time.as_bytes(), b"\""]);
+    if event.has_fields() {
+        write_fields(event, into);
+    }
+    match data {
+        Data::Json(_) => {}
+        Data::Text(_) => into.extend_from_slice(b",\"encoding\":\"text\""),
+        Data::Binary(_) => into.extend_from_slice(b",\"encoding\":\"base64\""),
+    }
+    into.extend_from_slice(b",\"data\":");
+    write_data(data, into);
+    into.extend_from_slice(b"}");
 }
 
 /// Appends an event's optional fields and its attributes as members of a JSON object, each after a comma.
@@ -167,11 +188,20 @@ fn write_fields(event: &Event<'_>, into: &mut BytesMut) {
     if let Some(version) = event.version() {
         put(into, &[b",\"version\":", version.to_string().as_bytes()]);
     }
-    if !has_attributes(event) {
-        return;
+    if has_attributes(event) {
+        write_attributes(event, media, into);
     }
+}
+
+/// Appends a comma and the member `attributes`. `media` is the media type that fits the event's data now,
+/// which is shown instead of the one that the publisher has declared.
+#[cold]
+fn write_attributes(event: &Event<'_>, media: Option<&str>, into: &mut BytesMut) {
+    into.extend_from_slice(b",\"attributes\":{");
     for (index, (name, value)) in event.attributes().enumerate() {
-        into.extend_from_slice(if index == 0 { b",\"attributes\":{" } else { b"," });
+        if index > 0 {
+            into.extend_from_slice(b",");
+        }
         write_text(name, into);
         into.extend_from_slice(b":");
         let shown = if name == Attributes::CONTENT_TYPE { media.unwrap_or(value) } else { value };

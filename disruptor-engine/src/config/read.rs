@@ -24,16 +24,18 @@ pub(super) struct Source<'a> {
     pub(super) is_yaml: bool,
 }
 
-/// Deserializes a value, or returns every error. After each error, it removes the invalid value and tries
-/// again.
+/// Deserializes a value, or returns every error.
 pub(super) fn read<T: DeserializeOwned>(root: &Node, source: Source<'_>) -> Result<T, Vec<Fault>> {
-    let mut fault = match T::deserialize(Reader { node: root, source }) {
-        Ok(value) => return Ok(value),
-        Err(fault) => fault,
-    };
+    T::deserialize(Reader { node: root, source }).map_err(|first| all_faults::<T>(first, root, source))
+}
+
+/// Returns a document's first error together with the later ones. Serde stops at an error, so each round
+/// removes the invalid value from a copy of the document, and deserializes that copy again.
+fn all_faults<T: DeserializeOwned>(first: Fault, root: &Node, source: Source<'_>) -> Vec<Fault> {
     let mut faults = Vec::new();
     let mut pruned = root.clone();
-    loop {
+    let mut next = Some(first);
+    while let Some(fault) = next {
         let pointer = fault.0.pointer.clone();
         // An earlier round may have removed an invalid value from this table. Serde then reports that key as
         // missing, which isn't an error in the user's file.
@@ -41,14 +43,17 @@ pub(super) fn read<T: DeserializeOwned>(root: &Node, source: Source<'_>) -> Resu
         if !follows_from_removal {
             faults.push(fault);
         }
-        if faults.len() == MAX_FAULTS || !pruned.remove(&pointer) {
-            return Err(faults);
+        if faults.len() == MAX_FAULTS {
+            break;
         }
-        match T::deserialize(Reader { node: &pruned, source }) {
-            Ok(_) => return Err(faults),
-            Err(next) => fault = next,
+        let is_removed = pruned.remove(&pointer);
+        if !is_removed {
+            // Another round would find the same error.
+            break;
         }
+        next = T::deserialize(Reader { node: &pruned, source }).err();
     }
+    faults
 }
 
 /// A deserialization error. It is boxed, because every step of deserializing returns it.

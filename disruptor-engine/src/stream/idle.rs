@@ -80,6 +80,13 @@ pub(super) struct Activity {
 }
 
 impl Activity {
+    /// Starts tracking a stream that has just woken, and whose next sequence is `first`.
+    fn after_waking(permit: Permit, is_for_publisher: bool, first: Sequence) -> Self {
+        let now = Instant::now();
+        let settles_at = Some(now + SETTLING_TIME);
+        Self { permit, is_for_publisher, first, next: first, quiet_since: now, settles_at }
+    }
+
     /// Stops counting the stream as waking, so that another stream may wake.
     pub(super) fn settle(&mut self) {
         self.settles_at = None;
@@ -103,16 +110,25 @@ impl Activity {
 
     /// Returns when to check again whether the stream can go idle.
     pub(super) fn next_check(&self) -> Instant {
-        // The next event makes the permit's timeout apply, which may be shorter than the current one.
-        let timeout = self.timeout().min(self.permit.timeout());
-        let check = Instant::now() + (timeout / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
-        // The number of waking streams is limited, and a check at `settles_at` frees this stream's place.
-        self.settles_at.map_or(check, |settles_at| settles_at.min(check))
+        let check = Instant::now() + self.check_interval();
+        match self.settles_at {
+            // The number of waking streams is limited, and it takes a check to free this stream's place.
+            Some(settles_at) => check.min(settles_at),
+            None => check,
+        }
     }
 
-    /// Records the stream's next sequence. Returns whether the idle timeout has passed since the last event.
-    fn is_quiet(&mut self, next: Sequence) -> bool {
+    /// Returns a quarter of the shortest idle timeout that may apply, within fixed bounds.
+    fn check_interval(&self) -> Duration {
+        let current_timeout = self.timeout();
+        let timeout_after_event = self.permit.timeout();
+        (current_timeout.min(timeout_after_event) / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
+    }
+
+    /// Records a check that has found this next sequence, and returns for how long no event has been seen.
+    fn record_check(&mut self, next: Sequence) -> Duration {
         let now = Instant::now();
+        // A stream that has been active for long enough no longer counts as waking.
         if self.settles_at.is_some_and(|settles_at| settles_at <= now) {
             self.settle();
         }
@@ -120,7 +136,7 @@ impl Activity {
             self.next = next;
             self.quiet_since = now;
         }
-        now - self.quiet_since >= self.timeout()
+        now - self.quiet_since
     }
 }
 
@@ -133,10 +149,14 @@ impl Wake for WakeWhenDue {
         let mut state = core.state();
         let State::Idle(idle) = &*state else { return };
         let is_due = core.time_to_work(idle) == Some(Duration::ZERO);
-        let is_for_publisher = false;
         if !is_due {
+            // The alarm has rung early, for example to reread the system clock.
             core.set_alarm(&mut state, Duration::ZERO);
-        } else if core.wake(&mut state, is_for_publisher).is_err() {
+            return;
+        }
+        let is_for_publisher = false;
+        let woken = core.wake(&mut state, is_for_publisher);
+        if woken.is_err() {
             core.set_alarm(&mut state, ALARM_RETRY_DELAY);
         }
     }
@@ -173,17 +193,8 @@ impl StreamCore {
         journal: &Journal,
     ) -> Option<MutexGuard<'_, ()>> {
         let next = self.next_sequence();
-        if !activity.is_quiet(next) || self.written() != next || self.consumers.must_wait(next) {
-            return None;
-        }
-        // Stay active while a publisher holds back retention, because an idle stream wouldn't notice when
-        // that hold ends.
-        if self.first_held().is_some() {
-            return None;
-        }
-        let is_timer_due_soon =
-            self.timers.next_due().is_some_and(|due| time_until(due) <= activity.timeout());
-        if is_timer_due_soon {
+        let quiet_time = activity.record_check(next);
+        if quiet_time < activity.timeout() || self.has_work_ahead(next, activity) {
             return None;
         }
         let paused_timers = self.timers.try_pause()?;
@@ -191,14 +202,34 @@ impl StreamCore {
         if journal.is_preparing() {
             return None;
         }
+        if self.try_enter_suspending(next) { Some(paused_timers) } else { None }
+    }
+
+    /// Whether the stream has a reason to stay active even without new events. `next` is its next sequence.
+    fn has_work_ahead(&self, next: Sequence, activity: &Activity) -> bool {
+        let has_unwritten_events = self.written() != next;
+        if has_unwritten_events || self.consumers.must_wait(next) {
+            return true;
+        }
+        // A publisher holds back retention, and an idle stream wouldn't notice when that hold ends.
+        if self.first_held().is_some() {
+            return true;
+        }
+        // A timer would soon wake the stream again.
+        self.timers.next_due().is_some_and(|due| time_until(due) <= activity.timeout())
+    }
+
+    /// Closes the queue, and sets the state to suspending. Returns false instead if the stream isn't open,
+    /// if `hold_active` keeps it active, or if its next sequence is no longer `next`.
+    fn try_enter_suspending(&self, next: Sequence) -> bool {
         let mut state = self.state();
-        let State::Open(queue) = &*state else { return None };
+        let State::Open(queue) = &*state else { return false };
         let is_held_active = Arc::strong_count(&self.idleness.holds) > 1;
         if is_held_active || !queue.close_at(next) {
-            return None;
+            return false;
         }
         *state = State::Suspending(Arc::clone(queue));
-        Some(paused_timers)
+        true
     }
 
     /// Suspends the journal, and frees what the stream doesn't need while idle. `_timers` is the guard from
@@ -261,9 +292,8 @@ impl StreamCore {
         self.end();
     }
 
-    /// Starts the threads of an idle stream. They reopen the journal, and then open a new queue. Does nothing
-    /// if the stream isn't idle, and fails if the idle policy doesn't admit it now. With `is_for_publisher`,
-    /// the stream waits longer for its first event before it goes idle again.
+    /// Starts the threads of the stream, if it is idle. Fails if the idle policy doesn't admit it now, or if
+    /// a thread can't be spawned. With `is_for_publisher`, the stream waits longer for its first event.
     pub(super) fn wake(&self, state: &mut State, is_for_publisher: bool) -> Result<(), PublishError> {
         let State::Idle(idle) = state else { return Ok(()) };
         // A stream that was opened in the idle state has never gone idle.
@@ -275,26 +305,31 @@ impl StreamCore {
         let this = self.this.upgrade().expect("the caller has a reference");
         let spawned = this.spawn_threads(move |core| {
             let Idle { journal, epoch, .. } = *receiver.recv().expect("it is sent right after the start");
-            let first = journal.next_sequence();
-            let started = journal.reopen().map(|journal| core.open_queue(journal, epoch));
-            let now = Instant::now();
-            let activity = Activity {
-                permit,
-                is_for_publisher,
-                first,
-                next: first,
-                quiet_since: now,
-                settles_at: Some(now + SETTLING_TIME),
-            };
-            core.supervise(started.map_err(|error| error.to_string()), epoch, Some(activity), None);
+            core.run_after_waking(journal, epoch, permit, is_for_publisher);
         });
         spawned.map_err(|error| PublishError::Unavailable { reason: system::explain(&error) })?;
         self.set_idle(false);
+        // The thread runs, so it can have the journal now. The old state is always `Idle` here.
         if let State::Idle(mut idle) = std::mem::replace(state, State::Waking) {
             idle.alarm = None;
             sender.send(idle).expect("the thread waits for it");
         }
         Ok(())
+    }
+
+    /// The thread of a stream that has woken. It reopens the journal, opens a new queue, and writes events
+    /// until the stream is closed or goes idle again.
+    fn run_after_waking(
+        self: &Arc<Self>,
+        journal: Suspended,
+        epoch: usize,
+        permit: Permit,
+        is_for_publisher: bool,
+    ) {
+        let first = journal.next_sequence();
+        let writer = journal.reopen().map(|journal| self.open_queue(journal, epoch));
+        let activity = Activity::after_waking(permit, is_for_publisher, first);
+        self.supervise(writer.map_err(|error| error.to_string()), epoch, Some(activity), None);
     }
 
     /// Waits briefly for the stream to wake.
@@ -305,16 +340,22 @@ impl StreamCore {
 
     /// Returns the time until the next timer or retention is due, or `None` if neither is pending.
     fn time_to_work(&self, idle: &Idle) -> Option<Duration> {
+        let until_retention = self.time_to_retention(idle);
+        let until_timer = self.timers.next_due().map(time_until);
+        [until_timer, until_retention].into_iter().flatten().min()
+    }
+
+    /// Returns the time until an idle stream must wake for retention, or `None` if it needn't.
+    fn time_to_retention(&self, idle: &Idle) -> Option<Duration> {
         // Wait at least one retention period after going idle. Otherwise, a segment that is due but can't be
         // removed would wake the stream over and over.
         let min_wait = self.retention_period().unwrap_or_default().saturating_sub(idle.since.elapsed());
-        let mut until_retention = idle.journal.retention_due().map(|due| time_until(due).max(min_wait));
-        // A leader also has work if it has yet to propose that all replicas remove some expired events.
+        let until_due = idle.journal.retention_due().map(time_until);
+        // A leader has work already if it has yet to propose that all replicas remove some expired events.
         if self.options.shares_retention && self.may_propose(idle.journal.tail().expirable()) {
-            until_retention = Some(min_wait);
+            return Some(min_wait);
         }
-        let until_timer = self.timers.next_due().map(time_until);
-        until_timer.into_iter().chain(until_retention).min()
+        until_due.map(|left| left.max(min_wait))
     }
 
     /// Sets an idle stream's alarm to the time when a timer or retention is next due, but no sooner than

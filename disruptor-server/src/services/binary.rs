@@ -17,6 +17,17 @@ pub(super) struct BinaryFormat<D: Declaration> {
     is_stored_as_sent: OnceLock<bool>,
 }
 
+fn invalid_input(error: BoxError) -> RequestError {
+    RequestError::Invalid(format!(
+        "the binary input is invalid ({error}): postcard has no names, so the client needs the service's \
+         own type, without serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`"
+    ))
+}
+
+fn stored_as_json(reason: &str) -> RequestError {
+    RequestError::Invalid(format!("the input can't be binary, because {reason}"))
+}
+
 impl<D: Declaration> BinaryFormat<D> {
     pub(super) fn new() -> Self
     where
@@ -30,28 +41,21 @@ impl<D: Declaration> BinaryFormat<D> {
         }
     }
 
-    /// Validates the postcard body of a call, and returns the bytes for the log. These are the body itself if
-    /// the input's type has `stored_as_binary!(unchecked: …)`. Otherwise the parsed input is encoded again,
-    /// which fails if the log would store it as JSON.
+    /// Validates the postcard body of a call, and returns the bytes for the log.
     #[inline]
     pub(super) fn encode<'a>(
         &self,
         connection: &'a mut Connection<D>,
         body: &'a [u8],
     ) -> Result<&'a [u8], RequestError> {
-        let input = (self.parse)(body).map_err(|error| {
-            RequestError::Invalid(format!(
-                "the binary input is invalid ({error}): postcard has no names, so the client needs the service's \
-                 own type, without serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`"
-            ))
-        })?;
+        let input = (self.parse)(body).map_err(invalid_input)?;
+        // If the input's type has `stored_as_binary!(unchecked: …)`, the log takes the body as it is.
         if *self.is_stored_as_sent.get_or_init(|| Binary::is_stored_unchecked(&input)) {
             return Ok(body);
         }
-        match Binary::refusing_json(|| connection.encode(&input)) {
-            Ok(encode_result) => Ok(encode_result?),
-            Err(reason) => Err(RequestError::Invalid(format!("the input can't be binary, because {reason}"))),
-        }
+        // Any other input is encoded again. It is refused if the log would store it as JSON.
+        let encode_result = Binary::refusing_json(|| connection.encode(&input)).map_err(stored_as_json)?;
+        Ok(encode_result?)
     }
 
     /// Appends a reply as postcard. Fails if the reply wouldn't read back the same. That check uses

@@ -14,6 +14,7 @@ use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind, RunError};
 use crate::base::status::Phase;
 use crate::base::sync::lock;
+use crate::ring::effect_port::EffectPort;
 use crate::stored::decisions::Decisions;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
@@ -29,8 +30,7 @@ pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Strea
     super::gather::remove_ring(&shared.config);
 }
 
-/// Starts one run after the other, each with a recovery, until the service is told to stop. After a failure,
-/// `failed::wait` decides when the next run starts.
+/// Starts one run after the other, each with a recovery, until the service is told to stop.
 fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
     let mut backoff = RETRY_BACKOFF;
     loop {
@@ -40,37 +40,56 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
             shared.gate.interrupt(&"the service stopped", None);
             return;
         }
-        let ended = match decisions {
-            // A stop has ended the wait for the skip, or another skip has just arrived.
-            Ok(decisions) if decisions.is_tentative => Err(RunError::Replan),
-            Ok(decisions) => match recover::start(shared, streams, decisions, None) {
-                Ok(run) => run_to_end(shared, streams, run, &mut backoff),
-                Err(failure) => Err(failure.into()),
-            },
-            Err(failure) => Err(failure.into()),
-        };
+        let ended = recover_and_run(shared, streams, decisions, &mut backoff);
         shared.signals.with_isolation(|it| it.end_recovery());
-        let next = match ended {
-            Ok(()) => {
-                shared.gate.interrupt(&"the service stopped", None);
-                Next::Stop
-            }
-            Err(RunError::Replan) if shared.is_stopping() => Next::Stop,
-            Err(RunError::Replan) => Next::Run,
-            Err(RunError::Failed(failure)) if failure.kind == FailureKind::Process => {
-                note_lost_process(shared, failure)
-            }
-            Err(RunError::Failed(failure)) => failed::wait(shared, streams, failure, &attempt, &mut backoff),
-        };
-        if next == Next::Stop {
+        if after_run(shared, streams, ended, &attempt, &mut backoff) == Next::Stop {
             return;
         }
     }
 }
 
-/// Settles a tentative skip, stores the forced skips, and returns the decisions for the next run. The
-/// `Attempt` records what that run starts with, so that after a failure, `failed::wait` notices what has
-/// changed.
+/// Starts a run with these decisions, and supervises it to its end. Returns `Ok` if it was told to stop.
+fn recover_and_run<D: Declaration>(
+    shared: &Arc<Shared<D>>,
+    streams: &Streams,
+    decisions: Result<Decisions, Failure>,
+    backoff: &mut Backoff,
+) -> Result<(), RunError> {
+    let decisions = decisions?;
+    // No run starts while a skip is unconfirmed. Either a stop has ended the wait for its confirmation, or
+    // another skip has just arrived.
+    if decisions.is_tentative {
+        return Err(RunError::Replan);
+    }
+    let run = recover::start(shared, streams, decisions, None)?;
+    run_to_end(shared, streams, run, backoff)
+}
+
+/// Deals with the way in which a run has ended, and returns whether another run follows. After a failure,
+/// `failed::wait` decides when that run starts.
+fn after_run<D: Declaration>(
+    shared: &Shared<D>,
+    streams: &Streams,
+    ended: Result<(), RunError>,
+    attempt: &Attempt,
+    backoff: &mut Backoff,
+) -> Next {
+    match ended {
+        Ok(()) => {
+            shared.gate.interrupt(&"the service stopped", None);
+            Next::Stop
+        }
+        Err(RunError::Replan) if shared.is_stopping() => Next::Stop,
+        Err(RunError::Replan) => Next::Run,
+        Err(RunError::Failed(failure)) if failure.kind == FailureKind::Process => {
+            note_lost_process(shared, failure)
+        }
+        Err(RunError::Failed(failure)) => failed::wait(shared, streams, failure, attempt, backoff),
+    }
+}
+
+/// Prepares the decisions for the next run, which say which inputs it skips. Returns them together with an
+/// `Attempt`: a record of how things stand now, by which `failed::wait` later notices what has changed.
 fn begin_attempt<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -78,14 +97,16 @@ fn begin_attempt<D: Declaration>(
     begin_recovery(shared);
     let settled = settle_skip(shared, &streams.log);
     let judged = Judged::now(shared, streams);
-    let stored = match Decisions::load(&streams.log) {
-        Ok(stored) => stored,
-        Err(failure) => return (Attempt { judged, decisions: Err(failure.clone()) }, Err(failure)),
+    let stored = Decisions::load(&streams.log);
+    let for_run = match (&stored, settled) {
+        // Add the skips that the configuration forces.
+        (Ok(stored), Ok(())) => checks::force_skips(shared, streams, stored.clone()),
+        (Ok(_), Err(failure)) => Err(failure),
+        (Err(failure), _) => Err(failure.clone()),
     };
-    match settled.and_then(|()| checks::force_skips(shared, streams, stored.clone())) {
-        Ok(decisions) => (Attempt { judged, decisions: Ok(decisions.clone()) }, Ok(decisions)),
-        Err(failure) => (Attempt { judged, decisions: Ok(stored) }, Err(failure)),
-    }
+    // `failed::wait` compares this with what it loads, so after a failure it must be what was loaded.
+    let decisions = if for_run.is_ok() { for_run.clone() } else { stored };
+    (Attempt { judged, decisions }, for_run)
 }
 
 /// Returns once no skip is [tentative](Decisions::is_tentative), or the service is told to stop. A leader
@@ -108,28 +129,33 @@ fn settle_skip<D: Declaration>(shared: &Shared<D>, log: &Stream) -> Result<(), F
     }
 }
 
-/// Waits until the standbys have a tentative skip, and then stores that it stands. If a failover loses that
-/// last write, the next leader has the tentative skip, and confirms it again.
+/// Waits until the standbys have the last skip, and then stores that it is no longer tentative. If the
+/// service is told to stop first, the skip stays tentative.
 fn confirm_skip<D: Declaration>(
     shared: &Shared<D>,
     log: &Stream,
     mut decisions: Decisions,
 ) -> Result<(), Failure> {
-    // The wait covers only the notes that were saved since the log was opened.
+    // Save again, because the wait covers only the notes that were saved since the log was opened.
     decisions.save(log)?;
     if !shared.wait_for_standbys(log) {
         return Ok(());
     }
+    // If a failover loses this write, the next leader has the tentative skip, and confirms it again.
     decisions.is_tentative = false;
     decisions.save(log)
 }
 
-/// On a leader, waits until the standbys have its decisions, because its replay already runs effects and
-/// writes outputs. A standby that begins to lead during its run waits before it goes live instead. Returns
-/// false if the service is told to stop first.
+/// On a leader, waits until the standbys have its decisions. Returns false if the service is told to stop
+/// first.
 fn replicate_decisions<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> bool {
-    let must_wait = shared.signals.leads.get() && lock(&shared.current).has_unreplicated_notes;
-    !must_wait || shared.wait_for_standbys(&streams.log)
+    // A standby that begins to lead during its run waits before it goes live instead.
+    if !shared.signals.leads.get() {
+        return true;
+    }
+    // A leader must wait now, because its replay already runs effects and writes outputs.
+    let has_unreplicated_notes = lock(&shared.current).has_unreplicated_notes;
+    if has_unreplicated_notes { shared.wait_for_standbys(&streams.log) } else { true }
 }
 
 fn begin_recovery<D: Declaration>(shared: &Shared<D>) {
@@ -154,20 +180,37 @@ fn run_to_end<D: Declaration>(
             return run.stop(stop);
         }
         run.observe_effects();
+        // If a stuck effect holds up the recovery, the run becomes a side run: it only runs the effects, and
+        // a new main run does the rest.
         if let Some(effects) = run.set_aside_if_stuck() {
-            let decisions = Decisions::load(&streams.log);
-            match decisions.and_then(|decisions| recover::start(shared, streams, decisions, Some(effects))) {
-                Ok(successor) => run = successor.with_side_run(run),
-                Err(failure) => run.fail(failure),
-            }
-            // A run that is set aside writes no outputs, so it must get no turn in which it could go live.
+            run = start_main_run(shared, streams, run, effects);
+            // A side run writes no outputs, so it must get no turn in which it could go live.
             continue;
         }
+        // Once the effects have caught up, one ordinary run replaces the two.
         if run.has_side_run_caught_up() {
             return run.end_for_ordinary_run();
         }
         let sleep = run.take_turn(backoff);
         shared.signals.supervisor.wait(sleep);
+    }
+}
+
+/// Starts a run that leaves its `effects` to `side_run`, and returns it as the owner of `side_run`. If it
+/// can't start, this returns `side_run` itself, marked as failed.
+fn start_main_run<D: Declaration>(
+    shared: &Arc<Shared<D>>,
+    streams: &Streams,
+    side_run: Run<D>,
+    effects: Arc<[EffectPort]>,
+) -> Run<D> {
+    let decisions = Decisions::load(&streams.log);
+    match decisions.and_then(|decisions| recover::start(shared, streams, decisions, Some(effects))) {
+        Ok(main_run) => main_run.with_side_run(side_run),
+        Err(failure) => {
+            side_run.fail(failure);
+            side_run
+        }
     }
 }
 

@@ -53,14 +53,20 @@ impl Record {
         Ending { reason: Some(reason), missed }
     }
 
-    /// Returns true if the client's last message has the same time here, whether it is still kept or
-    /// acknowledged.
+    /// Whether the last message that the client has received is also in this log. Its time tells it from
+    /// a message with the same number that a failover has lost.
     fn has_same_history(&self, resume: Resume) -> bool {
-        if resume.received == self.acknowledged {
-            return resume.time == self.acknowledged_time;
+        self.time_of_last(resume.received) == Some(resume.time)
+    }
+
+    /// Returns the time of the last of the session's first `count` messages, if the record has it.
+    fn time_of_last(&self, count: u64) -> Option<u64> {
+        // Acknowledged messages are dropped, and only the time of the last one is kept.
+        if count == self.acknowledged {
+            return Some(self.acknowledged_time);
         }
-        let last_message = resume.received.checked_sub(1).and_then(|number| self.message(number));
-        last_message.is_some_and(|message| message.time == resume.time)
+        let number = count.checked_sub(1)?;
+        self.message(number).map(|message| message.time)
     }
 }
 
@@ -86,30 +92,41 @@ impl Sessions {
         }
     }
 
-    /// Gives a client's session to its new connection if the client can continue it. If the client has
-    /// received messages that this log lacks, the session must close instead.
+    /// Gives a client's session to its new connection, or returns why the client can't continue it.
     pub(super) fn attach(&mut self, client: u128, resume: Resume) -> Verdict {
-        let found =
-            self.by_client.get(&client).filter(|latest| resume.session.is_none_or(|named| named == **latest));
-        let Some(&session) = found else {
-            let forgotten = Verdict::Closed(Ending { reason: None, missed: None });
-            return if resume.session.is_some() { forgotten } else { Verdict::Missing };
+        let session = match self.find_open(client, resume) {
+            Ok(session) => session,
+            // Only a client that has been told its session is told of its end.
+            Err(ending) if resume.session.is_some() => return Verdict::Closed(ending),
+            Err(_) => return Verdict::Missing,
         };
         let record = &self.records[&session];
-        if let Some(closed) = record.closed {
-            let ended = Verdict::Closed(record.ending(closed.reason, resume.received));
-            return if resume.session.is_some() { ended } else { Verdict::Missing };
-        }
         if matches!(record.presence, Presence::Closing(_) | Presence::Unknown) {
             return Verdict::Closing;
         }
         if !record.has_same_history(resume) {
+            // The client may have received messages that this log lacks, so the session must close.
             self.condemn(session, CloseReason::Lost);
             return Verdict::Closing;
         }
         let (_, connection) = self.connect(client).expect("the session is open");
         self.acknowledge(session, resume.received);
         Verdict::Attached { session, connection }
+    }
+
+    /// Returns the session that a client wants to continue if it is open, and otherwise what is known of its
+    /// end. A client can continue only its latest session.
+    fn find_open(&self, client: u128, resume: Resume) -> Result<Session, Ending> {
+        let forgotten = Ending { reason: None, missed: None };
+        let latest = *self.by_client.get(&client).ok_or(forgotten)?;
+        if resume.session.is_some_and(|named| named != latest) {
+            return Err(forgotten);
+        }
+        let record = &self.records[&latest];
+        match record.closed {
+            Some(closed) => Err(record.ending(closed.reason, resume.received)),
+            None => Ok(latest),
+        }
     }
 
     /// Gives a client's open session to a new connection. Returns the session, and the number that identifies
@@ -167,27 +184,36 @@ impl Sessions {
         if self.bytes > MAX_TOTAL_BYTES { Some(0) } else { first }
     }
 
-    /// Returns the entries that close the sessions whose deadlines have passed, each with the session's
-    /// caller, and marks those sessions as closing. If all backlogs together are too large, the sessions with
-    /// the largest ones are due too. A session stays due until its entry is applied.
+    /// Marks the sessions that are due as closing, and returns the entries that close them, each with the
+    /// session's caller. A session stays due until its entry is applied.
     pub(crate) fn due(&mut self, now: u64, max_entries: usize) -> Vec<(SessionEntry, Option<Caller>)> {
         if self.bytes > MAX_TOTAL_BYTES {
+            // This makes the sessions with the largest backlogs due at once.
             self.condemn_largest();
         }
-        let deadlines = self.leader.iter().flat_map(|leader| &leader.deadlines);
-        let due: Vec<_> =
-            deadlines.take_while(|(deadline, _)| *deadline <= now).take(max_entries).copied().collect();
         let mut entries = Vec::new();
-        for (_, session) in due {
-            // A session that is already closing keeps its reason, so the entry takes it from the record.
+        for session in self.past_deadline(now, max_entries) {
+            // A session that is already closing keeps its reason.
             self.condemn(session, CloseReason::Expired);
-            let Record { client, caller, presence: Presence::Closing(reason), .. } = &self.records[&session]
-            else {
-                unreachable!("a session with a deadline is open")
-            };
-            entries.push((SessionEntry::Close { client: *client, session, reason: *reason }, caller.clone()));
+            entries.push(self.closing_entry(session));
         }
         entries
+    }
+
+    /// Returns up to `max` sessions whose deadlines have passed, the earliest first.
+    fn past_deadline(&self, now: u64, max: usize) -> Vec<Session> {
+        let Some(leader) = &self.leader else { return Vec::new() };
+        let passed = leader.deadlines.iter().take_while(|(deadline, _)| *deadline <= now);
+        passed.take(max).map(|(_, session)| *session).collect()
+    }
+
+    /// Returns the entry for a session that is marked as closing, and the session's caller.
+    fn closing_entry(&self, session: Session) -> (SessionEntry, Option<Caller>) {
+        let record = &self.records[&session];
+        let Presence::Closing(reason) = record.presence else {
+            unreachable!("a session with a deadline is open")
+        };
+        (SessionEntry::Close { client: record.client, session, reason }, record.caller.clone())
     }
 
     /// Decides to close the sessions with the largest backlogs, until the others are a tenth below the limit.
@@ -207,10 +233,11 @@ impl Sessions {
     /// `max_bytes`: pairs of a session and its number of acknowledged messages. The payload is empty if there
     /// are none.
     pub(crate) fn take_received(&mut self, max_bytes: usize) -> Vec<u8> {
+        const PAIR_BYTES: usize = 2 * size_of::<u64>();
+        let Some(leader) = &mut self.leader else { return Vec::new() };
         let mut pairs = Vec::new();
-        while pairs.len() + 2 * size_of::<u64>() <= max_bytes
-            && let Some(session) = self.leader.as_mut().and_then(|leader| leader.unlogged.pop_first())
-        {
+        while pairs.len() + PAIR_BYTES <= max_bytes {
+            let Some(session) = leader.unlogged.pop_first() else { break };
             if let Some(record) = self.records.get(&session) {
                 pairs.extend([session.0, record.acknowledged].into_iter().flat_map(u64::to_le_bytes));
             }

@@ -40,6 +40,7 @@ const MIN_CHANGE_BYTES: usize = PART_BYTES >> 8;
 /// How often the progress of the consumers is proposed while they move.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
+/// A proposal in flight. It completes once the proposal is committed or rejected.
 type Flight = oneshot::Receiver<ClientWriteResult<Types>>;
 
 /// A batch in flight.
@@ -63,12 +64,43 @@ struct Versions {
     committed: Sequence,
 }
 
+impl Versions {
+    /// Whether there is something new to propose. New events alone don't count.
+    fn has_changes_since(self, previous: Self) -> bool {
+        self.saved_notes != previous.saved_notes || self.consumers != previous.consumers
+    }
+}
+
+/// A round of proposing the consumers' changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Round {
+    Regular,
+    /// The stream is closed, and all its events are committed.
+    Last,
+}
+
 /// Fails if openraft has rejected the proposal, or has stopped.
 async fn wait_for_commit(flight: &mut Flight) -> io::Result<()> {
     match flight.await {
         Ok(Ok(_)) => Ok(()),
         _ => Err(io::Error::other("this server no longer leads")),
     }
+}
+
+/// Waits for the commit of the oldest batch, and only then removes it, so that cancelling loses nothing.
+/// Returns the time at which that batch was proposed. `flights` must not be empty.
+async fn pop_when_committed(flights: &mut VecDeque<BatchFlight>) -> io::Result<Instant> {
+    wait_for_commit(&mut flights[0].flight).await?;
+    Ok(flights.pop_front().expect("it has landed").proposed)
+}
+
+/// Waits for the commits of the oldest changes, until less than `MAX_IN_FLIGHT_BYTES` are in flight.
+async fn make_room(flights: &mut VecDeque<ChangeFlight>) -> io::Result<()> {
+    while flights.iter().map(|it| it.bytes).sum::<usize>() >= MAX_IN_FLIGHT_BYTES {
+        wait_for_commit(&mut flights[0].flight).await?;
+        flights.pop_front();
+    }
+    Ok(())
 }
 
 fn into_change(update: Update) -> Change {
@@ -118,24 +150,35 @@ impl Replica {
     /// Proposes the stream's batches, until the stream is closed and all of them are committed.
     async fn propose_events(&self, vote: Ballot) -> io::Result<()> {
         let mut flights = VecDeque::<BatchFlight>::new();
-        let mut is_open = true;
+        self.propose_until_closed(vote, &mut flights).await?;
+        while !flights.is_empty() {
+            let proposed = pop_when_committed(&mut flights).await?;
+            self.finish_batch(proposed).await;
+        }
+        Ok(())
+    }
+
+    /// Proposes the stream's batches, until the stream is closed. Uncommitted ones stay in `flights`.
+    async fn propose_until_closed(
+        &self,
+        vote: Ballot,
+        flights: &mut VecDeque<BatchFlight>,
+    ) -> io::Result<()> {
         let mut max_flights = 1;
-        while is_open || !flights.is_empty() {
+        loop {
             let has_flights = !flights.is_empty();
-            let has_room = is_open && flights.len() < max_flights;
+            let has_room = flights.len() < max_flights;
             tokio::select! {
                 biased;
-                committed = async { wait_for_commit(&mut flights[0].flight).await }, if has_flights => {
-                    committed?;
-                    let BatchFlight { proposed, .. } = flights.pop_front().expect("it has landed");
-                    // The commit shows that a majority still followed this leader when it proposed the batch.
-                    self.renew_lease(proposed);
-                    self.machine.wait_for_journal().await;
+                committed = pop_when_committed(&mut *flights), if has_flights => {
+                    let proposed = committed?;
+                    self.finish_batch(proposed).await;
                 }
-                batches = self.machine.stream.take(), if has_room => {
-                    is_open = batches.is_some();
-                    for batch in batches.into_iter().flatten() {
+                taken = self.machine.stream.take(), if has_room => {
+                    let Some(batches) = taken else { return Ok(()) };
+                    for batch in batches {
                         let change = Change::Events(Events(batch));
+                        // A small batch travels alone.
                         max_flights = if change.bytes() < BULK_BYTES { 1 } else { MAX_IN_FLIGHT_BATCHES };
                         let proposed = Instant::now();
                         let flight = self.propose(vote, change).await?;
@@ -144,12 +187,17 @@ impl Replica {
                 }
             }
         }
-        Ok(())
     }
 
-    /// Keeps proposing the consumers' changes, and confirms the saved notes once they are committed.
-    /// Once `events_committed` is notified, this makes one last round and returns. Positions and states refer
-    /// only to committed events, so they needn't wait for any batch.
+    /// Renews the lease after a batch's commit, and waits for the journal if that has fallen too far behind.
+    async fn finish_batch(&self, proposed: Instant) {
+        // The commit shows that a majority still followed this leader when it proposed the batch.
+        self.renew_lease(proposed);
+        self.machine.wait_for_journal().await;
+    }
+
+    /// Proposes the consumers' changes in rounds, and confirms the saved notes once they are committed.
+    /// Returns after the round that `events_committed` starts.
     async fn propose_consumers(
         &self,
         vote: Ballot,
@@ -158,71 +206,106 @@ impl Replica {
     ) -> io::Result<()> {
         let mut backlog = Backlog::new(self.machine.state().applied.dead_letters);
         let mut previous: Option<Versions> = None;
-        let mut is_last_round = false;
         let mut interval = PROGRESS_INTERVAL;
+        let mut round = Round::Regular;
         loop {
-            let current = Versions {
-                saved_notes: notes.saved(),
-                consumers: self.machine.stream.consumers_version(),
-                committed: self.machine.stream.committed(),
-            };
-            let has_changes_to_propose = previous
-                .is_none_or(|it| it.saved_notes != current.saved_notes || it.consumers != current.consumers);
-            let is_idle = previous == Some(current);
-            previous = Some(current);
-            if has_changes_to_propose {
+            let current = self.current_versions(&notes);
+            if previous.is_none_or(|previous| current.has_changes_since(previous)) {
                 backlog = self.propose_backlog(vote, backlog).await?;
                 assert!(backlog.is_empty(), "a note is confirmed only after its commit");
                 notes.confirm(current.saved_notes);
             }
-            if is_last_round {
+            if round == Round::Last {
                 return Ok(());
             }
-            // The interval doubles for as long as nothing happens.
-            interval =
-                if is_idle { (2 * interval).min(self.turns.idle_interval()) } else { PROGRESS_INTERVAL };
-            tokio::select! {
-                biased;
-                () = events_committed.notified() => is_last_round = true,
-                () = notes.wait(current.saved_notes) => {}
-                // Any activity in the log cuts a lengthened interval short.
-                () = self.machine.log.activity().proposals.notified(), if interval > PROGRESS_INTERVAL => {}
-                () = tokio::time::sleep_until(self.turns.next(interval)) => {}
-            }
+            let is_idle = previous == Some(current);
+            interval = if is_idle { self.lengthen_interval(interval) } else { PROGRESS_INTERVAL };
+            round = self.wait_for_round(interval, &notes, current.saved_notes, events_committed).await;
+            previous = Some(current);
         }
+    }
+
+    fn current_versions(&self, notes: &NoteWatch) -> Versions {
+        Versions {
+            saved_notes: notes.saved(),
+            consumers: self.machine.stream.consumers_version(),
+            committed: self.machine.stream.committed(),
+        }
+    }
+
+    /// Doubles the interval between rounds, up to that of an idle group.
+    fn lengthen_interval(&self, interval: Duration) -> Duration {
+        (2 * interval).min(self.turns.idle_interval())
+    }
+
+    /// Waits for about `interval`, or until the next round is needed sooner, and returns that round.
+    /// `known_notes` is the number of saved notes that the previous round has seen.
+    async fn wait_for_round(
+        &self,
+        interval: Duration,
+        notes: &NoteWatch,
+        known_notes: u64,
+        events_committed: &Notify,
+    ) -> Round {
+        tokio::select! {
+            biased;
+            () = events_committed.notified() => return Round::Last,
+            () = notes.wait(known_notes) => {}
+            // Any activity in the log cuts a lengthened interval short.
+            () = self.machine.log.activity().proposals.notified(), if interval > PROGRESS_INTERVAL => {}
+            () = tokio::time::sleep_until(self.turns.next(interval)) => {}
+        }
+        Round::Regular
     }
 
     /// Proposes everything that the consumers have done so far, and waits for its commit. Returns the emptied
     /// backlog, for the next call.
     async fn propose_backlog(&self, vote: Ballot, mut backlog: Backlog) -> io::Result<Backlog> {
         let mut flights = VecDeque::<ChangeFlight>::new();
+        // Dead letters are read a page at a time, so one pass may not empty the backlog.
         loop {
-            let filling = self.machine.unblock(|machine| {
-                // Unlike a log on NATS, Raft's log takes states of any size.
-                let log_retention_bytes = u64::MAX;
-                let filled = machine.read(|source| match backlog.is_empty() {
-                    true => backlog.gather(source, PART_BYTES, log_retention_bytes),
-                    false => backlog.refill(source, PART_BYTES),
-                });
-                filled.map(|()| backlog)
-            });
-            backlog = filling.await?;
-            // The updates refer only to committed events, so none has to wait for events to reach the log.
-            let events_in_log = Sequence::MAX;
-            while let Some(change) = backlog.take(events_in_log).map(into_change) {
-                while flights.iter().map(|it| it.bytes).sum::<usize>() >= MAX_IN_FLIGHT_BYTES {
-                    wait_for_commit(&mut flights[0].flight).await?;
-                    flights.pop_front();
-                }
-                let bytes = change.bytes().max(MIN_CHANGE_BYTES);
-                flights.push_back(ChangeFlight { flight: self.propose(vote, change).await?, bytes });
-            }
+            backlog = self.fill_backlog(backlog).await?;
+            self.propose_queued(vote, &mut backlog, &mut flights).await?;
             if backlog.is_empty() {
-                for ChangeFlight { flight, .. } in &mut flights {
-                    wait_for_commit(flight).await?;
-                }
-                return Ok(backlog);
+                break;
             }
         }
+        for ChangeFlight { flight, .. } in &mut flights {
+            wait_for_commit(flight).await?;
+        }
+        Ok(backlog)
+    }
+
+    /// Reads the consumers' new changes into an empty backlog, or the next page of dead letters into an
+    /// unfinished one. This runs as a job, because it may wait for the disk.
+    async fn fill_backlog(&self, mut backlog: Backlog) -> io::Result<Backlog> {
+        let filling = self.machine.unblock(|machine| {
+            // Unlike a log on NATS, Raft's log takes states of any size.
+            let log_retention_bytes = u64::MAX;
+            let filled = machine.read(|source| match backlog.is_empty() {
+                true => backlog.gather(source, PART_BYTES, log_retention_bytes),
+                false => backlog.refill(source, PART_BYTES),
+            });
+            filled.map(|()| backlog)
+        });
+        filling.await
+    }
+
+    /// Proposes the updates that are queued in the backlog, a few at a time, and adds them to `flights`.
+    async fn propose_queued(
+        &self,
+        vote: Ballot,
+        backlog: &mut Backlog,
+        flights: &mut VecDeque<ChangeFlight>,
+    ) -> io::Result<()> {
+        // The updates refer only to committed events, so none has to wait for events to reach the log.
+        let events_in_log = Sequence::MAX;
+        while let Some(change) = backlog.take(events_in_log).map(into_change) {
+            make_room(flights).await?;
+            let bytes = change.bytes().max(MIN_CHANGE_BYTES);
+            let flight = self.propose(vote, change).await?;
+            flights.push_back(ChangeFlight { flight, bytes });
+        }
+        Ok(())
     }
 }

@@ -10,7 +10,7 @@ use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, V
 use super::node::Node;
 use super::replica::{Order, Replica, SUPERSEDED, not_leader};
 use crate::raft::formats::message::{Call, Protocol, Reply, Request};
-use crate::raft::formats::types::{Ballot, History, Id, Key, Member, Types, next_index};
+use crate::raft::formats::types::{Ballot, History, Id, Key, Member, ReplicaId, Types, next_index};
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::connect::Incoming;
 use crate::raft::transport::link::{Link, frame};
@@ -28,48 +28,65 @@ fn refusal(error: impl ToString) -> Reply {
 }
 
 /// Decodes a request from another node, carries it out, and sends the reply. Errors are sent as refusals.
+/// A request that may block is passed to a job, which sends the reply itself.
 pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, request }: Incoming) {
     let world = &*node.endpoint.world;
-    let reply = match postcard::from_bytes(&request) {
-        Err(_) => refusal("the request is unknown; run the same version on all servers"),
-        Ok(Request::Relay(request)) => match lock(&node.relay).clone() {
+    let Ok(decoded) = postcard::from_bytes::<Request>(&request) else {
+        return link.send(number, &refusal("the request is unknown; run the same version on all servers"));
+    };
+    let reply = match decoded {
+        Request::Relay(request) => match lock(&node.relay).clone() {
             Some(relay) => {
                 let job = move || link.send(number, &Reply::Relayed(relay(&request).into()));
                 return world.run(Box::new(job));
             }
             None => Reply::Done,
         },
-        Ok(Request::Salvage(key, history, wanted)) => match node.site(&key) {
+        Request::Salvage(key, history, wanted) => match node.site(&key) {
             Ok(site) => return respond_from_disk(world, link, number, move || site.salvage(history, wanted)),
             Err(error) => refusal(error),
         },
-        Ok(Request::GiveUp(key)) => match node.site(&key) {
-            Ok(site) => {
-                site.let_give_up();
-                Reply::Done
-            }
-            Err(error) => refusal(error),
-        },
-        Ok(Request::Returning(key, term)) => {
+        Request::GiveUp(key) => let_give_up(&node, &key).unwrap_or_else(refusal),
+        Request::Returning(key, term) => {
             node.returns.expect(key, caller.disk, term);
             Reply::Done
         }
-        Ok(Request::IsLeaving) if *lock(&node.leaves) > 0 => Reply::Done,
-        Ok(Request::IsLeaving) => refusal("it stays"),
-        Ok(Request::Groups) => Reply::Groups(node.undeleted_groups().await),
-        Ok(Request::Group(key, history, call)) => match node.replica(&key) {
-            Err(error) => refusal(error),
-            Ok(replica) => match (replica.refusal_of(history, &call), call) {
-                (Some(refusal), _) => refusal,
-                (None, Call::Fetch(fetch)) => {
-                    let machine = replica.machine.clone();
-                    return respond_from_disk(world, link, number, move || machine.fetch(fetch));
-                }
-                (None, call) => replica.respond(&node, &caller, call).await.unwrap_or_else(refusal),
-            },
+        Request::IsLeaving if *lock(&node.leaves) > 0 => Reply::Done,
+        Request::IsLeaving => refusal("it stays"),
+        Request::Groups => Reply::Groups(node.undeleted_groups().await),
+        Request::Group(key, history, call) => match (replica_for_call(&node, &key, history, &call), call) {
+            (Err(refused), _) => refused,
+            (Ok(replica), Call::Fetch(fetch)) => {
+                let machine = replica.machine.clone();
+                return respond_from_disk(world, link, number, move || machine.fetch(fetch));
+            }
+            (Ok(replica), call) => replica.respond(&node, &caller, call).await.unwrap_or_else(refusal),
         },
     };
     link.send(number, &reply);
+}
+
+/// Allows this node's replica of a group to open without what is damaged.
+fn let_give_up(node: &Node, key: &Key) -> io::Result<Reply> {
+    node.site(key)?.let_give_up();
+    Ok(Reply::Done)
+}
+
+/// Returns this node's replica of a group if it may take the call, and otherwise the reply to send instead.
+fn replica_for_call(
+    node: &Node,
+    key: &Key,
+    theirs: Option<History>,
+    call: &Call,
+) -> Result<Arc<Replica>, Reply> {
+    let replica = node.replica(key).map_err(refusal)?;
+    replica.admit_call(theirs, call)?;
+    Ok(replica)
+}
+
+/// Refuses a call unless both replicas have a history, and it is the same one.
+fn require_same_history(own: Option<History>, theirs: Option<History>) -> Result<(), Reply> {
+    if own.is_some() && own == theirs { Ok(()) } else { Err(refusal("the replica has another history")) }
 }
 
 /// Reads and encodes a large reply in a job, because both would hold up the thread of all groups.
@@ -86,40 +103,51 @@ fn respond_from_disk(
 }
 
 impl Replica {
-    /// Returns the reply to a call that this replica must not take, or `None` if it may. `theirs` is the
-    /// caller's history. A replica without a history adopts `theirs` with the first message of Raft, and one
-    /// whose history `theirs` supersedes is ordered to take a new id.
-    fn refusal_of(&self, theirs: Option<History>, call: &Call) -> Option<Reply> {
+    /// Decides whether this replica takes a call. The error is the reply that refuses it. `theirs` is the
+    /// caller's history, which names the Raft log that the caller belongs to.
+    fn admit_call(&self, theirs: Option<History>, call: &Call) -> Result<(), Reply> {
         let own = self.history();
-        // These calls are for replicas of any history.
-        if matches!(call, Call::Survey { .. } | Call::Resolve) {
-            return None;
-        }
-        if let (Some(own), Some(theirs)) = (own, theirs) {
-            if own.supersedes(theirs) {
-                return Some(Reply::Superseded);
+        match call {
+            // These calls are for replicas of any history.
+            Call::Survey { .. } | Call::Resolve => Ok(()),
+            Call::Raft(to, _) => {
+                self.refuse_if_superseded(own, theirs)?;
+                self.require_own_id(*to)?;
+                // A replica without a history adopts the caller's. That is safe, because only a group that
+                // has this replica as a member knows its id.
+                let own = own.or_else(|| theirs.map(|theirs| self.machine.log.adopt(theirs)));
+                require_same_history(own, theirs)
             }
-            if theirs.supersedes(own) {
-                self.order(SUPERSEDED);
-                return Some(refusal("the replica is about to join this history"));
-            }
-        }
-        if let Call::Raft(to, _) = call {
-            if *to != self.id {
-                return Some(refusal("that replica no longer exists"));
-            }
-            if self.is_in_doubt() {
-                return Some(refusal("the replica's disk is a copy"));
-            }
-            // Only a group that has this replica as a member knows its id, so its history may be adopted.
-            if let (None, Some(theirs)) = (own, theirs)
-                && self.machine.log.adopt(theirs) == theirs
-            {
-                return None;
+            _ => {
+                self.refuse_if_superseded(own, theirs)?;
+                require_same_history(own, theirs)
             }
         }
-        let is_same_history = own.is_some() && own == theirs;
-        if is_same_history { None } else { Some(refusal("the replica has another history")) }
+    }
+
+    /// Refuses a call if one of the two histories has replaced the other. If it is this replica's history
+    /// that was replaced, the replica is also ordered to take a new id.
+    fn refuse_if_superseded(&self, own: Option<History>, theirs: Option<History>) -> Result<(), Reply> {
+        let (Some(own), Some(theirs)) = (own, theirs) else { return Ok(()) };
+        if own.supersedes(theirs) {
+            return Err(Reply::Superseded);
+        }
+        if theirs.supersedes(own) {
+            self.order(SUPERSEDED);
+            return Err(refusal("the replica is about to join this history"));
+        }
+        Ok(())
+    }
+
+    /// Refuses a message of Raft that is for another id, or that arrives while this disk may be a copy.
+    fn require_own_id(&self, to: ReplicaId) -> Result<(), Reply> {
+        if to != self.id {
+            return Err(refusal("that replica no longer exists"));
+        }
+        if self.is_in_doubt() {
+            return Err(refusal("the replica's disk is a copy"));
+        }
+        Ok(())
     }
 
     /// Responds to a call of another node, or of this one.
@@ -156,25 +184,32 @@ impl Replica {
         })
     }
 
-    /// Whether this follower may take more entries. It may not while too many committed entries wait to be
-    /// applied, or while its disk is full and too many events are only in memory.
+    /// Whether this follower's backlog is small enough for it to take more entries.
     fn has_room_for_entries(&self) -> bool {
-        let applied = self.machine.state().applied.last;
-        let log = self.machine.log.state();
-        let unapplied =
-            log.bytes_from(next_index(applied)).saturating_sub(log.bytes_from(next_index(log.committed)));
-        drop(log);
-        unapplied < MAX_UNAPPLIED_BYTES
-            && (self.report.borrow().has_room || self.machine.stream.unwritten_bytes() < MAX_UNSTORED_BYTES)
+        if self.unapplied_bytes() >= MAX_UNAPPLIED_BYTES {
+            return false;
+        }
+        // While the disk is full, the events stay in memory, so only a few more are taken.
+        let has_disk_room = self.report.borrow().has_room;
+        has_disk_room || self.machine.stream.unwritten_bytes() < MAX_UNSTORED_BYTES
     }
 
-    /// Converts another replica's request for a vote into openraft's type. `is_transfer` says that a leader
-    /// is handing over to the candidate. The request may then end that leader's lease, during which this
-    /// replica would refuse its vote.
+    /// Returns the size of the entries that are committed, but not applied yet.
+    fn unapplied_bytes(&self) -> u64 {
+        let applied = self.machine.state().applied.last;
+        let log = self.machine.log.state();
+        let after_applied = log.bytes_from(next_index(applied));
+        let after_committed = log.bytes_from(next_index(log.committed));
+        after_applied.saturating_sub(after_committed)
+    }
+
+    /// Converts a candidate's request for a vote into openraft's type. `is_transfer` says that a leader is
+    /// handing over to the candidate.
     fn vote_request(&self, vote: Ballot, last: Option<Id>, is_transfer: bool) -> VoteRequest<Types> {
-        // The message doesn't name the leader that hands over, but its successor is a candidate in the next
-        // term. So the request may end the lease of an earlier term, and never that of a newer leader.
+        // This replica refuses its vote during its leader's lease, unless the request ends that lease.
         let own = self.vote();
+        // The message doesn't name the leader that hands over, but its successor is a candidate in the next
+        // term. So only the lease of an earlier term may end, and never that of a newer leader.
         let ends_lease = is_transfer && own.term < vote.term;
         VoteRequest {
             vote: vote.into(),
@@ -183,17 +218,45 @@ impl Replica {
         }
     }
 
+    /// Asks openraft for this replica's vote or pre-vote, and returns the reply for the candidate.
+    async fn respond_to_candidate(
+        &self,
+        request: VoteRequest<Types>,
+        is_pre_vote: bool,
+    ) -> io::Result<Reply> {
+        let response = if is_pre_vote {
+            Box::pin(self.raft.pre_vote(request)).await
+        } else {
+            Box::pin(self.raft.vote(request)).await
+        };
+        let response = response.map_err(io::Error::other)?;
+        let vote = response.vote.into();
+        let last = response.last_log_id.map(Into::into);
+        Ok(Reply::Voted { vote, last, is_granted: response.vote_granted })
+    }
+
+    /// Returns the reason if the message brings entries or a snapshot that the replica can't take now.
+    fn reason_to_refuse(&self, message: &Protocol) -> Option<&'static str> {
+        match message {
+            Protocol::Append { entries, .. } if entries.is_empty() => None,
+            Protocol::Append { .. } if !self.has_room_for_entries() => {
+                Some("the replica's disk is full, or too slow")
+            }
+            Protocol::Append { .. } if self.machine.state().is_partial => Some("the replica is catching up"),
+            // openraft would confirm a second snapshot while the first is still being installed.
+            Protocol::Snapshot { .. } if self.machine.state().installing.is_some() => {
+                Some("the replica is catching up")
+            }
+            _ => None,
+        }
+    }
+
     /// Passes a message of Raft to openraft, unless the replica can't take entries or a snapshot now.
     async fn pass_to_raft(&self, caller: &Member, message: Protocol) -> io::Result<Reply> {
+        if let Some(reason) = self.reason_to_refuse(&message) {
+            return Ok(refusal(reason));
+        }
         Ok(match message {
-            Protocol::Append { ref entries, .. } if !entries.is_empty() && !self.has_room_for_entries() => {
-                refusal("the replica's disk is full, or too slow")
-            }
-            Protocol::Append { ref entries, .. }
-                if !entries.is_empty() && self.machine.state().is_partial =>
-            {
-                refusal("the replica is catching up")
-            }
             Protocol::Append { vote, previous, entries, committed, checked } => {
                 // `checked` covers only committed events, so it is valid even if the sender no longer leads.
                 self.machine.stream.set_checked(checked);
@@ -208,35 +271,21 @@ impl Replica {
                 }
             }
             Protocol::Vote { vote, last, is_transfer, is_pre_vote } => {
-                let request = self.vote_request(vote, last, is_transfer);
-                let response = if is_pre_vote {
-                    Box::pin(self.raft.pre_vote(request)).await
-                } else {
-                    Box::pin(self.raft.vote(request)).await
-                };
-                let response = response.map_err(io::Error::other)?;
-                let vote = response.vote.into();
-                let last = response.last_log_id.map(Into::into);
-                Reply::Voted { vote, last, is_granted: response.vote_granted }
+                self.respond_to_candidate(self.vote_request(vote, last, is_transfer), is_pre_vote).await?
             }
             Protocol::Transfer { vote, to, last } => {
                 let request = TransferLeaderRequest::new(vote.into(), to, last.map(Into::into));
-                Box::pin(self.raft.handle_transfer_leader(request))
-                    .await
-                    .map_err(io::Error::other)?
-                    .map_err(io::Error::other)?;
+                let handling = Box::pin(self.raft.handle_transfer_leader(request));
+                let response = handling.await.map_err(io::Error::other)?;
+                response.map_err(io::Error::other)?;
                 Reply::Done
-            }
-            // openraft would confirm a second snapshot while the first is still being installed.
-            Protocol::Snapshot { .. } if self.machine.state().installing.is_some() => {
-                refusal("the replica is catching up")
             }
             Protocol::Snapshot { vote, applied } => {
                 let origin = Box::pin(self.origin(caller.disk, self.history())).await?;
-                let installed = self
-                    .raft
-                    .install_full_snapshot(vote.into(), applied.into_snapshot(Some(origin.into_copy())));
-                Reply::Vote(Box::pin(installed).await.map_err(io::Error::other)?.vote.into())
+                let snapshot = applied.into_snapshot(Some(origin.into_copy()));
+                let installing = Box::pin(self.raft.install_full_snapshot(vote.into(), snapshot));
+                let response = installing.await.map_err(io::Error::other)?;
+                Reply::Vote(response.vote.into())
             }
             Protocol::Forgot => {
                 self.order(Order::Reopen(Repair::Forget("it has lost entries that it had acknowledged")));

@@ -49,6 +49,15 @@ struct State {
     is_closed: bool,
 }
 
+/// Closes the link when it is dropped. The calls that wait for a reply then fail.
+struct CloseOnDrop<'a>(&'a Link);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        *lock(&self.0.state) = State { is_closed: true, ..State::default() };
+    }
+}
+
 /// Appends a frame to `into`, and returns that buffer.
 pub(crate) fn frame(number: u64, body: &impl Serialize, mut into: Vec<u8>) -> Vec<u8> {
     let start = into.len();
@@ -112,30 +121,33 @@ impl Link {
         ping: impl Fn() -> P,
         receive: impl FnMut(u64, Bytes),
     ) -> io::Error {
-        struct Closing<'a>(&'a Link);
-
-        impl Drop for Closing<'_> {
-            fn drop(&mut self) {
-                *lock(&self.0.state) = State { is_closed: true, ..State::default() };
-            }
-        }
-
-        let _closing = Closing(self);
+        let _closing = CloseOnDrop(self);
         let (reader, writer) = tokio::io::split(socket);
-        // Relaxed: only this task uses the counter.
         let silent_pings = AtomicU32::new(0);
-        let watch = async {
-            while silent_pings.fetch_add(1, Ordering::Relaxed) < MAX_SILENT_PINGS {
-                self.send(PING, &ping());
-                tokio::time::sleep(timeout / MAX_SILENT_PINGS).await;
-            }
-            io::Error::new(io::ErrorKind::TimedOut, "it doesn't respond")
-        };
+        // Relaxed: only this task uses the counter.
+        let heard = || silent_pings.store(0, Ordering::Relaxed);
         tokio::select! {
             biased;
-            Err(error) = read(reader, || silent_pings.store(0, Ordering::Relaxed), receive) => error,
+            Err(error) = read(reader, heard, receive) => error,
             Err(error) = self.write(writer) => error,
-            error = watch => error,
+            () = self.ping_until_silent(&ping, timeout, &silent_pings) => {
+                io::Error::new(io::ErrorKind::TimedOut, "it doesn't respond")
+            }
+        }
+    }
+
+    /// Keeps sending pings, and returns once the peer has been silent for `timeout`. `silent_pings` counts
+    /// the pings, and the caller resets it whenever bytes arrive.
+    async fn ping_until_silent<P: Serialize>(
+        &self,
+        ping: &impl Fn() -> P,
+        timeout: Duration,
+        silent_pings: &AtomicU32,
+    ) {
+        // Relaxed: only this task uses the counter.
+        while silent_pings.fetch_add(1, Ordering::Relaxed) < MAX_SILENT_PINGS {
+            self.send(PING, &ping());
+            tokio::time::sleep(timeout / MAX_SILENT_PINGS).await;
         }
     }
 
@@ -161,16 +173,22 @@ async fn read(
 ) -> io::Result<()> {
     let mut buffer = BytesMut::new();
     loop {
-        let missing = receive_whole_frames(&mut buffer, &mut receive).min(MAX_GROWTH_BYTES);
-        // Reserving may copy the buffer, so it waits until little room is left.
-        let min_room = missing.clamp(READ_BYTES / 16, READ_BYTES);
-        if buffer.capacity() - buffer.len() < min_room {
-            buffer.reserve(missing.max(READ_BYTES));
-        }
+        let missing_bytes = receive_whole_frames(&mut buffer, &mut receive);
+        make_room(&mut buffer, missing_bytes.min(MAX_GROWTH_BYTES));
         if socket.read_buf(&mut buffer).await? == 0 {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it has closed the connection"));
         }
         heard();
+    }
+}
+
+/// Makes room in the buffer for the next read. `missing_bytes` is how much the next frame still lacks.
+fn make_room(buffer: &mut BytesMut, missing_bytes: usize) {
+    let room = buffer.capacity() - buffer.len();
+    // Reserving may copy the buffer, so it waits until the room is too small for a useful read.
+    let useful_read = missing_bytes.clamp(READ_BYTES / 16, READ_BYTES);
+    if room < useful_read {
+        buffer.reserve(missing_bytes.max(READ_BYTES));
     }
 }
 

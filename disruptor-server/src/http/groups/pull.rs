@@ -120,21 +120,38 @@ impl Page {
     }
 
     /// Appends an event and returns `Take`, or returns `Stop` if the response is full or the budget has no
-    /// room. Only the first event may exceed the size limit or wait for memory.
+    /// room.
     fn add(&mut self, event: &Event<'_>, attempt: u32) -> PullChoice {
-        let wanted = self.bytes.len() + event.payload().len();
-        if self.events > 0 && wanted > MAX_RESPONSE_BYTES {
+        let is_first = self.events == 0;
+        let size = self.bytes.len() + event.payload().len();
+        // Only the first event may exceed the size limit, or wait for memory.
+        if !is_first && size > MAX_RESPONSE_BYTES {
             return PullChoice::Stop;
         }
-        if wanted > self.memory.bytes().max(UNRESERVED_BYTES) {
-            let wanted = wanted.next_multiple_of(RESERVATION_STEP_BYTES);
-            let timeout = if self.events == 0 { MEMORY_TIMEOUT } else { Duration::ZERO };
-            if !self.memory.resize_within(wanted, timeout) {
-                self.obstacle = Some(Obstacle::Memory);
-                return PullChoice::Stop;
-            }
-            self.bytes.reserve(wanted - self.bytes.len());
+        let timeout = if is_first { MEMORY_TIMEOUT } else { Duration::ZERO };
+        if !self.try_reserve(size, timeout) {
+            self.obstacle = Some(Obstacle::Memory);
+            return PullChoice::Stop;
         }
+        self.append_event(event, attempt);
+        PullChoice::Take
+    }
+
+    /// Reserves the memory that a response of `size` bytes needs. Returns false if the budget has no room
+    /// within `timeout`.
+    fn try_reserve(&mut self, size: usize, timeout: Duration) -> bool {
+        if size <= self.memory.bytes().max(UNRESERVED_BYTES) {
+            return true;
+        }
+        let rounded = size.next_multiple_of(RESERVATION_STEP_BYTES);
+        if !self.memory.resize_within(rounded, timeout) {
+            return false;
+        }
+        self.bytes.reserve(rounded - self.bytes.len());
+        true
+    }
+
+    fn append_event(&mut self, event: &Event<'_>, attempt: u32) {
         if self.events > 0 {
             self.bytes.extend_from_slice(b",");
         }
@@ -143,7 +160,6 @@ impl Page {
         self.bytes.truncate(self.bytes.len() - 1);
         self.append(",\"attempt\":", attempt.into(), "}");
         self.events += 1;
-        PullChoice::Take
     }
 
     fn append(&mut self, before: &str, number: u64, after: &str) {
@@ -250,6 +266,44 @@ async fn lease(
     change(app, hosted, run).await
 }
 
+/// Leases up to `max` events, without waiting for new ones. Returns the number of their lease, or `None` if
+/// there are no events, and the page that has them.
+async fn pull_once(
+    app: &Shared,
+    hosted: Arc<Hosted>,
+    group: &Group,
+    caller: &Caller,
+    max: usize,
+) -> Result<(Option<u64>, Page), ApiError> {
+    let account = hosted.pipeline.stream().memory().clone().with_client(caller.address);
+    let page = Page::new(account.empty(Use::Requests), &hosted);
+    if !group.is_ready() {
+        return Ok((None, page));
+    }
+    let view = view_of(app, &hosted, group, &account);
+    let (leased, page) = lease(app, hosted, group.clone(), max, view, page).await?;
+    Ok((leased.keep(), page))
+}
+
+/// What a request does after a pull that has found no events.
+enum NextStep {
+    RespondEmpty,
+    PullAgain,
+    WaitForEvents,
+}
+
+/// Decides how a request without events goes on. `deadline` is the end of its `wait`.
+fn next_step(app: &App, group: &Group, deadline: Instant) -> NextStep {
+    // While filters skip every event, the group stays ready, so the search needs a limit of its own.
+    if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
+        return NextStep::RespondEmpty;
+    }
+    if group.is_ready() {
+        return NextStep::PullAgain;
+    }
+    if Instant::now() >= deadline { NextStep::RespondEmpty } else { NextStep::WaitForEvents }
+}
+
 /// Pull events from a consumer group
 ///
 /// Each event is leased to the caller for the group's `ack_wait`. Its `attempt` counts its deliveries. If no
@@ -280,37 +334,25 @@ pub(in crate::http) async fn pull_events(
         let hosted = find_writable(&app, &names.pipeline)?;
         let group = find_group(hosted.pipeline.stream(), &names.group)?;
         hosted.flush().await;
-        let account = hosted.pipeline.stream().memory().clone().with_client(caller.address);
-        let mut page = Page::new(account.empty(Use::Requests), &hosted);
-        if group.is_ready() {
-            let view = view_of(&app, &hosted, &group, &account);
-            let leased;
-            (leased, page) = lease(&app, hosted, group.clone(), max, view, page).await?;
-            if let Some(lease_number) = leased.keep() {
-                return Ok(page.finish(lease_number));
-            }
-        } else {
-            drop(hosted);
+        let (lease_number, mut page) = pull_once(&app, hosted, &group, &caller, max).await?;
+        if let Some(lease_number) = lease_number {
+            return Ok(page.finish(lease_number));
         }
         if let Some(obstacle) = page.obstacle.take() {
             return Err(obstacle.into_failure(&app));
         }
-        // While filters skip every event, the group stays ready, so the search needs a limit of its own.
-        if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
-            return Ok(page.finish(NO_LEASE));
-        }
-        if group.is_ready() {
-            continue;
-        }
-        if Instant::now() >= deadline {
-            return Ok(page.finish(NO_LEASE));
-        }
-        // A worker that has gone must not get events, or they would be stuck until their lease ends.
-        connection.end_when_closed();
-        tokio::select! {
-            () = group.wait_async() => {}
-            () = tokio::time::sleep_until(deadline) => {}
-            _ = stops.wait_for(|stops| *stops) => {}
+        match next_step(&app, &group, deadline) {
+            NextStep::RespondEmpty => return Ok(page.finish(NO_LEASE)),
+            NextStep::PullAgain => {}
+            NextStep::WaitForEvents => {
+                // A worker that has gone must not get events, or they would be stuck until their lease ends.
+                connection.end_when_closed();
+                tokio::select! {
+                    () = group.wait_async() => {}
+                    () = tokio::time::sleep_until(deadline) => {}
+                    _ = stops.wait_for(|stops| *stops) => {}
+                }
+            }
         }
     }
 }

@@ -61,6 +61,8 @@ where
     let stream = tokio::io::join(input.clone(), writer);
     let routes = TowerToHyperService::new(router);
     let state = &State::new(app, &input, &connection);
+
+    // `answer` checks each request, and calls `route` for those that this server's handlers serve.
     let route = |mut request: Request<Body>, caller: Caller, access: Access| {
         request.extensions_mut().insert(access);
         request.extensions_mut().insert(caller);
@@ -70,30 +72,24 @@ where
     let service = service_fn(|request: Request<Incoming>| {
         let request = state.begin_request(request);
         async move {
-            // Box the rare futures, so that the futures of all other requests stay small.
+            // Box the rare future, so that the futures of all other requests stay small.
             let mut response: Response = if guard::has_allowed_origin(app, request.headers()) {
                 Box::pin(cors::serve(request, respond)).await
             } else {
                 respond(request).await
             };
-            // If the handler has left a small body unfinished, read the rest, so that the connection can
-            // serve another request. After a 408, the client has already been too slow to send it.
-            if let Some(body) = state.unread.take_dropped()
-                && response.status() != StatusCode::REQUEST_TIMEOUT
-            {
-                Box::pin(state.unread.skip(body)).await;
-            }
+            let status = response.status();
+            skip_dropped_body(&state.unread, status).await;
             state.begin_response(&mut response);
             Ok::<_, Infallible>(response)
         }
     });
-    let mut http = http1::Builder::new();
-    http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
-    http.max_header_size(MAX_HEAD_BYTES);
+
+    let http = http_builder(app);
     let mut served = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
-    let has_ended = poll_fn(|context| state.poll_end(served.as_mut(), context)).await;
-    if !has_ended {
-        // The server stops, so hyper may only finish the current request.
+    let end = poll_fn(|context| state.poll_end(served.as_mut(), context)).await;
+    if end == End::ServerStops {
+        // Hyper may only finish the current request.
         served.as_mut().graceful_shutdown();
         // Relaxed: only this connection's task uses the flag.
         if state.is_get.load(Ordering::Relaxed) {
@@ -105,6 +101,35 @@ where
         }
     }
     state.unread.get()
+}
+
+/// Returns hyper's settings for a connection.
+fn http_builder(app: &App) -> http1::Builder {
+    let mut http = http1::Builder::new();
+    http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
+    http.max_header_size(MAX_HEAD_BYTES);
+    http
+}
+
+/// If the handler has left a small body unfinished, reads the rest, so that the connection can serve another
+/// request. `status` is that of the handler's response.
+#[inline]
+async fn skip_dropped_body(unread: &Unread, status: StatusCode) {
+    let Some(body) = unread.take_dropped() else { return };
+    // After a 408, the client has already been too slow to send the body.
+    if status != StatusCode::REQUEST_TIMEOUT {
+        // This future is rare, so it is boxed to keep the futures of all other requests small.
+        Box::pin(unread.skip(body)).await;
+    }
+}
+
+/// Why a connection takes no further requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    /// The connection has ended, or must be closed at once.
+    ConnectionOver,
+    /// The connection is still open, and may be in the middle of a request.
+    ServerStops,
 }
 
 /// What a connection's requests share with the loop that polls hyper.
@@ -145,39 +170,47 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
         request
     }
 
-    /// Updates the connection's state before a response is sent: whether a request's head comes next, and how
-    /// long the client may take to receive a response that holds reserved memory. Adds `Connection: close` to
-    /// a complete response if the request's body wasn't read to its end.
+    /// Prepares the connection for what follows a response, just before that response is sent.
     fn begin_response(&self, response: &mut Response) {
-        // After a complete response, the next bytes from the client are a request head. During a streamed
-        // response or a WebSocket, they may instead be the rest of the request body or messages.
         let is_streamed = response.body().size_hint().exact().is_none();
-        let is_websocket = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        let is_complete = !is_streamed && !is_websocket;
-        self.input.expect_head(is_complete);
-        if is_complete {
-            // The request is over, so a loss of its permission must no longer close the connection.
-            self.connection.keep_open();
-            if self.unread.get() {
-                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            }
-        } else if is_websocket {
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             // All further input belongs to the WebSocket.
+            self.input.expect_head(false);
             self.unread.set(false);
+        } else if is_streamed {
+            // The rest of the request's body may still arrive while the response is sent.
+            self.input.expect_head(false);
+        } else {
+            self.end_request(response);
         }
+        self.limit_time_to_receive(response);
+    }
+
+    /// Notes that a complete response ends the request, so that the next input is the head of another one.
+    /// If the request's body wasn't read to its end, the response says that the connection closes.
+    fn end_request(&self, response: &mut Response) {
+        self.input.expect_head(true);
+        // The request is over, so a loss of its permission must no longer close the connection.
+        self.connection.keep_open();
+        if self.unread.get() {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+    }
+
+    /// If a response holds reserved memory, limits how long the client may take to receive it.
+    fn limit_time_to_receive(&self, response: &Response) {
         if let Some(unsent) = response.extensions().get::<body::Unsent>() {
             let stalled = unsent.clone().stalled(self.app.settings().limits.pause.0);
             *lock(&self.stalled) = Some(Box::pin(stalled));
         }
     }
 
-    /// Lets hyper serve the connection. Returns true once the connection has ended, or false if the server
-    /// stops before that.
+    /// Lets hyper serve the connection. Is ready once the connection is over, or the server stops.
     fn poll_end(
         &self,
         served: Pin<&mut impl Future<Output = hyper::Result<()>>>,
         context: &mut Context<'_>,
-    ) -> Poll<bool> {
+    ) -> Poll<End> {
         // A broken connection isn't logged, because it affects only the client, and the client sees the error
         // itself.
         if let Poll::Ready(result) = served.poll(context) {
@@ -185,11 +218,11 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
             if result.is_err_and(|error| error.is_parse()) {
                 self.unread.set(true);
             }
-            Poll::Ready(true)
+            Poll::Ready(End::ConnectionOver)
         } else if self.connection.is_abandoned(self.input, context) || self.is_stalled(context) {
-            Poll::Ready(true)
+            Poll::Ready(End::ConnectionOver)
         } else if self.app.is_stopping() {
-            Poll::Ready(false)
+            Poll::Ready(End::ServerStops)
         } else {
             Poll::Pending
         }

@@ -96,6 +96,11 @@ impl Cache {
     }
 }
 
+/// Whether an error comes from the OS or from a lack of memory, and not from the file's content.
+fn may_be_temporary(error: &io::Error) -> bool {
+    error.raw_os_error().is_some() || error.kind() == ErrorKind::OutOfMemory
+}
+
 impl Entry {
     pub(super) fn new(path: PathBuf, role: Role, metadata: &Metadata) -> Self {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -151,22 +156,21 @@ impl Entry {
         Ok(self.cache.start.get_or_init(|| start))
     }
 
-    /// Returns the fingerprint of the whole content, which is computed once for each version of the file. The
-    /// error of a damaged compressed file is cached too, but not an error of the OS or a lack of memory,
-    /// which may be temporary.
+    /// Returns the fingerprint of the whole content, which is computed once for each version of the file.
     pub(super) fn fingerprint(&self) -> io::Result<Fingerprint> {
         if let Some(cached) = self.cache.fingerprint.get() {
             return cached.clone().map_err(io::Error::other);
         }
         let content = self.open()?;
-        let may_be_temporary =
-            |error: &io::Error| error.raw_os_error().is_some() || error.kind() == ErrorKind::OutOfMemory;
-        let computed = match content.fingerprint(self.version.size, u64::MAX) {
+        let max_decompressed_bytes = u64::MAX;
+        let to_cache = match content.fingerprint(self.version.size, max_decompressed_bytes) {
             Ok(fingerprint) => Ok(fingerprint),
+            // This error isn't cached, so that the next call tries again.
             Err(error) if may_be_temporary(&error) => return Err(error),
+            // Any other error comes from a damaged compressed file, and is cached like a fingerprint.
             Err(error) => Err(format!("the archive is damaged or incomplete: {error}")),
         };
-        self.cache.fingerprint.get_or_init(|| computed).clone().map_err(io::Error::other)
+        self.cache.fingerprint.get_or_init(|| to_cache).clone().map_err(io::Error::other)
     }
 
     /// Whether the file's content, as it is now, begins with the bytes that `fingerprint` identifies.
@@ -185,7 +189,13 @@ impl Entry {
 
     /// Whether this whole file is a prefix of another.
     pub(super) fn is_prefix_of(&self, other: &Self) -> io::Result<bool> {
-        let is_alike = self.start()?.iter().zip(other.start()?).all(|(one, other)| one == other);
-        Ok(is_alike && other.starts_with(&self.fingerprint()?)?)
+        // The first bytes are cached, and tell most files apart without reading them.
+        let own_start = self.start()?;
+        let other_start = other.start()?;
+        let common = own_start.len().min(other_start.len());
+        if own_start[..common] != other_start[..common] {
+            return Ok(false);
+        }
+        other.starts_with(&self.fingerprint()?)
     }
 }

@@ -40,21 +40,29 @@ impl Search {
     pub(super) fn has(&mut self, sequence: Sequence, line: &[u8]) -> io::Result<bool> {
         self.position = sequence;
         while self.found.is_none_or(|found| found < sequence) {
-            let Some(reader) = &mut self.reader else {
-                let Some(path) = self.files.next() else { break };
-                self.reader = open_plain(&path)?.map(BufReader::new);
-                continue;
-            };
-            self.line.clear();
-            reader.read_until(b'\n', &mut self.line)?;
-            let is_end_of_file = !self.line.ends_with(b"\n");
-            if is_end_of_file {
-                self.reader = None;
-            } else {
-                self.found = Stamp::of_line(&self.line).map(|stamp| stamp.sequence);
+            if !self.read_next_line()? {
+                break;
             }
+            self.found = Stamp::of_line(&self.line).map(|stamp| stamp.sequence);
         }
         Ok(self.line == line)
+    }
+
+    /// Reads the next complete line into `self.line`, and goes on to the next file where one ends. Returns
+    /// false after the last file.
+    fn read_next_line(&mut self) -> io::Result<bool> {
+        loop {
+            if let Some(reader) = &mut self.reader {
+                self.line.clear();
+                reader.read_until(b'\n', &mut self.line)?;
+                if self.line.ends_with(b"\n") {
+                    return Ok(true);
+                }
+                self.reader = None;
+            }
+            let Some(path) = self.files.next() else { return Ok(false) };
+            self.reader = open_plain(&path)?.map(BufReader::new);
+        }
     }
 
     /// After a call of `has`, returns true if the search has read all lines of all files.

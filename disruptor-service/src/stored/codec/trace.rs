@@ -28,17 +28,20 @@ pub(super) struct Difference<'a> {
 }
 
 impl Trace {
-    /// Appends a field's name or `[]` to the path, and returns the path's former length.
+    /// Appends `step` to the path, and returns the path's former length. A step is a field's name, or `[]`
+    /// for the elements of a collection. Without a step, the path stays as it is.
     #[cold]
     pub(super) fn enter(&mut self, step: Option<&str>) -> usize {
-        let parent = self.path.len();
-        if let Some(step) = step {
-            if step != "[]" {
+        let former_length = self.path.len();
+        match step {
+            None => {}
+            Some("[]") => self.path.push_str("[]"),
+            Some(field) => {
                 self.path.push('.');
+                self.path.push_str(field);
             }
-            self.path.push_str(step);
         }
-        parent
+        former_length
     }
 
     /// Returns the record of the path that is being visited.
@@ -51,14 +54,20 @@ impl Trace {
         self.fields.iter().filter(move |(_, field)| has(field)).map(|(path, _)| path.as_str())
     }
 
-    /// Compares this trace of a written value with that of the value that was read back, and returns the
-    /// longest path at which they differ. The path is empty if no field that both have differs.
+    /// Returns the longest path at which this trace of a written value differs from `read`, the trace of the
+    /// value that was read back. The path is empty if no difference is found.
     pub(super) fn difference(&self, read: &Self) -> Difference<'_> {
-        let differences = self.fields.iter().filter_map(|(path, written)| {
-            let read = read.fields.get(path).filter(|read| read.sum != written.sum)?;
-            Some(Difference { path, has_lost_some: read.somes < written.somes })
-        });
-        differences.max_by_key(|difference| difference.path.len()).unwrap_or_default()
+        let mut longest = Difference::default();
+        for (path, as_written) in &self.fields {
+            // Only the fields that both traces have are compared.
+            let Some(as_read) = read.fields.get(path) else { continue };
+            let differs = as_read.sum != as_written.sum;
+            if differs && path.len() >= longest.path.len() {
+                // The field has lost a `Some` if fewer of them were read than written.
+                longest = Difference { path, has_lost_some: as_read.somes < as_written.somes };
+            }
+        }
+        longest
     }
 }
 

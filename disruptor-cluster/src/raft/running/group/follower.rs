@@ -28,15 +28,55 @@ struct Ends {
     leader: Option<Sequence>,
 }
 
+impl Ends {
+    /// Returns how many events are known to exist beyond the committed ones: in the snapshot that is being
+    /// installed, in this replica's log, or on the leader.
+    fn lag(self, snapshot_end: Option<Sequence>, log_end: Option<Sequence>) -> u64 {
+        let furthest_end = snapshot_end.max(log_end).max(self.leader).unwrap_or(0);
+        (furthest_end - self.committed).max(0) as u64
+    }
+}
+
+/// What a follower remembers of its contact with the leader, from one turn of its loop to the next.
+struct Contact {
+    /// When it last asked for a handover.
+    asked_at: Option<Instant>,
+    /// The last time at which the leader could connect to this replica, or there was no leader.
+    reached_at: Instant,
+    /// This outlasts the connection to the leader, so that losing the leader doesn't reset the lag.
+    leader_end: Option<Sequence>,
+}
+
+impl Contact {
+    fn update(&mut self, leader: &Following) {
+        self.leader_end = leader.end().or(self.leader_end);
+        if leader.view().is_none_or(|view| view.is_reached) {
+            self.reached_at = Instant::now();
+        }
+    }
+}
+
+/// Adds the leader to a follower's status, or else the reason why there is none. `status.epoch` must be the
+/// term of the follower's own vote.
+fn add_leader(status: &mut Status, leader: Following) {
+    match leader {
+        // The replica has voted in a later term, so this leader is a former one.
+        Following::Leader { term, .. } if term < status.epoch => {}
+        Following::Leader { member, term, url, .. } => {
+            status.epoch = term;
+            status.leader = Some(member.name);
+            status.url = Some(url);
+        }
+        Following::Nobody(reason) => status.problem = status.problem.take().or(reason),
+    }
+}
+
 impl Group {
     /// Runs until the replica must stop or be opened again, and leads whenever Raft elects it.
     pub(super) async fn follow(&mut self, run: &mut Run<'_>) -> io::Result<Next> {
         let replica = Arc::clone(&run.replica);
         let mut following = replica.following.subscribe();
-        let mut asked_at = None;
-        let mut reached_at = Instant::now();
-        // This outlasts the connection to the leader, so that losing the leader doesn't reset the lag.
-        let mut leader_end = None;
+        let mut contact = Contact { asked_at: None, reached_at: Instant::now(), leader_end: None };
         loop {
             if let Some(vote) = replica.leading() {
                 match Box::pin(self.lead(run, vote)).await? {
@@ -47,33 +87,55 @@ impl Group {
             // A standby's stream refuses events by itself, and with the right reason.
             run.refuse_events(None);
             let leader = following.borrow_and_update().clone();
-            leader_end = leader.end().or(leader_end);
             let committed = run.store.stream.committed();
             if self.must_stop(&leader) {
                 return Ok(Next::Stop);
             }
-            let has_caught_up = leader.end().is_some_and(|end| committed >= end);
-            self.report_restored(run, has_caught_up).await;
-            let fitness = self.assess(run)?;
-            let open_wishes = [self.wishes.promote, self.wishes.leave, self.wishes.resolve];
-            if open_wishes.iter().any(Option::is_some) {
-                run.hurry();
-            }
-            if fitness.is_ready() {
-                self.ask_for_handover(&replica, &mut asked_at);
-            }
-            if leader.view().is_none_or(|view| view.is_reached) {
-                reached_at = Instant::now();
-            }
-            let rival_alert = replica.rival(&self.node).filter(|it| it.prevails).map(|it| it.alert);
-            let problem = rival_alert.or(fitness.problem).or_else(|| self.describe_unreached(reached_at));
-            self.show_following(run, leader, Ends { committed, leader: leader_end }, problem);
+            self.take_follower_turn(run, leader, committed, &mut contact).await?;
             tokio::select! {
                 biased;
                 woken = self.wait(run) => if let Woken::End(next) = woken { return next },
                 _ = following.changed() => {}
             }
         }
+    }
+
+    /// Checks how fit the follower is to lead, acts on an operator's wishes, and publishes the status.
+    /// `committed` is the sequence after the follower's last committed event.
+    async fn take_follower_turn(
+        &mut self,
+        run: &mut Run<'_>,
+        leader: Following,
+        committed: Sequence,
+        contact: &mut Contact,
+    ) -> io::Result<()> {
+        let has_caught_up = leader.end().is_some_and(|end| committed >= end);
+        self.report_restored(run, has_caught_up).await;
+        let fitness = self.assess(run)?;
+
+        if self.wishes.promote.is_some() || self.wishes.leave.is_some() || self.wishes.resolve.is_some() {
+            run.hurry();
+        }
+        if fitness.is_ready() {
+            self.ask_for_handover(&run.replica, &mut contact.asked_at);
+        }
+
+        contact.update(&leader);
+        let problem = self.worst_problem(&run.replica, fitness.problem, contact.reached_at);
+        self.show_following(run, leader, Ends { committed, leader: contact.leader_end }, problem);
+        Ok(())
+    }
+
+    /// Returns the problem that a follower reports: a conflicting history that prevails over its own, or else
+    /// `own_problem`, or else that the leader can't connect to it.
+    fn worst_problem(
+        &self,
+        replica: &Replica,
+        own_problem: Option<String>,
+        reached_at: Instant,
+    ) -> Option<String> {
+        let rival_alert = replica.rival(&self.node).filter(|it| it.prevails).map(|it| it.alert);
+        rival_alert.or(own_problem).or_else(|| self.describe_unreached(reached_at))
     }
 
     /// Whether the replica was told to stop, or has finished leaving. Leaving ends once the leader has
@@ -106,35 +168,21 @@ impl Group {
         Some(format!("the leader can't connect to this server at {address}; check `peers` and the firewall"))
     }
 
-    /// Publishes the status of a follower. It counts as available only if its leader serves, and it votes,
-    /// installs no snapshot and has no problem.
+    /// Publishes the status of a follower, and whether it counts as available.
     fn show_following(&mut self, run: &Run<'_>, leader: Following, ends: Ends, problem: Option<String>) {
         let replica = &run.replica;
         let snapshot_end = replica.machine.state().installing;
         let log_end = replica.machine.log.state().events_end();
-        let furthest_end = snapshot_end.max(log_end).max(ends.leader).unwrap_or(0);
-        let is_installing = snapshot_end.is_some();
-        let is_served = leader.view().is_some_and(|view| view.is_serving && view.is_member);
-        let mut status = Status {
-            epoch: replica.vote().term,
-            next: ends.committed,
-            lag: (furthest_end - ends.committed).max(0) as u64,
-            problem,
-            ..Status::default()
-        };
-        match leader {
-            // The replica has voted in a later term, so this leader is a former one.
-            Following::Leader { term, .. } if term < status.epoch => {}
-            Following::Leader { member, term, url, .. } => {
-                status.epoch = term;
-                status.leader = Some(member.name);
-                status.url = Some(url);
-            }
-            Following::Nobody(reason) => status.problem = status.problem.or(reason),
-        }
-        let has_serving_leader = is_served && status.leader.is_some();
+        let lag = ends.lag(snapshot_end, log_end);
+        let epoch = replica.vote().term;
+        let mut status = Status { epoch, next: ends.committed, lag, problem, ..Status::default() };
+        let view = leader.view();
+        add_leader(&mut status, leader);
+
+        let is_served = status.leader.is_some() && view.is_some_and(|view| view.is_serving && view.is_member);
         let is_voter = replica.members().is_voter(replica.id);
-        let is_available = has_serving_leader && is_voter && !is_installing && status.problem.is_none();
+        let is_installing = snapshot_end.is_some();
+        let is_available = is_served && is_voter && !is_installing && status.problem.is_none();
         self.show_details(run, None);
         self.publish_status(is_available, |old| *old = status);
     }
