@@ -101,8 +101,10 @@ macro_rules! delegate {
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 let hint = concat!("this needs the type `disruptor_server::api::", stringify!($name), "`");
-                let view = Some(api::$name::deserialize(deserializer)?).and_then($narrow);
-                view.ok_or_else(|| serde::de::Error::custom(hint))
+                // Converts the full type to this view, or returns `None` if the view can't stand for it.
+                let to_view: fn(api::$name) -> Option<Self> = $narrow;
+                let full = api::$name::deserialize(deserializer)?;
+                to_view(full).ok_or_else(|| serde::de::Error::custom(hint))
             }
         }
     };

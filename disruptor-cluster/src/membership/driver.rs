@@ -54,22 +54,32 @@ impl Inner {
     /// Compares the members and their pipelines with what the last call saw. If anything has changed, this
     /// raises `revision` and returns true.
     fn observe(&mut self) -> bool {
-        let own_revision = self.node.services().last();
-        let copies_revision = self.node.copies().revision();
-        let mut changed = self.own_revision != own_revision || self.copies_revision != copies_revision;
-        self.own_revision = own_revision;
-        self.copies_revision = copies_revision;
+        let mut changed = self.observe_pipelines();
         let now = SystemTime::now();
-        if self.had_left != self.node.has_left() {
-            self.had_left = self.node.has_left();
-            self.since = now;
-            changed = true;
-        }
+        changed |= self.observe_leaving(now);
         changed |= self.observe_others(now);
         if changed {
             self.revision += 1;
         }
         changed
+    }
+
+    /// Notes the revisions of the nodes' lists of pipelines, and returns whether they have changed.
+    fn observe_pipelines(&mut self) -> bool {
+        let before = (self.own_revision, self.copies_revision);
+        self.own_revision = self.node.services().last();
+        self.copies_revision = self.node.copies().revision();
+        before != (self.own_revision, self.copies_revision)
+    }
+
+    /// Notes whether this node has left, and returns whether that has changed.
+    fn observe_leaving(&mut self, now: SystemTime) -> bool {
+        if self.had_left == self.node.has_left() {
+            return false;
+        }
+        self.had_left = self.node.has_left();
+        self.since = now;
+        true
     }
 
     /// Brings `seen` up to date with the other nodes, and returns whether that has changed it.
@@ -209,22 +219,28 @@ impl Shared {
     /// Receives packets and runs the node's timers until it is stopped.
     pub(super) fn run(&self) {
         let mut buffer = [0; 2_048];
-        loop {
-            let sleep = self.act(|inner, now| {
-                inner.node.run_timers(now);
-                if inner.stopped { None } else { Some(inner.node.next_deadline().saturating_sub(now)) }
-            });
-            let Some(sleep) = sleep else { return };
-            let sleep = sleep.clamp(Duration::from_millis(1), MAX_SLEEP);
-            let received =
-                self.socket.set_read_timeout(Some(sleep)).and_then(|()| self.socket.recv_from(&mut buffer));
-            match received {
-                Ok((length, source)) => self.take(&buffer[..length], source),
-                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-                }
-                // Some operating systems report here that an earlier packet was undeliverable.
-                Err(_) => std::thread::sleep(Duration::from_millis(1)),
-            }
+        while let Some(until_next_timer) = self.run_timers() {
+            self.receive(&mut buffer, until_next_timer.clamp(Duration::from_millis(1), MAX_SLEEP));
+        }
+    }
+
+    /// Runs the node's timers. Returns the time until the next one is due, or `None` if the node is stopped.
+    fn run_timers(&self) -> Option<Duration> {
+        self.act(|inner, now| {
+            inner.node.run_timers(now);
+            if inner.stopped { None } else { Some(inner.node.next_deadline().saturating_sub(now)) }
+        })
+    }
+
+    /// Waits up to `limit` for one datagram, and handles it.
+    fn receive(&self, buffer: &mut [u8], limit: Duration) {
+        let received = self.socket.set_read_timeout(Some(limit)).and_then(|()| self.socket.recv_from(buffer));
+        match received {
+            Ok((length, source)) => self.take(&buffer[..length], source),
+            // Nothing has arrived.
+            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}
+            // Some operating systems report here that an earlier packet was undeliverable.
+            Err(_) => std::thread::sleep(Duration::from_millis(1)),
         }
     }
 
@@ -255,14 +271,7 @@ pub(super) fn resolve(seed: &str) -> Result<Vec<SocketAddr>, Error> {
 pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: Duration) {
     let mut addresses = Vec::new();
     loop {
-        let mut found = Vec::new();
-        let mut problem = None;
-        for seed in seeds {
-            match resolve(seed) {
-                Ok(resolved) => found.extend(resolved),
-                Err(error) => problem = Some(error),
-            }
-        }
+        let (found, problem) = resolve_all(seeds);
         // If nothing is found, the name server may be down, so keep the addresses that were found before.
         if !found.is_empty() {
             addresses = found;
@@ -270,15 +279,37 @@ pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: 
         let Some(shared) = shared.upgrade() else { return };
         let mut inner = shared.lock();
         inner.node.set_seeds(addresses.clone(), problem);
-        let begin = Instant::now();
-        loop {
-            if inner.stopped {
-                return;
-            }
-            if begin.elapsed() >= interval && inner.node.is_searching() {
-                break;
-            }
-            inner = shared.wait(inner, interval);
+        inner = wait_for_next_lookup(&shared, inner, interval);
+        if inner.stopped {
+            return;
         }
+    }
+}
+
+/// Returns the addresses of all seeds that resolve, and the error of the last seed that doesn't.
+fn resolve_all(seeds: &[String]) -> (Vec<SocketAddr>, Option<Error>) {
+    let mut found = Vec::new();
+    let mut problem = None;
+    for seed in seeds {
+        match resolve(seed) {
+            Ok(resolved) => found.extend(resolved),
+            Err(error) => problem = Some(error),
+        }
+    }
+    (found, problem)
+}
+
+/// Waits until `interval` has passed and the node is searching for peers, or until the node is stopped.
+fn wait_for_next_lookup<'a>(
+    shared: &Shared,
+    mut inner: MutexGuard<'a, Inner>,
+    interval: Duration,
+) -> MutexGuard<'a, Inner> {
+    let begin = Instant::now();
+    loop {
+        if inner.stopped || (begin.elapsed() >= interval && inner.node.is_searching()) {
+            return inner;
+        }
+        inner = shared.wait(inner, interval);
     }
 }

@@ -58,12 +58,20 @@ impl NatsCheckpoint {
         self.term.as_ref().map_or_else(leader, |term| term.voters.clone())
     }
 
-    /// Whether the log's next record is valid. A record from an earlier epoch that arrived late is invalid.
-    /// The records after it are invalid too, until a new epoch begins, because the late record may have taken
-    /// the place of a record that they depend on.
+    /// Whether the log's next record is valid.
     pub(super) fn counts(&self, record: &Record, stamp: &Stamp) -> bool {
-        matches!(record, Record::Leader(_))
-            || stamp.epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
+        // A leader's record begins a new epoch.
+        if matches!(record, Record::Leader(_)) {
+            return true;
+        }
+        let Some(epoch) = stamp.epoch else { return true };
+        // A record from an earlier epoch that arrived late is invalid.
+        if epoch != self.epoch() {
+            return false;
+        }
+        // So are the records after it, until a new epoch begins, because the late record may have taken the
+        // place of a record that they depend on.
+        !self.is_interrupted
     }
 
     /// Whether the valid record with this stamp directly follows the records that this replica has read,
@@ -72,17 +80,24 @@ impl NatsCheckpoint {
         stamp.link.zip(self.checksum).is_none_or(|(link, checksum)| link.previous == checksum)
     }
 
-    /// Accepts a new leader and its term, and forgets a divergence that this term resolves. Until the replica
-    /// has caught up with the new term, elections still rank it by the last term that it did catch up with.
+    /// Accepts a new leader and its term, and forgets a divergence that this term resolves.
     pub(super) fn accept(&mut self, leader: Option<Leader>, term: Option<Term>) {
-        // `record` and `rank` depend on the term, so their results are kept before the term changes.
-        self.ranked_log = self.record();
-        self.rank = self.rank();
-        self.had_quorum |= self.voters().len() >= MIN_QUORUM_VOTERS;
+        self.keep_results_of_term();
         self.leader = leader;
         self.term = term;
         let ballot = self.ballot();
-        self.divergence.take_if(|it| it.is_resolved_by(ballot));
+        if self.divergence.as_ref().is_some_and(|it| it.is_resolved_by(ballot)) {
+            self.divergence = None;
+        }
+    }
+
+    /// Saves the values that are computed from the current term, before a new term replaces it.
+    fn keep_results_of_term(&mut self) {
+        // Until the replica has caught up with the new term, elections still rank it by the last term that it
+        // did catch up with, and by the last record that it applied in that term.
+        self.ranked_log = self.record();
+        self.rank = self.rank();
+        self.had_quorum |= self.voters().len() >= MIN_QUORUM_VOTERS;
     }
 
     /// Advances past the next record, which is valid.

@@ -1,6 +1,7 @@
 //! Turns a running pipeline into backup records.
 
 use std::iter;
+use std::ops::Range;
 
 use disruptor_api::backup::{Bounds, Kind, Record, push_item};
 use disruptor_api::{Definition, build};
@@ -121,25 +122,9 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
     if let (Some(service), Hold::Begin) = (pipeline.service(), hold) {
         service.backend.hold_channels(stream);
     }
-    let read_inputs = || {
-        let stored = inputs::export_positions(pipeline.directory(), pipeline.spec(), stream);
-        stored.map_err(|error| unreadable(hosted, error))
-    };
     // Count the dead letters before reading `next`, so that none of them refers to an event beyond `next`.
     let dead_letters = stream.dead_letter_count()?;
-    let mut inputs = read_inputs()?;
-    let mut next = stream.committed();
-    // Try to read `next` while the inputs' positions don't change. An input records a new file before it
-    // publishes the file's events. If the backup had those events but not that record, the restored input
-    // would publish them again.
-    for _ in 0..MAX_INPUT_ATTEMPTS {
-        let reread = read_inputs()?;
-        if reread == inputs {
-            break;
-        }
-        inputs = reread;
-        next = stream.committed();
-    }
+    let (inputs, next) = read_inputs_and_end(hosted)?;
     let input_records = inputs.into_iter().map(|(name, text)| encode(Kind::Input, &name, 0, &text));
     let expired = Some(stream.expired_sequence()?);
     let defined_micros = defined_micros(pipeline.directory());
@@ -152,6 +137,34 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
     Ok(Box::new(input_records.chain([encode_bounds(&bounds)]).map(Ok)))
 }
 
+/// The name and the stored position of each input.
+type InputPositions = Vec<(String, Vec<u8>)>;
+
+/// Returns the positions of the pipeline's inputs, and the end of its committed events. It tries to read that
+/// end at a moment when the positions don't change.
+fn read_inputs_and_end(hosted: &Hosted) -> Result<(InputPositions, Sequence), Error> {
+    let stream = hosted.pipeline.stream();
+    let mut inputs = read_inputs(hosted)?;
+    let mut end = stream.committed();
+    // An input records a new file before it publishes the file's events. If the backup had those events but
+    // not that record, the restored input would publish them again.
+    for _ in 0..MAX_INPUT_ATTEMPTS {
+        let reread = read_inputs(hosted)?;
+        if reread == inputs {
+            break;
+        }
+        inputs = reread;
+        end = stream.committed();
+    }
+    Ok((inputs, end))
+}
+
+fn read_inputs(hosted: &Hosted) -> Result<InputPositions, Error> {
+    let pipeline = &hosted.pipeline;
+    let stored = inputs::export_positions(pipeline.directory(), pipeline.spec(), pipeline.stream());
+    stored.map_err(|error| unreadable(hosted, error))
+}
+
 /// Which events a client asks for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted {
@@ -161,38 +174,68 @@ pub(crate) struct Wanted {
     pub(crate) to: Option<Sequence>,
 }
 
+/// Where the events for a client start.
+struct Start {
+    first: Sequence,
+    /// Whether `first` follows the client's last event.
+    continues: bool,
+    /// Reads from `first` on.
+    events: Events,
+}
+
+impl Wanted {
+    /// Returns the sequences that the stream can send: from its oldest event up to `to`, as far as they are
+    /// committed.
+    fn range(self, stream: &Stream) -> Result<Range<Sequence>, ConsumeError> {
+        let (oldest, committed) = if self.are_dead {
+            (0, stream.dead_letter_count()?)
+        } else {
+            (stream.first_sequence()?, stream.committed())
+        };
+        let end = self.to.map_or(committed, |to| to.clamp(oldest, committed.max(oldest)));
+        Ok(oldest..end)
+    }
+
+    /// Starts after the client's last event if `range` has exactly that event, and otherwise at the start of
+    /// `range`. `batch` is only a buffer.
+    fn start(
+        self,
+        stream: &Stream,
+        range: Range<Sequence>,
+        batch: &mut Batch,
+    ) -> Result<Start, ConsumeError> {
+        if let Some((last, checksum)) = self.last
+            && range.contains(&last)
+        {
+            let mut events = self.open(stream, last..range.end)?;
+            if read_checksum(&mut events, batch)? == Some(checksum) {
+                return Ok(Start { first: last + 1, continues: true, events });
+            }
+        }
+        Ok(Start { first: range.start, continues: false, events: self.open(stream, range)? })
+    }
+
+    fn open(self, stream: &Stream, range: Range<Sequence>) -> Result<Events, Error> {
+        if self.are_dead { Events::dead_letters(stream, range) } else { Ok(Events::of(stream, range)) }
+    }
+}
+
+/// Reads one event into `batch`, and returns its CRC-32C, or `None` if there are no more events.
+fn read_checksum(events: &mut Events, batch: &mut Batch) -> Result<Option<u32>, ConsumeError> {
+    // A read stops once it has this many bytes, so it returns one event.
+    let min_bytes = 1;
+    let has_event = events.read(batch, min_bytes)?;
+    Ok(has_event.then(|| crc32c::crc32c(batch.bytes())))
+}
+
 /// Returns bounds, followed by the events within these bounds. The events continue after the client's last
 /// event if the stream has exactly that event. Otherwise they start at the oldest retained event.
 pub(crate) fn events(stream: &Stream, history: Bounds, wanted: Wanted) -> Result<Records, ConsumeError> {
-    let (kind, oldest, committed) = if wanted.are_dead {
-        (Kind::DeadLetters, 0, stream.dead_letter_count()?)
-    } else {
-        (Kind::Events, stream.first_sequence()?, stream.committed())
-    };
-    let end = wanted.to.map_or(committed, |to| to.clamp(oldest, committed.max(oldest)));
-    let open = |from| {
-        if wanted.are_dead {
-            Events::dead_letters(stream, from..end)
-        } else {
-            Ok(Events::of(stream, from..end))
-        }
-    };
+    let kind = if wanted.are_dead { Kind::DeadLetters } else { Kind::Events };
+    let range = wanted.range(stream)?;
+    let end = range.end;
     let mut batch = Batch::default();
-    let mut continuation = None;
-    if let Some((last, checksum)) = wanted.last.filter(|(last, _)| (oldest..end).contains(last)) {
-        let mut events = open(last)?;
-        // A read stops once it has this many bytes, so it returns one event.
-        let min_bytes = 1;
-        let is_same = events.read(&mut batch, min_bytes)? && crc32c::crc32c(batch.bytes()) == checksum;
-        if is_same {
-            continuation = Some((last + 1, events));
-        }
-    }
-    let continues = continuation.is_some();
-    let (first, mut events) = match continuation {
-        Some((first, events)) => (first, events),
-        None => (oldest, open(oldest)?),
-    };
+    let Start { first, continues, mut events } = wanted.start(stream, range, &mut batch)?;
     let head = encode_bounds(&build!(Bounds { first, next: end, continues, ..history }));
     let records = iter::from_fn(move || read_record(&mut events, &mut batch, kind).transpose());
     Ok(Box::new(iter::once(Ok(head)).chain(records)))

@@ -21,33 +21,38 @@ const CREATE_HELP: &str = "create it with POST /api/v1/disruptor";
 /// Returns the pipeline with this name. The error is 503 instead of 404 if the pipeline isn't open, but
 /// exists or may exist.
 pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
-    if let Some(hosted) = app.pipelines.get(name) {
-        return Ok(hosted);
-    }
-    // `may_have` turns false when this server's replica appears, which can happen at any moment. Asking it
-    // before `is_replicated` ensures that at least one of the two is true for such a pipeline.
-    let is_in_doubt = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
+    app.pipelines.get(name).ok_or_else(|| explain_absence(app, name))
+}
+
+/// Returns the error that says why no pipeline with this name is open.
+fn explain_absence(app: &App, name: &str) -> ApiError {
+    // Ask this before `is_replicated`. It turns false when this server's replica appears, so in the other
+    // order, both could be false for a replica that appears in between.
+    let cluster_may_have_it = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
     if let Some(problems) = app.pipelines.failure(name) {
-        return Err(ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems));
+        return ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems);
     }
+    let Some(cluster) = &app.cluster else { return no_such_pipeline(name) };
     if is_replicated(app, name) {
-        return Err(ApiError::later(format!("this server's replica of `{name}` isn't open yet")));
+        return ApiError::later(format!("this server's replica of `{name}` isn't open yet"));
     }
-    if let Some(cluster) = &app.cluster
-        && cluster.has_service(name)
-    {
+    if cluster.has_service(name) {
         let reason = cluster.problem().unwrap_or_else(|| "this server is joining the cluster".to_owned());
-        return Err(ApiError::later(format!("the service `{name}` hasn't started yet: {reason}")));
+        return ApiError::later(format!("the service `{name}` hasn't started yet: {reason}"));
     }
-    if is_in_doubt {
-        let problem = app.cluster.as_ref().and_then(|cluster| cluster.problem());
-        let cause = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
-        let text = format!("this server doesn't know yet which pipelines the cluster has{cause}");
-        return Err(ApiError::later(text));
+    if cluster_may_have_it {
+        let cause = cluster.problem().map(|problem| format!(": {problem}")).unwrap_or_default();
+        return ApiError::later(format!(
+            "this server doesn't know yet which pipelines the cluster has{cause}"
+        ));
     }
-    Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
+    no_such_pipeline(name)
+}
+
+fn no_such_pipeline(name: &str) -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
         .code(Code::PipelineNotFound)
-        .help(CREATE_HELP))
+        .help(CREATE_HELP)
 }
 
 /// Adds the pipelines that the caller may see to the error for an unknown pipeline.

@@ -30,26 +30,37 @@ fn read_kib(file: &str, key: &str) -> Option<u64> {
 }
 
 /// Returns the lowest memory limit of the control groups in `groups`, which is the text of
-/// `/proc/self/cgroup`. The limits of parent groups apply too. In a container, the process's own group may be
-/// mounted at a different path under `root` than the path in `groups`, so missing directories are skipped.
+/// `/proc/self/cgroup`. `root` is where control groups are mounted.
 fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
-    let limit_of = |line: &str| {
-        // A line is `ID:CONTROLLERS:PATH`. It names no controllers in version 2 of control groups.
-        let (_id, rest) = line.split_once(':')?;
-        let (controllers, group) = rest.split_once(':')?;
-        let (mount, files) = if controllers.is_empty() {
-            (root.to_owned(), &["memory.max", "memory.high"][..])
-        } else if controllers.split(',').any(|controller| controller == "memory") {
-            (root.join("memory"), &["memory.limit_in_bytes"][..])
-        } else {
-            return None;
-        };
-        let directories = Path::new(group.trim_start_matches('/')).ancestors().map(|path| mount.join(path));
-        let paths = directories.flat_map(|directory| files.iter().map(move |file| directory.join(file)));
-        // A group without a limit has the value `max`.
-        paths.filter_map(|path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok()).min()
-    };
-    groups.lines().filter_map(limit_of).min()
+    groups.lines().filter_map(|line| limit_of_line(root, line)).min()
+}
+
+/// Returns the memory limit of the group in a line of `/proc/self/cgroup`, which is `ID:CONTROLLERS:PATH`.
+fn limit_of_line(root: &Path, line: &str) -> Option<u64> {
+    let (_id, rest) = line.split_once(':')?;
+    let (controllers, group) = rest.split_once(':')?;
+    if controllers.is_empty() {
+        // Version 2 of control groups names no controllers.
+        lowest_limit(root, group, &["memory.max", "memory.high"])
+    } else if controllers.split(',').any(|controller| controller == "memory") {
+        lowest_limit(&root.join("memory"), group, &["memory.limit_in_bytes"])
+    } else {
+        None
+    }
+}
+
+/// Returns the lowest limit in these `files` of a group and of its parents, whose limits apply too.
+fn lowest_limit(mount: &Path, group: &str, files: &[&str]) -> Option<u64> {
+    // In a container, the process's own group may be mounted at a different path than `group`, so missing
+    // directories are skipped.
+    let directories = Path::new(group.trim_start_matches('/')).ancestors().map(|path| mount.join(path));
+    let paths = directories.flat_map(|directory| files.iter().map(move |file| directory.join(file)));
+    paths.filter_map(|path| read_limit(&path)).min()
+}
+
+/// Returns the number in a file, or `None` if the file can't be read, or says `max` for no limit.
+fn read_limit(path: &Path) -> Option<u64> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 #[cfg(test)]

@@ -139,12 +139,46 @@ impl<D: Declaration> TypedCalls<D> {
         Ok(connection.encode(&formats.parse(body).map_err(RequestError::Invalid)?)?)
     }
 
-    /// Returns the sequence of the next outcome that will be written, or `None` if no outcome is waiting. An
-    /// error has no sequence and waits for no message, so it gets -1, which precedes every message.
+    /// Encodes the body of a new call, and appends it to `inputs`.
+    #[inline]
+    fn append_input(&mut self, body: &[u8]) -> Result<(), RequestError> {
+        if self.connection.ending().is_some() {
+            return Err(CallError::SessionClosed.into());
+        }
+        let most = self.connection.max_input_bytes();
+        let input = Self::encode(&mut self.connection, &self.formats, self.encoding, body)?;
+        if input.len() > most {
+            return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most }).into());
+        }
+        self.inputs.extend_from_slice(input);
+        Ok(())
+    }
+
+    /// Returns the sequence of the next outcome that will be written, or `None` if no outcome is waiting.
     #[inline]
     fn next_reply_sequence(&self) -> Option<Sequence> {
         let (_, outcome) = self.outcomes.front()?;
-        Some(outcome.as_ref().map_or(-1, |answer| answer.sequence))
+        match outcome {
+            Ok(answer) => Some(answer.sequence),
+            // An error has no sequence and waits for no message, so it gets -1, which precedes every message.
+            Err(_) => Some(-1),
+        }
+    }
+
+    /// Appends the session's private messages that are due before the next reply, as frames, until `message`
+    /// reaches `max_bytes`. Returns false if none is due. More may be due after a call that returns true.
+    #[inline]
+    fn write_private_messages(&mut self, message: &mut Vec<u8>, max_bytes: usize) -> bool {
+        let before = self.next_reply_sequence();
+        if !self.connection.has_messages(before) {
+            return false;
+        }
+        self.connection.read_messages(before, |number, it| {
+            Frame::Message { number, sequence: it.sequence, time: it.time, payload: &it.json }
+                .encode(message);
+            message.len() < max_bytes
+        });
+        true
     }
 
     /// Appends a call's reply as a frame.
@@ -225,22 +259,14 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             // Without a binary format, even a retry is refused, because its reply can't be encoded.
             self.formats.binary()?;
         }
-        let most = self.connection.max_input_bytes();
-        // A retry is staged with an empty input, because the service already has the call. Its body is only
-        // compared with the logged one.
-        let input = if self.connection.is_retry(number) {
-            self.expect_input(number, body);
-            &[]
-        } else if self.connection.ending().is_some() {
-            return Err(CallError::SessionClosed.into());
-        } else {
-            Self::encode(&mut self.connection, &self.formats, encoding, body)?
-        };
-        if input.len() > most {
-            return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most }).into());
-        }
         let start = self.inputs.len();
-        self.inputs.extend_from_slice(input);
+        if self.connection.is_retry(number) {
+            // The service already has the call, so the staged input is empty. The body is only compared with
+            // the logged one.
+            self.expect_input(number, body);
+        } else {
+            self.append_input(body)?;
+        }
         self.staged.push(Staged { number, start, end: self.inputs.len() });
         Ok(())
     }
@@ -252,24 +278,21 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     fn admit(&mut self, acknowledged: u64, arrived: Instant) -> Result<(), CallError> {
         self.connection.try_compare()?;
         let mut admitted = 0;
-        let mut result = Ok(());
         // Send the calls in runs of consecutive numbers, because `try_send` takes only the first number.
         for run in self.staged.chunk_by(|one, next| one.number + 1 == next.number) {
             let first = run[0].number;
             let inputs = run.iter().map(|call| &self.inputs[call.start..call.end]);
             // A later frame may have acknowledged these calls, but each of them still gets its outcome.
             if let Err(error) = self.connection.try_send(first, acknowledged.min(first), arrived, inputs) {
-                result = Err(error);
-                break;
+                // This run and the later ones stay staged.
+                self.staged.drain(..admitted);
+                return Err(error);
             }
             admitted += run.len();
         }
-        self.staged.drain(..admitted);
-        if self.staged.is_empty() {
-            // No call is left to drop, so this only resets the buffers.
-            self.discard();
-        }
-        result
+        // The service has all the calls now, so the staged copies can go.
+        self.discard();
+        Ok(())
     }
 
     fn discard(&mut self) -> usize {
@@ -298,22 +321,16 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         let mut total_bytes = 0;
         while message.len() < max_bytes {
             // Private messages go out before the replies to later calls.
-            let before = self.next_reply_sequence();
-            if self.connection.has_messages(before) {
-                self.connection.read_messages(before, |number, it| {
-                    Frame::Message { number, sequence: it.sequence, time: it.time, payload: &it.json }
-                        .encode(message);
-                    message.len() < max_bytes
-                });
+            if self.write_private_messages(message, max_bytes) {
                 continue;
             }
             let Some((number, outcome)) = self.outcomes.pop_front() else { break };
-            let start = message.len();
-            let written = match outcome {
-                Ok(answer) => self.write_reply(number, answer, message),
-                Err(error) => Err(RequestError::Service(*error)),
+            let answer = match outcome {
+                Ok(answer) => answer,
+                Err(error) => return (replies, Some((number, RequestError::Service(*error)))),
             };
-            if let Err(error) = written {
+            let start = message.len();
+            if let Err(error) = self.write_reply(number, answer, message) {
                 return (replies, Some((number, error)));
             }
             replies += 1;

@@ -93,7 +93,10 @@ impl Attachment {
     pub(crate) fn released(&self, waker: &Waker) -> Sequence {
         let mut sessions = lock(&self.sessions);
         if let Some(record) = sessions.attached(self.session, self.connection) {
-            record.waker.get_or_insert_with(|| waker.clone()).clone_from(waker);
+            match &mut record.waker {
+                Some(registered) => registered.clone_from(waker),
+                None => record.waker = Some(waker.clone()),
+            }
         }
         sessions.released
     }

@@ -28,27 +28,32 @@ impl Places {
     /// Returns the stages that this process doesn't run. Stages that share a thread stay together. Fails if
     /// the configuration selects a stage that doesn't exist, or that can't run here.
     pub(crate) fn elsewhere(&self, stages: &[StageInfo], config: &Config) -> Result<Vec<usize>, String> {
-        let only = config.only_stages.as_ref();
-        let is_selected =
-            |stage: usize| only.is_none_or(|only| only.iter().any(|name| name == stages[stage].name));
-        let may_run_here = |stage: usize| self.stages[stage].has_handler && is_selected(stage);
-        // Finds a stage on the same thread that this process doesn't run, which may be the stage itself.
-        let obstacle = |stage: usize| {
-            let thread = self.stages[stage].thread;
-            (0..stages.len()).find(|other| self.stages[*other].thread == thread && !may_run_here(*other))
-        };
-        for name in only.into_iter().flatten() {
-            let Some(stage) = stages.iter().position(|stage| stage.name == name) else {
-                let known: Vec<_> = stages.iter().map(|stage| stage.name).collect();
-                return Err(format!("there is no stage `{name}`: the stages are `{}`", known.join("`, `")));
-            };
-            let Some(other) = obstacle(stage).map(|other| stages[other].name) else { continue };
-            if other == name {
-                return Err(format!("`stages` selects `{name}`, which is `Elsewhere`"));
-            }
-            return Err(format!("`{name}` shares a thread with `{other}`: run both in the same process"));
+        for name in config.only_stages.iter().flatten() {
+            self.check_selected(name, stages, config)?;
         }
-        Ok((0..stages.len()).filter(|stage| obstacle(*stage).is_some()).collect())
+        Ok((0..stages.len()).filter(|stage| self.find_obstacle(*stage, stages, config).is_some()).collect())
+    }
+
+    /// Checks that the stage `name`, which the configuration selects, exists and can run in this process.
+    fn check_selected(&self, name: &str, stages: &[StageInfo], config: &Config) -> Result<(), String> {
+        let Some(stage) = stages.iter().position(|stage| stage.name == name) else {
+            let known: Vec<_> = stages.iter().map(|stage| stage.name).collect();
+            return Err(format!("there is no stage `{name}`: the stages are `{}`", known.join("`, `")));
+        };
+        let Some(obstacle) = self.find_obstacle(stage, stages, config) else { return Ok(()) };
+        let other = stages[obstacle].name;
+        if other == name {
+            return Err(format!("`stages` selects `{name}`, which is `Elsewhere`"));
+        }
+        Err(format!("`{name}` shares a thread with `{other}`: run both in the same process"))
+    }
+
+    /// Returns the first stage on the thread of `stage` that this process may not run, because it lacks the
+    /// handler or doesn't select the stage. That may be `stage` itself.
+    fn find_obstacle(&self, stage: usize, stages: &[StageInfo], config: &Config) -> Option<usize> {
+        let thread = self.stages[stage].thread;
+        let mut on_thread = (0..stages.len()).filter(|other| self.stages[*other].thread == thread);
+        on_thread.find(|other| !self.stages[*other].has_handler || !is_selected(&stages[*other], config))
     }
 
     pub(crate) fn require_shareable(&self) -> Result<(), String> {
@@ -76,4 +81,9 @@ impl Places {
         }
         Ok(())
     }
+}
+
+/// Whether the configuration selects a stage for this process. By default, it selects all.
+fn is_selected(stage: &StageInfo, config: &Config) -> bool {
+    config.only_stages.as_ref().is_none_or(|only| only.iter().any(|name| name == stage.name))
 }

@@ -13,6 +13,7 @@
 //! that has a majority without this replica, or for an operator. Nothing is erased.
 
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,8 +62,27 @@ enum Cure {
     },
     Files(String, ConsumerFiles),
     GiveUp {
+        /// Whether an operator has permitted the loss.
         is_recovery: bool,
     },
+}
+
+/// Spaces out the attempts to find a repair for an open replica.
+struct Attempts<'a> {
+    replica: &'a Replica,
+    backoff: Backoff,
+    started: Instant,
+}
+
+impl Attempts<'_> {
+    /// Waits until the next attempt is due.
+    async fn wait(&mut self) {
+        sleep(self.backoff.next_delay()).await;
+        // Give a leader time to hand over first, which interrupts its clients less than a reopening.
+        while self.replica.leading().is_some() && self.started.elapsed() < PATIENCE {
+            sleep(self.backoff.next_delay()).await;
+        }
+    }
 }
 
 /// Repairs one replica.
@@ -75,7 +95,10 @@ impl Healer {
     /// Repairs the closed replica, and returns what was done, if anything was needed.
     pub(crate) async fn heal(&self, case: &Case) -> io::Result<Option<String>> {
         let diagnosis = self.diagnose(case).await?;
-        let done = match self.find_cure(case, &diagnosis).await? {
+        let Some(cure) = self.find_cure(case, &diagnosis).await else {
+            return Err(io::Error::other("no other server has an intact copy now"));
+        };
+        let done = match cure {
             Cure::Nothing => return Ok(None),
             Cure::Cut(gap) => {
                 let start = gap.events().start;
@@ -99,30 +122,27 @@ impl Healer {
     /// Waits, while a damaged replica is open, until a repair is possible. Then has the replica closed and
     /// opened again, which carries out the repair.
     pub(crate) async fn await_cure(self, case: Case, replica: Arc<Replica>) {
-        let mut backoff = SEARCH_BACKOFF;
-        let mut diagnosis = None;
-        let started = Instant::now();
-        loop {
-            sleep(backoff.next_delay()).await;
-            // Give a leader time to hand over first, which interrupts its clients less than a reopening.
-            if replica.leading().is_some() && started.elapsed() < PATIENCE {
-                continue;
-            }
-            if diagnosis.is_none() {
-                match self.diagnose(&case).await {
-                    Ok(found) => diagnosis = Some(found),
-                    // Even the checkpoint is gone, and only opening makes a new one.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => break,
-                    Err(_) => {}
-                }
-            }
-            let Some(diagnosis) = &diagnosis else { continue };
-            if self.find_cure(&case, diagnosis).await.is_ok() {
-                break;
+        let mut attempts = Attempts { replica: &replica, backoff: SEARCH_BACKOFF, started: Instant::now() };
+        // Without a diagnosis, even the checkpoint is gone, and only opening makes a new one.
+        if let Some(diagnosis) = self.await_diagnosis(&case, &mut attempts).await {
+            while self.find_cure(&case, &diagnosis).await.is_none() {
+                attempts.wait().await;
             }
         }
         // The order needn't name the repair, because the opening calls `heal`.
         replica.order(Order::Reopen(Repair::Nothing));
+    }
+
+    /// Tries to diagnose the damage until that succeeds. Returns `None` if the checkpoint is gone.
+    async fn await_diagnosis(&self, case: &Case, attempts: &mut Attempts<'_>) -> Option<Diagnosis> {
+        loop {
+            attempts.wait().await;
+            match self.diagnose(case).await {
+                Ok(diagnosis) => return Some(diagnosis),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+                Err(_) => {}
+            }
+        }
     }
 
     async fn diagnose(&self, case: &Case) -> io::Result<Diagnosis> {
@@ -130,61 +150,69 @@ impl Healer {
         self.site.unblock(move |site| site.diagnose(&damage)).await
     }
 
-    /// Returns a repair that is possible now, and changes nothing. It prefers a repair that loses nothing.
-    /// Fails if there is no repair yet.
-    async fn find_cure(&self, case: &Case, diagnosis: &Diagnosis) -> io::Result<Cure> {
-        let Diagnosis { part, checkpoint, gap } = diagnosis;
-        let lost = |gap: &Gap| Lost { events: gap.events(), is_at_end: gap.is_at_end() };
-        let need = match gap {
-            Ok(gap) => decide(part, gap.as_ref().map(lost), checkpoint),
-            Err(()) => Need::LastResort,
-        };
-        tracing::debug!(group = self.site.key.name, ?part, ?need, "looking for a cure");
+    /// Returns a repair that is possible now, if there is one, and changes nothing. It prefers a repair that
+    /// loses nothing.
+    async fn find_cure(&self, case: &Case, diagnosis: &Diagnosis) -> Option<Cure> {
+        let need = need_of(diagnosis);
+        tracing::debug!(group = self.site.key.name, part = ?diagnosis.part, ?need, "looking for a cure");
         let is_curable = need != Need::LastResort;
         if let Some(cure) = self.find_lossless_cure(case, diagnosis, need).await {
-            return Ok(cure);
+            return Some(cure);
         }
-        let no_cure = || io::Error::other("no other server has an intact copy now");
-        let awaits_donor = is_curable && !checkpoint.is_blank() && case.since.elapsed() < PATIENCE;
+        // Another replica may soon have written the missing data, so wait a little before giving it up.
+        if is_curable && !diagnosis.checkpoint.is_blank() && case.since.elapsed() < PATIENCE {
+            return None;
+        }
         // A file that may be torn never gets the last resort, because the stream uses its second copy.
-        if case.damage.may_be_torn || awaits_donor {
-            return Err(no_cure());
+        if case.damage.may_be_torn {
+            return None;
         }
-        self.find_last_resort(case, diagnosis).await.ok_or_else(no_cure)
+        self.find_last_resort(case, diagnosis).await
     }
 
     /// Returns the repair that meets `need` and loses nothing, if it is possible now.
     async fn find_lossless_cure(&self, case: &Case, diagnosis: &Diagnosis, need: Need) -> Option<Cure> {
-        match (need, diagnosis.gap.clone()) {
+        match need {
             // Doing nothing is no cure for a stream that doesn't open.
-            (Need::Nothing, _) => case.opens.then_some(Cure::Nothing),
-            (Need::Cut, Ok(Some(gap))) => Some(Cure::Cut(gap)),
-            (Need::Patch(end), Ok(Some(gap))) => {
-                let donors = self.find_donors(diagnosis, &gap, end).await;
-                let is_nothing_missing = gap.events().start >= end;
-                let can_fill = is_nothing_missing || !donors.is_empty();
-                if can_fill { Some(Cure::Patch { gap, end, donors }) } else { None }
-            }
-            (Need::Files(name), _) => match self.fetch_files(&diagnosis.checkpoint, &name).await {
+            Need::Nothing => case.opens.then_some(Cure::Nothing),
+            Need::Cut => known_gap(diagnosis).map(Cure::Cut),
+            Need::Patch(end) => self.find_patch(diagnosis, end).await,
+            Need::Files(name) => match self.fetch_files(&diagnosis.checkpoint, &name).await {
                 Some(files) => Some(Cure::Files(name, files)),
                 None => self.is_readable_again(case, name).await.then_some(Cure::Nothing),
             },
-            (Need::Cut | Need::Patch(_) | Need::LastResort, _) => None,
+            Need::LastResort => None,
         }
     }
 
-    /// Returns `Cure::GiveUp`, which drops the damaged data, but only if the replica is new, if the other
-    /// replicas can do without it, or if an operator has permitted it.
+    /// Returns the repair that fills the journal's gap up to `end`, if the peers have what is missing.
+    async fn find_patch(&self, diagnosis: &Diagnosis, end: Sequence) -> Option<Cure> {
+        let gap = known_gap(diagnosis)?;
+        let missing = gap.events().start..end;
+        let donors =
+            if missing.is_empty() { Vec::new() } else { self.find_donors(diagnosis, missing).await? };
+        Some(Cure::Patch { gap, end, donors })
+    }
+
+    /// Returns `Cure::GiveUp`, which drops the damaged data, if that is allowed now.
     async fn find_last_resort(&self, case: &Case, diagnosis: &Diagnosis) -> Option<Cure> {
         let Diagnosis { part, checkpoint, .. } = diagnosis;
         let prompts_leader_search = false;
         let others = self.endpoint.survey(&self.site.key, checkpoint.history, prompts_leader_search).await;
+        // It is allowed if the replica is new, or if the others can do without it.
         if checkpoint.is_blank() || is_dispensable(checkpoint.lineage(), &others) {
             return Some(Cure::GiveUp { is_recovery: false });
         }
-        // An open journal still serves the events after its gap, which a cut would remove.
-        let serves_later_events = case.opens && *part == Part::Events;
-        (self.site.may_give_up() && !serves_later_events).then_some(Cure::GiveUp { is_recovery: true })
+        // Otherwise an operator must have permitted it.
+        if !self.site.may_give_up() {
+            return None;
+        }
+        // Even then, an open journal is kept: it still serves the events after its gap, which giving up would
+        // remove.
+        if case.opens && *part == Part::Events {
+            return None;
+        }
+        Some(Cure::GiveUp { is_recovery: true })
     }
 
     /// Asks a peer for data that this damaged replica needs. The request names this replica's history, so it
@@ -243,13 +271,10 @@ impl Healer {
         self.site.unblock(move |site| ConsumerFiles::read(&site.directory, &consumer).is_ok()).await
     }
 
-    /// Returns the peers to ask for the events of a gap, up to `end`. The result is empty if nothing is
-    /// missing, or if no peer has the first missing event, or none has the last.
-    async fn find_donors(&self, diagnosis: &Diagnosis, gap: &Gap, end: Sequence) -> Vec<Arc<Peer>> {
-        let start = gap.events().start;
-        if start >= end {
-            return Vec::new();
-        }
+    /// Returns the peers to ask for the `missing` events, provided that one of them has the first of these
+    /// events, and one has the last.
+    async fn find_donors(&self, diagnosis: &Diagnosis, missing: Range<Sequence>) -> Option<Vec<Arc<Peer>>> {
+        let Range { start, end } = missing;
         let mut donors = Vec::new();
         let mut has_first = false;
         let mut has_last = false;
@@ -262,7 +287,7 @@ impl Healer {
             has_last = has_last || self.fetch_events(&peer, diagnosis, end - 1).await.is_some();
             donors.push(peer);
         }
-        if has_first && has_last { donors } else { Vec::new() }
+        if has_first && has_last { Some(donors) } else { None }
     }
 
     /// Whether this replica and the peer have the same dead letter under this number.
@@ -294,18 +319,33 @@ impl Healer {
             let fetched = self.fetch_from_any(peers, diagnosis, patch.next_sequence()).await;
             // Without a batch, `add_events` fails and names the missing event.
             let batch = fetched.unwrap_or_default();
-            patch = self
-                .site
-                .unblock(move |_| repair::add_events(&mut patch, &batch, end).map(|()| patch))
-                .await?;
+            // The blocking job takes the patch, and hands it back.
+            let add = move |_: &Site| repair::add_events(&mut patch, &batch, end).map(|()| patch);
+            patch = self.site.unblock(add).await?;
         }
         self.site.unblock(move |_| patch.finish().map_err(io::Error::other)).await?;
-        let what = if diagnosis.part == Part::Events { "events" } else { "dead letters" };
-        let got = if start < end {
-            format!("got the {what} {start} to {} again", end - 1)
-        } else {
-            format!("lost no {what}")
-        };
-        Ok(format!("has {got}; it keeps the old file as *.cut"))
+        Ok(describe_patch(&diagnosis.part, start..end))
     }
+}
+
+/// Returns what would repair the damage.
+fn need_of(diagnosis: &Diagnosis) -> Need {
+    // An error means that too little of the journal is left to tell where its gap is.
+    let Ok(gap) = &diagnosis.gap else { return Need::LastResort };
+    let lost = gap.as_ref().map(|gap| Lost { events: gap.events(), is_at_end: gap.is_at_end() });
+    decide(&diagnosis.part, lost, &diagnosis.checkpoint)
+}
+
+/// Returns the gap in the damaged journal, if one was found.
+fn known_gap(diagnosis: &Diagnosis) -> Option<Gap> {
+    diagnosis.gap.clone().ok().flatten()
+}
+
+/// Says which sequences a patch has `filled` in, as the rest of a log message after "this replica".
+fn describe_patch(part: &Part, filled: Range<Sequence>) -> String {
+    let what = if *part == Part::Events { "events" } else { "dead letters" };
+    if filled.is_empty() {
+        return format!("has lost no {what}; it keeps the old file as *.cut");
+    }
+    format!("has got the {what} {} to {} again; it keeps the old file as *.cut", filled.start, filled.end - 1)
 }

@@ -5,7 +5,7 @@
 //! repaired again if it is still damaged. Outputs are never erased: a stream that has any is moved aside.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -139,18 +139,15 @@ impl Repairer {
     fn close(&mut self, cluster: &Cluster, outputs: Arc<Hosted>) -> Result<bool, BoxError> {
         assert!(self.closed.is_none(), "each turn reopens the outputs before it may close them again");
         let definition = outputs.pipeline.spec().clone();
-        let users = Arc::downgrade(&outputs);
-        if cluster.pipelines.get(&definition.name).is_none_or(|current| !Arc::ptr_eq(&current, &outputs)) {
+        let weak_outputs = Arc::downgrade(&outputs);
+        let is_current = cluster.pipelines.get(&definition.name).is_some_and(|it| Arc::ptr_eq(&it, &outputs));
+        if !is_current {
             return Ok(false);
         }
         self.withdraw_outputs();
         cluster.pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| describe(&it.problems()))?;
         self.closed = Some(definition);
-        let deadline = Instant::now() + CLOSE_TIMEOUT;
-        let is_in_use = || users.strong_count() > 0;
-        while is_in_use() && Instant::now() < deadline {
-            thread::sleep(POLL_INTERVAL);
-        }
+        wait_until_released(&weak_outputs);
         Ok(true)
     }
 
@@ -181,5 +178,13 @@ impl Repairer {
             self.closed = None;
         }
         Ok(())
+    }
+}
+
+/// Waits up to `CLOSE_TIMEOUT` until no stage or reader holds the outputs any more.
+fn wait_until_released(outputs: &Weak<Hosted>) {
+    let deadline = Instant::now() + CLOSE_TIMEOUT;
+    while outputs.strong_count() > 0 && Instant::now() < deadline {
+        thread::sleep(POLL_INTERVAL);
     }
 }

@@ -119,7 +119,8 @@ impl HttpBody for Watched {
     }
 }
 
-/// Discards input until the client closes or falls silent, and at most for `server.limits.read_timeout`.
+/// Closes the socket's sending side, and discards input until the client closes or falls silent. That lasts
+/// at most `server.limits.read_timeout`. Once the server stops, shorter limits apply instead.
 pub(super) async fn discard_input(mut socket: Socket, app: &App) {
     // An error means that the client has already disconnected, which the first read reports too.
     let _ = socket.shutdown().await;
@@ -127,12 +128,18 @@ pub(super) async fn discard_input(mut socket: Socket, app: &App) {
     let limit = app.settings().limits.pause.0;
     tokio::select! {
         _ = timeout(limit, read_until_silent(&mut socket, IDLE_TIMEOUT)) => return,
-        _ = stops.wait_for(|stops| *stops) => {}
+        _ = stops.wait_for(|is_stopping| *is_stopping) => {}
     }
+    // The server is stopping.
     let _ = timeout(STOPPING_TIMEOUT, read_until_silent(&mut socket, STOPPING_IDLE_TIMEOUT)).await;
 }
 
+/// Discards input until the client closes, a read fails, or nothing arrives for `silence`.
 async fn read_until_silent(socket: &mut Socket, silence: Duration) {
     let mut buffer = vec![0; READ_BYTES];
-    while let Ok(Ok(1..)) = timeout(silence, socket.read(&mut buffer)).await {}
+    while let Ok(read) = timeout(silence, socket.read(&mut buffer)).await {
+        if matches!(read, Ok(0) | Err(_)) {
+            return;
+        }
+    }
 }

@@ -57,6 +57,10 @@ const SERVICE_TIMEOUT: Duration = Duration::from_secs(DEFAULT_TIMEOUT_SECONDS as
 /// The credit of a token that may only query. Its calls are refused one by one.
 const READER_CREDIT: usize = 64;
 
+/// A client's connection to the service. A client that may only query has none: it keeps its socket, and each
+/// of its calls gets this error.
+type CallsOrForbidden = Result<Box<dyn Calls>, ApiError>;
+
 /// What stays the same while a client is connected.
 struct Peer {
     app: Shared,
@@ -150,10 +154,7 @@ pub(in crate::http) async fn connect(
     let memory = memory.ok_or_else(|| refuse(&app, "the server has no memory for another connection now"))?;
     let may_call = access.require(Role::Write);
     let identity = access.caller();
-    let configured_max_bytes = usize::try_from(app.settings().limits.request.0).unwrap_or(usize::MAX);
-    // A body is in memory `COPIES` times, and all the copies must fit into the budget.
-    let affordable_bytes = BodyMemory::new(&app, &pipeline, caller).max_bytes() / COPIES;
-    let max_request_bytes = configured_max_bytes.min(affordable_bytes);
+    let max_request_bytes = max_request_bytes(&app, &pipeline, caller);
     let max_body_bytes = hosted.pipeline.stream().max_event_bytes().min(max_request_bytes);
     let peer = Peer { app, service, caller, identity, account, max_body_bytes };
     tokio::spawn(async move {
@@ -162,7 +163,7 @@ pub(in crate::http) async fn connect(
         // The upgrade fails if the client has disconnected.
         let Ok(stream) = on_upgrade.await else { return };
         let mut socket = Socket::new(stream, &peer).await;
-        let (Ok(end) | Err(end)) = serve(&peer, &mut socket, may_call).await;
+        let end = serve(&peer, &mut socket, may_call).await;
         if let End::Failed(failure) = &end {
             peer.app.counters.count_answers(failure.status(), 1);
         }
@@ -171,53 +172,66 @@ pub(in crate::http) async fn connect(
     Ok(upgrade::switch_protocols(&headers))
 }
 
+/// Returns the size of the largest request that both the settings and the memory budget allow.
+fn max_request_bytes(app: &Shared, pipeline: &str, caller: Caller) -> usize {
+    let configured_bytes = usize::try_from(app.settings().limits.request.0).unwrap_or(usize::MAX);
+    // A body is in memory `COPIES` times, and all the copies must fit into the budget.
+    let affordable_bytes = BodyMemory::new(app, pipeline, caller).max_bytes() / COPIES;
+    configured_bytes.min(affordable_bytes)
+}
+
 /// Waits for the client's hello, sends the welcome, and exchanges frames until the connection ends. Returns
-/// why the connection has ended. `Ok` and `Err` mean the same: the `Result` only allows the use of `?`.
-///
-/// `may_call` is an error if the client may only query.
-async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>) -> Result<End, End> {
+/// why the connection has ended. `may_call` is an error if the client may only query.
+async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>) -> End {
     let mut inbox = Inbox::new(peer);
     let mut stops = peer.app.stops();
     let mut stopped = std::pin::pin!(async move { drop(stops.wait_for(|is_stopping| *is_stopping).await) });
-    let greet = async {
-        let first_message = poll_fn(|context| socket.poll_message(peer, context));
-        let waited = tokio::time::timeout(peer.app.settings().limits.pause.0, first_message).await;
-        let message = waited.map_err(|_| End::Idle)??;
-        let hello = peer.identify(inbox.begin(message)?);
-        let calls = match may_call {
-            Ok(()) => Ok(Box::pin(open(peer, hello)).await?),
-            // A client that may only query keeps its connection, and each of its calls gets this error.
-            Err(forbidden) => Err(forbidden),
-        };
-        Ok::<_, End>(calls)
-    };
     let calls = tokio::select! {
         biased;
-        () = &mut stopped => return Err(End::stopping()),
-        calls = greet => calls?,
+        () = &mut stopped => return End::stopping(),
+        accepted = accept_hello(peer, socket, &mut inbox, may_call) => match accepted {
+            Ok(calls) => calls,
+            Err(end) => return end,
+        },
     };
-    let (credit, silence) = write_welcome(peer, socket, &inbox, &calls);
+    let credit = write_welcome(peer, socket, &inbox, &calls);
+    let silence = write_session_state(peer, socket, &inbox, &calls);
     let _counted = peer.service.count_connection();
-    // `stopped` has registered this task's waker, so a shutdown wakes the exchange.
+    // A shutdown wakes the exchange too, because `stopped` still holds this task's waker.
     let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
     let end = poll_fn(|context| exchange.poll(context)).await;
     if matches!(end, End::Failed(_)) {
         exchange.tell_end_of_session().await;
     }
-    Ok(end)
+    end
 }
 
-/// Appends the welcome to the outgoing message, followed by the state of the client's session, if any.
-/// Returns the connection's credit (how many calls may be unacknowledged), and how long each side may be
-/// silent. `calls` is an error if the client may only query.
-fn write_welcome(
+/// Waits for the client's hello, and then connects the client to the service, if it `may_call`.
+async fn accept_hello(
     peer: &Peer,
     socket: &mut Socket,
-    inbox: &Inbox,
-    calls: &Result<Box<dyn Calls>, ApiError>,
-) -> (usize, Silence) {
-    let credit = calls.as_ref().map_or(READER_CREDIT, |calls| calls.credit());
-    let sequence = calls.as_ref().map_or(-1, |calls| calls.sequence());
+    inbox: &mut Inbox,
+    may_call: Result<(), ApiError>,
+) -> Result<CallsOrForbidden, End> {
+    let first_message = poll_fn(|context| socket.poll_message(peer, context));
+    let waited = tokio::time::timeout(peer.app.settings().limits.pause.0, first_message).await;
+    let Ok(received) = waited else { return Err(End::Idle) };
+    let hello = peer.identify(inbox.begin(received?)?);
+    let calls: CallsOrForbidden = match may_call {
+        Ok(()) => Ok(Box::pin(open(peer, hello)).await?),
+        Err(forbidden) => Err(forbidden),
+    };
+    Ok(calls)
+}
+
+/// Appends the welcome to the outgoing message. Returns the credit that it grants, which is how many calls
+/// may be unacknowledged.
+fn write_welcome(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> usize {
+    let (credit, sequence) = match calls {
+        Ok(calls) => (calls.credit(), calls.sequence()),
+        // A client that may only query has no calls in the log, and -1 precedes every entry.
+        Err(_) => (READER_CREDIT, -1),
+    };
     let welcome = Frame::Welcome {
         version: if inbox.extension.is_some() { wire::EXTENDED_VERSION } else { wire::VERSION },
         credit: credit as u32,
@@ -225,8 +239,15 @@ fn write_welcome(
         sequence,
     };
     welcome.encode(socket.outgoing());
+    credit
+}
+
+/// Appends the state of the client's session, if it has one, to the outgoing message. Returns how long each
+/// side may be silent, which depends on that session.
+fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> Silence {
     let mut silence = Silence::asked_by(inbox.extension);
-    match calls.as_ref().map_or(SessionState::None, |calls| calls.session()) {
+    let Ok(calls) = calls else { return silence };
+    match calls.session() {
         SessionState::None => {}
         SessionState::Open(session, grace) => {
             let allowed = silence.allow_client(grace, peer.app.settings().limits.pause.0);
@@ -236,27 +257,50 @@ fn write_welcome(
         }
         SessionState::Closed(ending) => exchange::closed(ending).encode(socket.outgoing()),
     }
-    (credit, silence)
+    silence
 }
 
 /// Opens the client's connection to the service, and waits briefly if the service is recovering.
 async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, ApiError> {
-    let backend = &peer.service.backend;
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let changed = backend.changed();
-        let waited = tokio::select! {
-            waited = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => waited,
-            // A session must not spend its grace period waiting for a server that may no longer lead.
-            failure = leadership::doubt(peer), if hello.session.is_some() => return Err(failure),
-        };
+        // Listen before the attempt, so that no change is missed.
+        let changed = peer.service.backend.changed();
+        match try_open(peer, &hello).await {
+            Attempt::Opened(calls) => return Ok(calls),
+            Attempt::Failed(failure) => return Err(failure),
+            Attempt::Recovering => {}
+        }
+        if !wait_for_change(&peer.app, changed, deadline).await {
+            return Err(peer.failure(CallError::Recovering));
+        }
+    }
+}
+
+/// The result of one attempt to open a client's connection to the service.
+enum Attempt {
+    Opened(Box<dyn Calls>),
+    /// The service is recovering, so a later attempt may succeed.
+    Recovering,
+    Failed(ApiError),
+}
+
+/// Tries once to open the client's connection to the service.
+async fn try_open(peer: &Peer, hello: &Hello) -> Attempt {
+    let backend = &peer.service.backend;
+    let waited = tokio::select! {
+        waited = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => waited,
+        // A session must not spend its grace period waiting for a server that may no longer lead.
+        failure = leadership::doubt(peer), if hello.session.is_some() => return Attempt::Failed(failure),
+    };
+    let Ok(opened) = waited else {
         // A timeout is a 503, and not `outcome_unknown`, which would make the client abandon its unanswered
         // calls. Only a client that the service has forgotten may get `outcome_unknown`.
-        let opened = waited.map_err(|_| ApiError::later("the service hasn't finished its earlier calls"))?;
-        let is_recovering = matches!(opened, Err(CallError::Recovering));
-        let tries_again = is_recovering && wait_for_change(&peer.app, changed, deadline).await;
-        if !tries_again {
-            return opened.map_err(|error| peer.failure(error));
-        }
+        return Attempt::Failed(ApiError::later("the service hasn't finished its earlier calls"));
+    };
+    match opened {
+        Ok(calls) => Attempt::Opened(calls),
+        Err(CallError::Recovering) => Attempt::Recovering,
+        Err(error) => Attempt::Failed(peer.failure(error)),
     }
 }

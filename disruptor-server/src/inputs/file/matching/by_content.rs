@@ -23,6 +23,29 @@ struct Newcomer {
     is_live: bool,
 }
 
+impl Newcomer {
+    /// Whether this file, which is shorter than `known`, may be `known` in the middle of a rewrite in place.
+    fn may_be_rewrite_of(&self, known: &Known) -> bool {
+        let has_same_name = known.name == self.entry.name && self.entry.is_named();
+        has_same_name && (is_settling(known) || self.may_be_growing_into(known))
+    }
+
+    /// Whether this file begins like `known`, and was written so recently that it may still grow.
+    fn may_be_growing_into(&self, known: &Known) -> bool {
+        self.begins_like(known) && self.entry.version.age() < SETTLE_TIME
+    }
+
+    /// Whether this file, which is shorter than `known`, counts as its copy: it is a rotated file that begins
+    /// alike, and `known` was read to its end.
+    fn is_rotated_copy_of(&self, known: &Known) -> bool {
+        !self.entry.is_named() && self.begins_like(known) && known.is_read()
+    }
+
+    fn begins_like(&self, known: &Known) -> bool {
+        known.fingerprint.is_some_and(|it| it.begins_like(&self.fingerprint))
+    }
+}
+
 /// What a file is that is shorter than missing content.
 enum Shorter {
     /// It may still be being rewritten in place.
@@ -33,8 +56,8 @@ enum Shorter {
 }
 
 impl Matcher<'_> {
-    /// Decides what the entry at `index` is, trying in this order: known content that has moved, a copy,
-    /// known content that has grown, a rewritten file, a file that is still incomplete, and a new file.
+    /// Decides by its content what the entry at `index` is, and records that.
+    ///
     /// `unmatched` has the entries that no inode has matched, and `missing` the known files without an entry.
     pub(super) fn match_by_content(
         &mut self,
@@ -45,37 +68,50 @@ impl Matcher<'_> {
         let entry = self.entries[index].clone();
         let file =
             Newcomer { index, fingerprint: entry.fingerprint()?, is_live: self.is_live(&entry), entry };
-        let mut candidates = self.candidates(&file, unmatched, missing)?;
+        let candidates = self.candidates(&file, unmatched, missing)?;
         let continued = self.find_continued(&file, &candidates)?;
-        let has_only_moved =
-            continued.is_some_and(|at| self.all.files[at].length() == file.fingerprint.length);
-        let may_be_copy = !has_only_moved && !file.is_live;
-        if may_be_copy && let Some(original) = self.find_original(index)? {
+        // Known content that has only moved.
+        if let Some(at) = continued
+            && self.all.files[at].length() == file.fingerprint.length
+        {
+            return self.continue_in(at, index);
+        }
+        // A copy of another entry. A file to which a program writes never counts as one.
+        if !file.is_live
+            && let Some(original) = self.find_original(index)?
+        {
             return self.add_copy(index, original);
         }
+        // Known content that has grown.
         if let Some(at) = continued {
             return self.continue_in(at, index);
         }
+        self.match_other_content(&file, candidates)
+    }
+
+    /// Decides what a file is that continues none of the `candidates`: a rewritten file, one that is still
+    /// incomplete, a shorter copy, or else a new file.
+    fn match_other_content(&mut self, file: &Newcomer, mut candidates: Vec<usize>) -> io::Result<()> {
         candidates.retain(|at| !self.all.files[*at].is_left_out);
         if let Some(at) = self.find_rewritten(&file.entry, &candidates)? {
-            return self.restart(at, index);
+            return self.restart(at, file.index);
         }
         if let Some(at) = self.find_longer_original(&file.entry, &candidates)? {
-            self.await_rest(&file, at);
+            self.await_rest(file, at);
             return Ok(());
         }
-        match self.explain_shorter(&file, &candidates) {
+        match self.explain_shorter(file, &candidates) {
             Some(Shorter::Unfinished) => {
-                self.postponed.insert(index);
+                self.postponed.insert(file.index);
                 Ok(())
             }
-            Some(Shorter::CopyOf(number)) => self.leave_out(index, Some(number)),
-            None => self.add_new(&file),
+            Some(Shorter::CopyOf(number)) => self.leave_out(file.index, Some(number)),
+            None => self.add_new(file),
         }
     }
 
-    /// Returns the indices of the known files that have no entry yet, and whose content `file` may hold. The
-    /// longest comes first. `unmatched` and `missing` are as in `match_by_content`.
+    /// Returns the indices of the known files that have no entry yet, and whose content `file` may hold.
+    /// `unmatched` and `missing` are as in `match_by_content`.
     fn candidates(
         &self,
         file: &Newcomer,
@@ -85,48 +121,50 @@ impl Matcher<'_> {
         let files = &self.all.files;
         let mut candidates = missing.candidates(&file.entry, &file.fingerprint)?;
         candidates.retain(|at| self.entry_of[*at].is_none());
+        // The longest comes first. Among equals, prefer one that isn't gone, and then the newest.
         candidates.sort_by_key(|at| (Reverse(files[*at].length()), files[*at].is_gone, Reverse(*at)));
-        if file.is_live {
-            candidates.retain(|at| self.may_live_file_continue(file, &files[*at], unmatched));
-        }
-        // A known file that was already recorded as gone can be continued only by a file with the same name,
-        // or a rotated version of that name. Any other file is new.
-        candidates.retain(|at| !files[*at].is_gone || is_related(&file.entry, &files[*at]));
+        candidates.retain(|at| self.may_hold_content(file, &files[*at], unmatched));
         Ok(candidates)
     }
 
-    /// Whether `file`, to which a program is writing, may continue `known`. It can only continue a file with
-    /// the same name or inode that isn't skipped, and only if no other file, such as a rotated one, does.
-    fn may_live_file_continue(&self, file: &Newcomer, known: &Known, unmatched: &HashSet<usize>) -> bool {
-        let entry = &file.entry;
-        let still_has_name = known.name == entry.name && !known.is_replaced;
-        let is_moved_back = known.name != entry.name && known.id.is_same(&entry.id);
-        let is_same_file = still_has_name || is_moved_back;
-        if !is_same_file || known.is_left_out {
+    /// Whether `file` may be taken for the content of `known`.
+    fn may_hold_content(&self, file: &Newcomer, known: &Known, unmatched: &HashSet<usize>) -> bool {
+        if file.is_live && !self.may_live_file_continue(file, known, unmatched) {
             return false;
         }
-        let is_rival = |other: &usize| {
-            *other != file.index
-                && unmatched.contains(other)
-                && self.known_of[*other].is_none()
-                && known.is_continued_by(&self.entries[*other]).unwrap_or(false)
-        };
-        !self.continuations(known).iter().any(is_rival)
+        // A known file that was already recorded as gone can be continued only by a file with the same name,
+        // or a rotated version of that name. Any other file is new.
+        if known.is_gone { is_related(&file.entry, known) } else { true }
     }
 
-    /// Returns the first of the `missing` known files whose whole content is at the start of `file`. A
-    /// skipped file normally doesn't match a longer file, so that the additional data is still read.
+    /// Whether `file`, to which a program is writing, may continue `known`.
+    fn may_live_file_continue(&self, file: &Newcomer, known: &Known, unmatched: &HashSet<usize>) -> bool {
+        if known.is_left_out || !has_name_or_inode_of(&file.entry, known) {
+            return false;
+        }
+        // Any other file with that content, such as a rotated one, takes precedence.
+        !self.is_continued_by_another(known, file, unmatched)
+    }
+
+    /// Whether an entry other than `file` is still unmatched, and begins with the whole content of `known`.
+    fn is_continued_by_another(&self, known: &Known, file: &Newcomer, unmatched: &HashSet<usize>) -> bool {
+        let is_still_unmatched = |index: usize| unmatched.contains(&index) && self.known_of[index].is_none();
+        self.continuations(known)
+            .into_iter()
+            .filter(|&index| index != file.index && is_still_unmatched(index))
+            .any(|index| known.is_continued_by(&self.entries[index]).unwrap_or(false))
+    }
+
+    /// Returns the first of the `missing` known files whose whole content is at the start of `file`.
     fn find_continued(&self, file: &Newcomer, missing: &[usize]) -> io::Result<Option<usize>> {
-        let Newcomer { entry, fingerprint, .. } = file;
         find(missing, |at| {
             let known = &self.all.files[at];
-            // The real length of a skipped file is unknown in two cases. Of a large archive, only the
-            // beginning was fingerprinted. Without a fingerprint, the length may be only that of the head.
-            let is_large_archive = known.copy_of.is_none() && known.length() >= MAX_LEFT_OUT_BYTES;
-            let is_unmeasured = known.fingerprint.is_none() && known.length() == entry.start()?.len() as u64;
-            let may_be_longer = !known.is_left_out || is_large_archive || is_unmeasured;
-            let has_fitting_length = may_be_longer || known.length() == fingerprint.length;
-            Ok(has_fitting_length && known.is_continued_by(entry)?)
+            // A skipped file must not match a longer file, so that the additional data is still read.
+            let needs_same_length = known.is_left_out && is_measured(known, &file.entry)?;
+            if needs_same_length && known.length() != file.fingerprint.length {
+                return Ok(false);
+            }
+            known.is_continued_by(&file.entry)
         })
     }
 
@@ -159,22 +197,12 @@ impl Matcher<'_> {
 
     /// Returns why a file is shorter than missing content that it resembles, or `None` if it is a new file.
     fn explain_shorter(&self, file: &Newcomer, missing: &[usize]) -> Option<Shorter> {
-        let Newcomer { entry, fingerprint, .. } = file;
-        for known in missing.iter().map(|at| &self.all.files[*at]) {
-            if known.is_gone || fingerprint.length >= known.length() {
-                continue;
-            }
-            let is_alike = known.fingerprint.is_some_and(|it| it.begins_like(fingerprint));
-            // A shorter file under the same name may be in the middle of a rewrite, so give it time to grow.
-            let has_same_name = known.name == entry.name && entry.is_named();
-            let may_be_growing = || is_alike && entry.version.age() < SETTLE_TIME;
-            let may_be_mid_rewrite = || is_settling(known) || may_be_growing();
-            if self.rules.waits && has_same_name && may_be_mid_rewrite() {
+        let is_longer = |known: &&Known| !known.is_gone && known.length() > file.fingerprint.length;
+        for known in missing.iter().map(|at| &self.all.files[*at]).filter(is_longer) {
+            if self.rules.waits && file.may_be_rewrite_of(known) {
                 return Some(Shorter::Unfinished);
             }
-            // A shorter rotated file that begins alike is a copy, if the original was read to its end.
-            let is_rotated_copy = is_alike && !entry.is_named() && known.is_read();
-            if is_rotated_copy {
+            if file.is_rotated_copy_of(known) {
                 return Some(Shorter::CopyOf(known.number));
             }
         }
@@ -212,26 +240,40 @@ impl Matcher<'_> {
     fn find_longer_under_other_name(&self, entry: &Entry) -> io::Result<Option<usize>> {
         let length = entry.fingerprint()?.length;
         let start = entry.start()?;
-        let is_inherited = |known: &Known| self.rules.inherited.contains(&known.number);
-        // The other server may have had a file with the name of `entry` that nothing here matches. This
-        // server is then behind with its rotations, so `entry` may even be a file that the other server no
-        // longer had.
-        let is_behind = self.named(&entry.name).iter().any(|at| {
+        if self.is_behind_with_rotations(&entry.name) {
+            // `entry` may then even be a file that the other server no longer had.
+            return Ok(self.find_without_entry(|known| {
+                (self.is_from_other_server(known) || known.is_gone)
+                    && may_be_renamed_original(known, entry, length)
+                    && known.may_begin_with(start, entry)
+            }));
+        }
+        // This server has rotated that name too, so the first bytes must be known to be equal.
+        Ok(self.find_without_entry(|known| {
+            self.is_from_other_server(known)
+                && may_be_renamed_original(known, entry, length)
+                && known.has_head(start) == Some(true)
+        }))
+    }
+
+    /// Whether another server had a file with this name that nothing here matches. This server is then behind
+    /// with its rotations.
+    fn is_behind_with_rotations(&self, name: &str) -> bool {
+        self.named(name).iter().any(|at| {
             let known = &self.all.files[*at];
-            known.name == entry.name && self.entry_of[*at].is_none() && is_inherited(known)
-        });
-        // Without such an unmatched file, this server has rotated that name too. Then it isn't enough that
-        // the first bytes may be equal: they must be known to be.
-        let begins_alike = |known: &Known| {
-            if is_behind { known.may_begin_with(start, entry) } else { known.has_head(start) == Some(true) }
-        };
-        let is_wanted = |(known, found): (&Known, &Option<usize>)| {
-            let is_expected = found.is_none() && (is_inherited(known) || known.is_gone && is_behind);
-            let was_published = !known.is_left_out && known.published > 0;
-            let is_renamed = || known.name != entry.name && is_related(entry, known);
-            is_expected && was_published && length <= known.length() && is_renamed() && begins_alike(known)
-        };
-        Ok(self.all.files.iter().zip(&self.entry_of).position(is_wanted))
+            known.name == name && self.entry_of[*at].is_none() && self.is_from_other_server(known)
+        })
+    }
+
+    /// Whether another server may have read this file, and this server hasn't found it yet.
+    fn is_from_other_server(&self, known: &Known) -> bool {
+        self.rules.inherited.contains(&known.number)
+    }
+
+    /// Returns the index of the first known file that has no entry yet, and that `is_wanted` accepts.
+    fn find_without_entry(&self, is_wanted: impl Fn(&Known) -> bool) -> Option<usize> {
+        let mut files = self.all.files.iter().zip(&self.entry_of);
+        files.position(|(known, entry)| entry.is_none() && is_wanted(known))
     }
 
     /// Whether `entry` may be this server's incomplete copy of `known`, from which another server has
@@ -260,75 +302,119 @@ impl Matcher<'_> {
         self.assign(at, index)
     }
 
-    /// Returns the known file that the entry at `index` is matched to. A deleted file that is still open may
-    /// be unmatched, and yet be the original of a copy, so its record is looked up by inode.
+    /// Returns the known file whose content the entry at `index` has, if there is one.
     fn content_of(&self, index: usize) -> Option<&Known> {
         let entry = &self.entries[index];
-        match self.known_of[index] {
-            Some(at) => Some(&self.all.files[at]),
-            None if entry.is_held() => {
-                let mut same_inode = self.all.files.iter().filter(|known| known.id == entry.id);
-                same_inode.rfind(|known| known.is_continued_by(entry).unwrap_or(false))
-            }
-            None => None,
+        if let Some(at) = self.known_of[index] {
+            return Some(&self.all.files[at]);
+        }
+        if !entry.is_held() {
+            return None;
+        }
+        // A deleted file that is still open may be unmatched, and yet be the original of a copy, so its
+        // record is looked up by inode.
+        let mut same_inode = self.all.files.iter().filter(|known| known.id == entry.id);
+        same_inode.rfind(|known| known.is_continued_by(entry).unwrap_or(false))
+    }
+
+    /// Returns the index of the entry of which the entry at `index` is a copy, if there is one.
+    fn find_original(&self, index: usize) -> io::Result<Option<usize>> {
+        let entry = &self.entries[index];
+        let originals = self.possible_originals(entry)?;
+        find(&originals, |other| self.is_copy_of(entry, &self.entries[other]))
+    }
+
+    /// Returns the indices of the entries that begin like `entry`, and are already known or postponed.
+    fn possible_originals(&self, entry: &Entry) -> io::Result<Vec<usize>> {
+        let mut alike = self.starts().alike(entry.start()?);
+        alike.retain(|index| self.content_of(*index).is_some() || self.postponed.contains(index));
+        // Skipped files come last, so that an original that is read is preferred.
+        alike.sort_by_key(|index| self.known_of[*index].is_some_and(|at| self.all.files[at].is_left_out));
+        Ok(alike)
+    }
+
+    /// Whether `entry` counts as a copy of `other`.
+    fn is_copy_of(&self, entry: &Entry, other: &Entry) -> io::Result<bool> {
+        match entry.is_prefix_of(other) {
+            // A file that was created before the currently written log file can't be a copy of that log file.
+            Ok(true) => Ok(!self.predates_live_file(entry, other)),
+            Ok(false) => Ok(false),
+            // `NotFound` means that the whole scan is out of date. Any other error only rules out this file.
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(error),
+            Err(_) => Ok(false),
         }
     }
 
-    /// Returns the index of an entry that begins with the whole content of the entry at `index`, which is
-    /// then its copy. Only entries that are already known or postponed count as originals. Returns `None` if
-    /// there is no such entry.
-    fn find_original(&self, index: usize) -> io::Result<Option<usize>> {
-        let entry = &self.entries[index];
-        let is_decided = |it: &usize| self.content_of(*it).is_some() || self.postponed.contains(it);
-        let mut others = self.starts().alike(entry.start()?);
-        others.retain(is_decided);
-        // Prefer an original that is read to one that is skipped.
-        others.sort_by_key(|it| self.known_of[*it].is_some_and(|at| self.all.files[at].is_left_out));
-        find(&others, |other_index| {
-            let other = &self.entries[other_index];
-            // `NotFound` means that the whole scan is out of date. Any other error only rules out this file.
-            let is_prefix = match entry.is_prefix_of(other) {
-                Err(error) if error.kind() == ErrorKind::NotFound => return Err(error),
-                result => result.unwrap_or(false),
-            };
-            // A file that was created before the currently written log file can't be a copy of that log file.
-            let is_older = entry.id.created.is_some() && entry.id.created < other.id.created;
-            let predates_live_file = || is_older && self.is_live(other);
-            Ok(is_prefix && !predates_live_file())
-        })
+    /// Whether `entry` is known to have been created before `other`, and a program writes to `other`.
+    fn predates_live_file(&self, entry: &Entry, other: &Entry) -> bool {
+        let (Some(created), Some(other_created)) = (entry.id.created, other.id.created) else { return false };
+        created < other_created && self.is_live(other)
     }
 
-    /// Skips the entry at `index` as a copy of the entry at `original`, or postpones it if the original is
-    /// postponed. The copy is reported if it has events, and its name doesn't suggest a rotation.
+    /// Skips the entry at `index` as a copy of the entry at `original`.
     fn add_copy(&mut self, index: usize, original: usize) -> io::Result<()> {
         let entry = &self.entries[index];
-        let other = &self.entries[original];
         let Some(known) = self.content_of(original) else {
+            // The original is postponed, so its copy is too.
             self.postponed.insert(index);
             return Ok(());
         };
+        // A copy of a copy refers to the first original.
         let number = known.copy_of.unwrap_or(known.number);
-        let has_event = || checksum_of(entry, options(self.rules.input, known), 1).map(|sum| sum.is_some());
-        if !is_related(entry, known) && has_event()? {
+        if self.is_copy_worth_reporting(entry, known)? {
             let copy = entry.path.display();
-            let original = &other.name;
+            let name = &self.entries[original].name;
             self.result.skipped.push(format!(
-                "{copy} contains only data that is also in {original}, so it is treated as a copy"
+                "{copy} contains only data that is also in {name}, so it is treated as a copy"
             ));
         }
         self.leave_out(index, Some(number))
     }
+
+    /// A copy is reported if its name doesn't suggest a rotation, and it has at least one event.
+    fn is_copy_worth_reporting(&self, copy: &Entry, original: &Known) -> io::Result<bool> {
+        if is_related(copy, original) {
+            return Ok(false);
+        }
+        let checksum_of_first_event = checksum_of(copy, options(self.rules.input, original), 1)?;
+        Ok(checksum_of_first_event.is_some())
+    }
 }
 
-/// Whether the name of `entry` explains why it has the content of `known`. It does if it is the current or
-/// original name of `known`, or a rotated form of either. An entry that doesn't match the input's path always
-/// counts as related, because it is a rotated file or one that is still open.
+/// Whether the name of `entry` explains why it has the content of `known`: it is the current or the first
+/// name of `known`, or a rotated form of either.
 fn is_related(entry: &Entry, known: &Known) -> bool {
-    let is_original =
-        |name: &str| [&known.name, &known.origin].into_iter().any(|it| without_suffix(it) == name);
-    !entry.is_named()
-        || is_original(without_suffix(&entry.name))
-        || naming(&entry.name, &is_original).is_some()
+    // An entry that doesn't match the input's path needs no such name: it is a rotated file, or one that is
+    // still open.
+    if !entry.is_named() {
+        return true;
+    }
+    let is_known_name =
+        |name: &str| name == without_suffix(&known.name) || name == without_suffix(&known.origin);
+    let is_rotated_form = || naming(&entry.name, &is_known_name).is_some();
+    is_known_name(without_suffix(&entry.name)) || is_rotated_form()
+}
+
+/// Whether `entry` has the name of `known`, which no other file has taken since, or has its inode under
+/// another name, as when a file is moved back.
+fn has_name_or_inode_of(entry: &Entry, known: &Known) -> bool {
+    if known.name == entry.name { !known.is_replaced } else { known.id.is_same(&entry.id) }
+}
+
+/// Whether the recorded length of a skipped file counts as its real length, in a comparison with `entry`.
+fn is_measured(skipped: &Known, entry: &Entry) -> io::Result<bool> {
+    // Of a large archive, only the beginning was fingerprinted.
+    let is_large_archive = skipped.copy_of.is_none() && skipped.length() >= MAX_LEFT_OUT_BYTES;
+    // Without a fingerprint, the length may be only that of the first bytes.
+    let may_be_head_only = skipped.fingerprint.is_none() && skipped.length() == entry.start()?.len() as u64;
+    Ok(!is_large_archive && !may_be_head_only)
+}
+
+/// Whether `known` has published events, has at least the `length` of `entry`, and has another name that is
+/// related to the name of `entry`.
+fn may_be_renamed_original(known: &Known, entry: &Entry, length: u64) -> bool {
+    let was_published = !known.is_left_out && known.published > 0;
+    was_published && known.length() >= length && known.name != entry.name && is_related(entry, known)
 }
 
 /// Whether a file has been missing for so short a time that it may still reappear.
