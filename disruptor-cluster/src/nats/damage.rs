@@ -42,13 +42,14 @@ impl Healing {
         }
     }
 
-    /// Starts to watch a stream that has just opened, for damage. If unrepaired damage was found while the
-    /// stream was last open, this reports it to the stream again, because opening alone doesn't find it.
-    /// Damage that kept the stream from opening is forgotten.
+    /// Starts to watch a stream that has just opened, for damage.
     pub(super) fn watch(&mut self, stream: &Stream) {
-        if let Some(damage) = self.damage.take()
-            && self.opens
-        {
+        let earlier_damage = self.damage.take();
+        // If the previous attempt to open has failed, the damage is what kept the stream from opening, and is
+        // forgotten now.
+        let was_found_while_open = self.opens;
+        if was_found_while_open && let Some(damage) = earlier_damage {
+            // It hasn't been repaired, and opening alone doesn't find it again.
             stream.report_damage(damage);
         }
         self.stream = Some(stream.clone());

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use disruptor_engine::Stream;
 use disruptor_engine::replica::Source;
 use futures_util::FutureExt;
 use tokio::time::Instant;
@@ -21,95 +22,137 @@ impl Node {
         let journal = self.directory.join("journal");
         let salvaging = super::salvage::respond(Arc::clone(&self.cluster), self.rpc.clone(), journal);
         let _salvager = Task(tokio::spawn(salvaging.map(drop)));
-        let mut next = Next::Open;
-        while next != Next::Stop {
-            match self.serve(&mut next).await {
-                Ok(then) => next = then,
+
+        // After a failure, `pending` still holds any truncation or reset that the retry must carry out.
+        let mut pending = Next::Open;
+        while pending != Next::Stop {
+            match self.serve(&mut pending).await {
+                Ok(next) => pending = next,
                 Err(error) => {
-                    if !matches!(error, Error::Nats { .. } | Error::Log) {
+                    let is_fault_of_nats = matches!(error, Error::Nats { .. } | Error::Log);
+                    if !is_fault_of_nats {
                         self.set_unfit();
                     }
-                    if self.pause(&error).await {
-                        next = Next::Stop;
+                    let must_stop = self.pause(&error).await;
+                    if must_stop {
+                        return;
                     }
                 }
             }
         }
     }
 
-    /// Repairs the closed stream, and carries out a `pending` truncation or reset. `pending` then becomes
-    /// `Next::Open`. A replica of another pipeline with the same name is moved aside.
+    /// Gets the closed stream's files ready to be opened: repairs them, and carries out a `pending`
+    /// truncation or reset.
     async fn prepare(&mut self, pending: &mut Next) -> Result<(), Error> {
-        if self.heal().await? {
+        let was_replica_given_up = self.heal().await?;
+        if was_replica_given_up {
+            // Nothing is left to truncate or reset.
             *pending = Next::Open;
         }
         if NatsCheckpoint::read(&self.directory, self.id)?.id != self.id {
             self.set_aside("it belongs to another pipeline with the same name")?;
         }
-        let prepared = match *pending {
-            // An attempt that has failed halfway may have moved the journal aside. As after a restart, the
-            // next join finds out whether the stream must still be cut.
-            Next::Cut(_) if !self.directory.join("journal").exists() => Ok(()),
-            Next::Cut(to) => self.cut(to),
-            Next::Reset(from) => self.reset(from),
-            Next::Open | Next::Lead | Next::Stop => Ok(()),
-        };
-        prepared.inspect_err(|error| self.healing.fail(error))?;
+        self.cut_or_reset(*pending).inspect_err(|error| self.healing.fail(error))?;
         // Mark the truncation or reset as done, so that a retry after a later error doesn't repeat it.
         *pending = Next::Open;
         Ok(())
     }
 
+    /// Truncates or resets the closed stream, if `pending` asks for that.
+    fn cut_or_reset(&mut self, pending: Next) -> Result<(), Error> {
+        match pending {
+            // An attempt that has failed halfway may have moved the journal aside. As after a restart, the
+            // next join finds out whether the stream must still be truncated.
+            Next::Cut(_) if !self.directory.join("journal").exists() => Ok(()),
+            Next::Cut(to) => self.cut(to),
+            Next::Reset(from) => self.reset(from),
+            Next::Open | Next::Lead | Next::Stop => Ok(()),
+        }
+    }
+
     /// Carries out the `pending` change of the stream's files, opens the stream, and follows or leads until
     /// the stream must be closed. Returns what must happen next.
     async fn serve(&mut self, pending: &mut Next) -> Result<Next, Error> {
+        self.ensure_not_on_raft()?;
+        let log = Log::open(&self.cluster, &self.name, self.id).await?;
+        self.prepare(pending).await?;
+        let mut checkpoint = NatsCheckpoint::read(&self.directory, self.id)?;
+        let (stream, mut source) = self.open_with_source()?;
+        // From now on, saving a note waits until the note is replicated.
+        let notes = source.watch_notes();
+        self.give_to_host(&stream, &checkpoint);
+
+        let mut result = self.follow(&log, &stream, &mut source, &mut checkpoint).await;
+        if matches!(result, Ok(Next::Lead)) {
+            // Stop asking for a handover.
+            self.asks_until = Instant::now();
+            self.set_restored();
+            result = self.lead(&log, &stream, &mut source, &mut checkpoint, notes).await;
+        }
+
+        self.report_closing(result.as_ref().err());
+        if self.has_journal_failed(&result) {
+            self.set_unfit();
+            // The disk may be full, so try to get room.
+            let lease = self.lease();
+            self.room.seek(&self.rpc, lease).await;
+        }
+        self.close_stream(&stream, source);
+        result
+    }
+
+    fn ensure_not_on_raft(&self) -> Result<(), Error> {
         if self.directory.join(RAFT_DIRECTORY).exists() {
             let reason = "its replica belongs to a cluster on Raft; start the server with `peers`".to_owned();
             return Err(Error::Unfit { reason });
         }
-        let log = Log::open(&self.cluster, &self.name, self.id).await?;
-        self.prepare(pending).await?;
-        let mut checkpoint = NatsCheckpoint::read(&self.directory, self.id)?;
+        Ok(())
+    }
+
+    /// Opens the stream, and the source that reads it for the replication. Tells `healing` how that went.
+    fn open_with_source(&mut self) -> Result<(Stream, Source), Error> {
         let stream = self.open().inspect_err(|error| self.healing.fail(error))?;
         let source = Source::new(&stream, REPLICATE).map_err(Error::from);
-        let mut source = source.inspect_err(|error| self.healing.fail(error))?;
+        let source = source.inspect_err(|error| self.healing.fail(error))?;
         self.healing.watch(&stream);
-        // From now on, saving a note waits until the note is replicated.
-        let notes = source.watch_notes();
+        Ok((stream, source))
+    }
+
+    /// Lets the host run the stream as a standby, and tells it if the replica counts as restored already.
+    fn give_to_host(&mut self, stream: &Stream, checkpoint: &NatsCheckpoint) {
         self.host.follow(stream.clone());
         self.is_given = true;
         self.is_restored = false;
         if checkpoint.leader.is_some() && !checkpoint.needs_snapshot {
             self.set_restored();
         }
-        let result = match self.follow(&log, &stream, &mut source, &mut checkpoint).await {
-            Ok(Next::Lead) => {
-                self.asks_until = Instant::now();
-                self.set_restored();
-                self.lead(&log, &stream, &mut source, &mut checkpoint, notes).await
-            }
-            other => other,
-        };
+    }
+
+    /// Stops watching the stream for damage, and reports this node as a standby that isn't available. `error`
+    /// is why the stream is about to close, if a failure is the reason.
+    fn report_closing(&mut self, error: Option<&Error>) {
         self.warnings.clear();
         self.healing.release();
-        let problem = result.as_ref().err().map(ToString::to_string);
-        self.publish_status(false, |status| {
+        let problem = error.map(ToString::to_string);
+        let is_available = false;
+        self.publish_status(is_available, |status| {
             status.role = Role::Standby;
             status.problem = problem;
         });
-        // If the journal has failed and the host isn't the cause, the disk may be full, so try to get room.
-        let has_journal_failed =
-            matches!(result, Err(Error::Write(_) | Error::Unfit { .. })) && self.host.problem().is_none();
-        if has_journal_failed {
-            self.set_unfit();
-            let lease = self.lease();
-            self.room.seek(&self.rpc, lease).await;
-        }
+    }
+
+    /// Whether `result` says that the journal has failed, and the host isn't the cause.
+    fn has_journal_failed(&self, result: &Result<Next, Error>) -> bool {
+        matches!(result, Err(Error::Write(_) | Error::Unfit { .. })) && self.host.problem().is_none()
+    }
+
+    /// Takes the stream back from the host, and closes it.
+    fn close_stream(&mut self, stream: &Stream, source: Source) {
         // The stream can't close while it is waiting for the source to confirm its events.
         drop(source);
         self.host.release();
         self.is_given = false;
         stream.clone().close();
-        result
     }
 }

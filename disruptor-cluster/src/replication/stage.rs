@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use disruptor_engine::{CommitError, Message, PublishError, Publisher, Sequence, Stream};
+use disruptor_engine::{CommitError, Message, PublishError, Publisher, Receipt, Sequence, Stream};
 use disruptor_journal::{BoxError, Encode, EncodeBuffer};
 use disruptor_runtime::{Fatal, Handler, HandlerResult};
 
@@ -74,29 +74,40 @@ impl Replicate {
     /// Publishes the buffered events, and waits until they are committed.
     fn commit(&mut self) -> Result<(), BoxError> {
         let start = Instant::now();
-        let limit = self.limit;
-        let timeout_text = || {
-            format!(
-                "events weren't committed in {limit:?}, but may still be committed later: see `problem` in \
-                 the replication status"
-            )
-        };
-        let receipt = loop {
+        let receipt = self.publish_buffered(start)?;
+        self.bytes.clear();
+        self.ends.clear();
+        let time_left = self.limit.saturating_sub(start.elapsed());
+        match receipt.wait_within(time_left) {
+            Ok(_) => Ok(()),
+            Err(CommitError::Timeout) => Err(self.timeout_error()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Publishes the buffered events. While the stream's queue is full, this retries until `self.limit` has
+    /// passed since `start`.
+    fn publish_buffered(&mut self, start: Instant) -> Result<Receipt, BoxError> {
+        loop {
+            // Each event begins where the previous one ends.
             let begins = std::iter::once(&0_usize).chain(&self.ends);
             let messages = begins.zip(&self.ends).map(|(begin, end)| Message::new(&self.bytes[*begin..*end]));
             match self.publisher.try_publish_batch(messages) {
-                Err(PublishError::Full) if start.elapsed() >= limit => return Err(timeout_text().into()),
+                Ok(receipt) => return Ok(receipt),
+                Err(PublishError::Full) if start.elapsed() >= self.limit => return Err(self.timeout_error()),
                 Err(PublishError::Full) => std::thread::sleep(RETRY_DELAY),
-                published => break published?,
+                Err(error) => return Err(error.into()),
             }
-        };
-        self.bytes.clear();
-        self.ends.clear();
-        match receipt.wait_within(limit.saturating_sub(start.elapsed())) {
-            Ok(_) => Ok(()),
-            Err(CommitError::Timeout) => Err(timeout_text().into()),
-            Err(error) => Err(error.into()),
         }
+    }
+
+    fn timeout_error(&self) -> BoxError {
+        let limit = self.limit;
+        let text = format!(
+            "events weren't committed in {limit:?}, but may still be committed later: see `problem` in the \
+             replication status"
+        );
+        text.into()
     }
 }
 

@@ -67,6 +67,7 @@ impl<M: MessageType> TypedPublisher<M> {
                 memory.publish(message).map(Receipt::in_memory).ok_or(PublishError::Closed)
             }
             _ => {
+                // The result comes back in a field. A return value would slow down the fast path above.
                 self.publish_slowly(message);
                 self.result.take().expect("just set")
             }
@@ -188,32 +189,34 @@ impl<M: MessageType> TypedPublisher<M> {
         matches!(self.target, Target::Memory(_))
     }
 
-    /// Publishes a message from outside the engine, and blocks until a slot is free and it is this lane's
-    /// turn.
+    /// Publishes a message from outside the engine, and blocks until a slot is free. Publishers wait for
+    /// slots in two lanes, urgent and normal, which take turns.
     fn publish_in_lane(&mut self, message: M, envelope: Message<'_>) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        if !lanes.are_used()
-            && let Target::Durable(stream) = target
-        {
+        // Unless there are turns to take, a stream can wait for room by itself.
+        let may_skip_lanes = !lanes.are_used();
+        if may_skip_lanes && let Target::Durable(stream) = target {
             return stream.publish(&message, envelope);
         }
+        // The lanes repeat the attempt while the ring is full. Only one that succeeds consumes the message.
         let mut message = Some(message);
         lanes.publish(*lane, || target.attempt(lanes, *lane, &mut message, envelope))
     }
 
+    /// The async version of `publish_in_lane`: the task sleeps until a slot is free.
     async fn publish_in_lane_async(
         &mut self,
         message: M,
         envelope: Message<'_>,
     ) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        if !lanes.are_used()
-            && !lanes.is_closed()
-            && let Target::Durable(StreamPublisher { publisher, codec, buffer }) = target
-        {
+        // Unless there are turns to take, or the engine is stopping, a stream can wait for room by itself.
+        let may_skip_lanes = !lanes.are_used() && !lanes.is_closed();
+        if may_skip_lanes && let Target::Durable(StreamPublisher { publisher, codec, buffer }) = target {
             let payload = (codec.encode)(buffer, &message).map_err(not_encoded)?;
             return publisher.publish_async(Message { payload, ..envelope }).await;
         }
+        // The lanes repeat the attempt while the ring is full. Only one that succeeds consumes the message.
         let mut message = Some(message);
         lanes.publish_async(*lane, || target.attempt(lanes, *lane, &mut message, envelope)).await
     }

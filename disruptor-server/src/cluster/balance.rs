@@ -55,6 +55,8 @@ pub(super) struct Steadiness {
     /// The leader's position at the last check. A busy pipeline always has some lag, so a standby counts as
     /// caught up once it has reached this position.
     goal: Sequence,
+    /// Whether this server, at the last check, had reached the goal of the check before it.
+    has_caught_up: bool,
     asked: Option<Asked>,
     /// When this server last offered to hand over.
     offered: Option<Instant>,
@@ -68,23 +70,29 @@ impl Steadiness {
         self.offered.is_some_and(|time| time.elapsed() < ROUND_INTERVAL)
     }
 
-    /// Records the pipeline's latest status, and returns whether the balancer may move the leadership from or
-    /// to this server. The pipeline must have had one leader and no problem for `MIN_STABLE_TIME`. A standby
-    /// must also have caught up, and the delay after its last request to lead must be over.
-    fn is_movable(&mut self, status: &Status, now: Instant) -> bool {
-        let has_caught_up = status.next >= self.goal;
+    /// Records the pipeline's latest status, for `is_movable`.
+    fn note_status(&mut self, status: &Status, now: Instant) {
+        self.has_caught_up = status.next >= self.goal;
         self.goal = status.next.saturating_add_unsigned(status.lag);
-        if status.problem.is_some() || status.leader.is_none() {
+
+        let is_healthy = status.problem.is_none() && status.leader.is_some();
+        if !is_healthy {
             self.calm = None;
         } else if self.calm.is_none_or(|calm| calm.epoch != status.epoch) {
+            // The pipeline has just become healthy, or a new leadership has begun.
             self.calm = Some(Calm { epoch: status.epoch, since: now });
         }
+    }
+
+    /// Whether the balancer may move the leadership away from this server if it is the leader, or to it if it
+    /// is a standby.
+    fn is_movable(&self, role: Role, now: Instant) -> bool {
         let is_stable = self.calm.is_some_and(|calm| now >= calm.since + MIN_STABLE_TIME);
-        if status.role == Role::Leader {
+        if role == Role::Leader {
             return is_stable;
         }
-        let may_ask = self.asked.as_ref().is_none_or(|asked| now >= asked.time + asked.delay);
-        is_stable && has_caught_up && may_ask
+        let may_ask_again = self.asked.as_ref().is_none_or(|asked| now >= asked.time + asked.delay);
+        is_stable && self.has_caught_up && may_ask_again
     }
 
     /// Records a request for the leadership, and lengthens the delay before the next one. The backoff starts
@@ -117,72 +125,94 @@ impl Balancer {
         cluster.register();
         let members = cluster.membership.members();
         let now = Instant::now();
+        self.note_servers(&members, now);
+        if now < self.next_round {
+            return;
+        }
+        self.next_round = now + ROUND_INTERVAL;
+        for Move { seat, .. } in moves_of_round(&members, cluster.node()) {
+            cluster.ask_for_seat(&seat, now);
+        }
+    }
+
+    /// Records which servers are alive. If they have changed, the next round waits for `MIN_STABLE_TIME`.
+    fn note_servers(&mut self, members: &Members, now: Instant) {
         let alive = members.iter().filter(|member| member.state == State::Alive);
         let servers: Vec<_> = alive.map(|member| member.name.clone()).collect();
         if servers != self.servers {
             self.servers = servers;
             self.next_round = now + MIN_STABLE_TIME;
         }
-        if now < self.next_round {
-            return;
-        }
-        self.next_round = now + ROUND_INTERVAL;
-        let mut moves = plan(&seats(&members));
-        moves.retain(|planned| planned.to == cluster.node());
-        // Make only half of the planned moves. Handovers from the last round may still be in progress, so the
-        // full plan could overshoot.
-        moves.truncate(moves.len().div_ceil(2).min(MAX_MOVES));
-        for Move { seat, .. } in moves {
-            let mut replicas = lock(&cluster.replicas);
-            let Some(Replica { replication: Some(replication), steadiness, .. }) =
-                replicas.get_mut(seat.name)
-            else {
-                continue;
-            };
-            // The gossip may be out of date. Skip the move if the pipeline's epoch has changed since, for
-            // example because an operator has promoted another server.
-            if replication.status().epoch == seat.epoch {
-                steadiness.note_request(now);
-                replication.ask_to_lead(HANDOVER_REQUEST_TIMEOUT);
-                drop(replicas);
-                let Seat { name, leader, .. } = seat;
-                log(format_args!(
-                    "pipeline `{name}`: asking `{leader}` to hand over, to balance the leaders"
-                ));
-            }
-        }
     }
 }
 
+/// Returns the moves by which `server` takes over pipelines in this round.
+fn moves_of_round<'a>(members: &'a Members, server: &str) -> Vec<Move<'a>> {
+    let mut moves = plan(&seats(members));
+    moves.retain(|planned| planned.to == server);
+    // Make only half of the planned moves. Handovers from the last round may still be in progress, so the
+    // full plan could overshoot.
+    moves.truncate(moves.len().div_ceil(2).min(MAX_MOVES));
+    moves
+}
+
 impl Cluster {
-    /// Publishes by gossip this server's role in each pipeline, and whether the balancer may move it. Also
-    /// updates each replica's `steadiness`, and forgets promotions that no longer hold.
+    /// Asks a pipeline's leader to hand over to this server, unless the gossip about it is out of date.
+    fn ask_for_seat(&self, seat: &Seat<'_>, now: Instant) {
+        let Seat { name, leader, epoch, .. } = *seat;
+        let mut replicas = lock(&self.replicas);
+        let Some(replica) = replicas.get_mut(name) else { return };
+        let Some(replication) = &replica.replication else { return };
+        // The epoch may have changed since the gossip, for example because an operator has promoted another
+        // server.
+        if replication.status().epoch != epoch {
+            return;
+        }
+        replica.steadiness.note_request(now);
+        replication.ask_to_lead(HANDOVER_REQUEST_TIMEOUT);
+        drop(replicas);
+        log(format_args!("pipeline `{name}`: asking `{leader}` to hand over, to balance the leaders"));
+    }
+
+    /// Checks the status of each replica on this server. Publishes its role by gossip, and whether the
+    /// balancer may move the leadership.
     pub(super) fn register(&self) {
         let now = Instant::now();
-        for (name, Replica { replication, record, steadiness, .. }) in lock(&self.replicas).iter_mut() {
-            let Some(replication) = replication else { continue };
+        for (name, replica) in lock(&self.replicas).iter_mut() {
+            let Some(replication) = &replica.replication else { continue };
             let status = replication.status();
-            // Once another server leads the pipeline, forget that an operator promoted this server, unless
-            // that promotion is still in progress.
-            let has_other_leader = status.leader.as_deref().is_some_and(|leader| leader != self.node());
-            if has_other_leader && steadiness.promotions == 0 {
-                record.is_promoted = false;
-            }
-            let is_movable = steadiness.is_movable(&status, now)
-                && !record.is_promoted
-                && self.options.balance != Some(false);
+            self.forget_ended_promotion(replica, &status);
+            replica.steadiness.note_status(&status, now);
+
+            let may_balance = !replica.record.is_promoted && self.options.balance != Some(false);
+            let is_movable = may_balance && replica.steadiness.is_movable(status.role, now);
             if is_movable && status.role == Role::Leader {
-                steadiness.offered = Some(now);
+                // To the other servers, this gossip is an offer to hand over.
+                replica.steadiness.offered = Some(now);
             }
-            let role = match status.role {
-                Role::Leader => membership::Role::Leader,
-                Role::Standby => membership::Role::Standby,
-            };
-            let pipeline = membership::Pipeline::new(name, role).epoch(status.epoch).lag(status.lag);
-            // This fails only if the name is too long for gossip, and such a pipeline can't be declared in
-            // the first place.
-            let _ = self.membership.register(pipeline.movable(is_movable));
+            self.gossip_role(name, &status, is_movable);
         }
+    }
+
+    /// Once another server leads the pipeline, forgets that an operator promoted this server, unless a
+    /// promotion is still in progress.
+    fn forget_ended_promotion(&self, replica: &mut Replica, status: &Status) {
+        let has_other_leader = status.leader.as_deref().is_some_and(|leader| leader != self.node());
+        if has_other_leader && replica.steadiness.promotions == 0 {
+            replica.record.is_promoted = false;
+        }
+    }
+
+    /// Publishes this server's role in a pipeline by gossip.
+    fn gossip_role(&self, name: &str, status: &Status, is_movable: bool) {
+        let role = match status.role {
+            Role::Leader => membership::Role::Leader,
+            Role::Standby => membership::Role::Standby,
+        };
+        let pipeline = membership::Pipeline::new(name, role).epoch(status.epoch).lag(status.lag);
+        // This fails only if the name is too long for gossip, and such a pipeline can't be declared in the
+        // first place.
+        let _ = self.membership.register(pipeline.movable(is_movable));
     }
 }
 
@@ -199,31 +229,33 @@ struct Seat<'a> {
 /// Returns each pipeline that has a leader according to gossip, with the standbys that could take it over.
 fn seats(members: &Members) -> Vec<Seat<'_>> {
     let mut seats = Vec::new();
-    for leader in members.iter() {
-        for led in leader.pipelines().filter(|it| it.role == membership::Role::Leader) {
+    for member in members.iter() {
+        for led in member.pipelines().filter(|it| it.role == membership::Role::Leader) {
             // A former leader may still claim the role.
-            if members.leader(&led.name).is_none_or(|it| it.name != leader.name) {
-                continue;
+            let is_current_leader = members.leader(&led.name).is_some_and(|it| it.name == member.name);
+            if is_current_leader {
+                let takers = takers(members, led);
+                seats.push(Seat { name: &led.name, leader: &member.name, epoch: led.epoch, takers });
             }
-            let can_take_over = |replica: &membership::Pipeline| {
-                let is_standby = replica.epoch == led.epoch && replica.role != led.role;
-                led.is_movable && replica.is_movable && is_standby
-            };
-            let takers = members
-                .iter()
-                .filter(|member| {
-                    member.state == State::Alive && member.pipeline(&led.name).is_some_and(can_take_over)
-                })
-                .map(|member| member.name.as_str());
-            seats.push(Seat {
-                name: &led.name,
-                leader: &leader.name,
-                epoch: led.epoch,
-                takers: takers.collect(),
-            });
         }
     }
     seats
+}
+
+/// Returns the servers that could take over a pipeline. `led` is what its leader gossips about it.
+fn takers<'a>(members: &'a Members, led: &membership::Pipeline) -> Vec<&'a str> {
+    if !led.is_movable {
+        return Vec::new();
+    }
+    let mut takers = Vec::new();
+    for member in members.iter().filter(|member| member.state == State::Alive) {
+        let Some(replica) = member.pipeline(&led.name) else { continue };
+        let follows_this_leader = replica.role != membership::Role::Leader && replica.epoch == led.epoch;
+        if follows_this_leader && replica.is_movable {
+            takers.push(member.name.as_str());
+        }
+    }
+    takers
 }
 
 /// A change of leader in the plan.
@@ -245,30 +277,37 @@ struct Candidate<'a> {
 
 /// Returns the moves that balance the servers. Moves are added until no further move improves the balance.
 fn plan<'a>(seats: &[Seat<'a>]) -> Vec<Move<'a>> {
+    // How many pipelines each server leads after the moves so far.
     let mut counts = BTreeMap::<&str, usize>::new();
     for seat in seats {
         *counts.entry(seat.leader).or_default() += 1;
     }
-    let mut left: Vec<_> = seats.iter().collect();
+    let mut unmoved: Vec<_> = seats.iter().collect();
     let mut moves = Vec::new();
-    loop {
-        let count = |server| counts.get(server).copied().unwrap_or(0);
-        let candidates = left.iter().enumerate().flat_map(|(index, seat)| {
-            seat.takers.iter().map(move |to| Candidate {
-                difference: count(seat.leader).saturating_sub(count(to)),
-                index,
-                to,
-            })
-        });
-        // If two servers differ by only one pipeline, a move would just swap their counts.
-        let Some(Candidate { index, to, .. }) = candidates.max().filter(|best| best.difference > 1) else {
-            return moves;
-        };
-        let seat = left.remove(index);
+    while let Some(Candidate { index, to, .. }) = best_candidate(&unmoved, &counts) {
+        let seat = unmoved.remove(index);
         *counts.entry(seat.leader).or_default() -= 1;
         *counts.entry(to).or_default() += 1;
         moves.push(Move { seat: seat.clone(), to });
     }
+    moves
+}
+
+/// Returns the move that improves the balance most, or `None` if no move improves it. `counts` says how many
+/// pipelines each server leads.
+fn best_candidate<'a>(unmoved: &[&Seat<'a>], counts: &BTreeMap<&str, usize>) -> Option<Candidate<'a>> {
+    let count = |server: &str| counts.get(server).copied().unwrap_or(0);
+    let mut best: Option<Candidate<'a>> = None;
+    for (index, seat) in unmoved.iter().enumerate() {
+        for &to in &seat.takers {
+            let difference = count(seat.leader).saturating_sub(count(to));
+            // If two servers differ by only one pipeline, a move would just swap their counts.
+            if difference > 1 {
+                best = best.max(Some(Candidate { difference, index, to }));
+            }
+        }
+    }
+    best
 }
 
 #[cfg(test)]
@@ -307,23 +346,29 @@ mod tests {
         assert_eq!(spread([10, 0, 0], &[]).0, [10, 0, 0]);
     }
 
+    fn is_movable_after(steadiness: &mut Steadiness, status: &Status, now: Instant) -> bool {
+        steadiness.note_status(status, now);
+        steadiness.is_movable(status.role, now)
+    }
+
     #[test]
     fn a_standby_is_willing_once_it_is_calm_current_and_hasnt_just_asked() {
         let mut steadiness = Steadiness::default();
         let start = Instant::now();
         let status = Status { leader: Some("a".to_owned()), ..Status::default() };
-        assert!(!steadiness.is_movable(&status, start));
+        assert!(!is_movable_after(&mut steadiness, &status, start));
         let now = start + MIN_STABLE_TIME;
-        assert!(steadiness.is_movable(&Status { lag: 5, ..status.clone() }, now));
-        assert!(!steadiness.is_movable(&Status { next: 4, lag: 1, ..status.clone() }, now));
+        assert!(is_movable_after(&mut steadiness, &Status { lag: 5, ..status.clone() }, now));
+        assert!(!is_movable_after(&mut steadiness, &Status { next: 4, lag: 1, ..status.clone() }, now));
         let status = Status { next: 5, ..status };
-        assert!(steadiness.is_movable(&status, now));
+        assert!(is_movable_after(&mut steadiness, &status, now));
         steadiness.note_request(now);
         steadiness.note_request(now);
-        assert!(!steadiness.is_movable(&status, now + MIN_BACKOFF));
+        assert!(!is_movable_after(&mut steadiness, &status, now + MIN_BACKOFF));
         let now = now + 2 * MIN_BACKOFF;
-        assert!(steadiness.is_movable(&status, now));
-        assert!(!steadiness.is_movable(&Status { problem: Some("full".to_owned()), ..status.clone() }, now));
-        assert!(!steadiness.is_movable(&status, now));
+        assert!(is_movable_after(&mut steadiness, &status, now));
+        let with_problem = Status { problem: Some("full".to_owned()), ..status.clone() };
+        assert!(!is_movable_after(&mut steadiness, &with_problem, now));
+        assert!(!is_movable_after(&mut steadiness, &status, now));
     }
 }

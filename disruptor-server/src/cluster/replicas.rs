@@ -7,7 +7,7 @@
 //! - Only [`Cluster::erase`] removes a replica, and only after the list has stored the tombstone. A replica
 //!   that is merely in the way is moved aside.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -68,23 +68,28 @@ impl Cluster {
     /// definition restarts the replication. The caller holds the change lock, and has moved aside any replica
     /// with another id.
     pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
-        let mut has_led = false;
-        if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {
+        let is_redefined =
+            self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition);
+        let stops_as_leader = is_redefined && self.leads(name);
+        if is_redefined {
             // The stream's options may have changed, so it is opened again.
-            has_led = self.leads(name);
             self.end_replication(name, HANDOVER_TIMEOUT, Replication::stop_for_restart)?;
         }
         let listing = record.listing.clone();
-        let is_running = {
-            let mut replicas = lock(&self.replicas);
-            let replica = replicas.entry(name.to_owned()).or_insert_with(|| Replica::new(record.clone()));
-            // Keep the current `is_promoted`. A promotion doesn't take the change lock, so the flag may have
-            // changed since the caller read `record`.
-            replica.record = Record { is_promoted: replica.record.is_promoted, ..record };
-            replica.replication.is_some()
-        };
+        let is_running = self.put_record(name, record);
         self.save_record(name);
-        if is_running { Ok(()) } else { self.start_replica(name, &listing, has_led) }
+        if is_running { Ok(()) } else { self.start_replica(name, &listing, stops_as_leader) }
+    }
+
+    /// Sets a replica's record in memory, and adds the replica if it is new. Returns whether the replica's
+    /// replication is running.
+    fn put_record(&self, name: &str, record: Record) -> bool {
+        let mut replicas = lock(&self.replicas);
+        let replica = replicas.entry(name.to_owned()).or_insert_with(|| Replica::new(record.clone()));
+        // Keep the current `is_promoted`. A promotion doesn't take the change lock, so the flag may have
+        // changed since `record` was read.
+        replica.record = Record { is_promoted: replica.record.is_promoted, ..record };
+        replica.replication.is_some()
     }
 
     /// Starts the replication of a replica that has none, and stores it in the replica. `has_led` says
@@ -164,28 +169,27 @@ impl Cluster {
         self.end_replication(name, limit, Replication::stop)
     }
 
-    /// Like [`halt`](Self::halt), but `end` chooses how the replication stops.
+    /// Stops a pipeline's replication by calling `end` with `limit`, the timeout for a handover. Then waits
+    /// until the replication's thread has exited, and fails if that takes too long.
     fn end_replication(
         &self,
         name: &str,
         limit: Duration,
         end: fn(Replication, Duration) -> bool,
     ) -> Result<(), Refusal> {
-        let taken = lock(&self.replicas).get_mut(name).map(|it| (it.replication.take(), it.thread.clone()));
-        let Some((replication, thread)) = taken else { return Ok(()) };
+        let mut replicas = lock(&self.replicas);
+        let Some(replica) = replicas.get_mut(name) else { return Ok(()) };
+        let replication = replica.replication.take();
+        let thread = replica.thread.clone();
+        drop(replicas);
+
         let deadline = Instant::now() + limit + HANDOVER_TIMEOUT;
         if let Some(replication) = replication {
             // The replication only has to stop. It doesn't matter here whether the handover succeeded.
             end(replication, limit);
         }
-        let is_thread_running = || thread.strong_count() > 0;
-        while is_thread_running() {
-            if Instant::now() >= deadline {
-                return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
+        // Even without a replication, the thread of an earlier one may still run.
+        wait_for_thread(name, &thread, deadline)
     }
 
     /// Deletes the pipeline with this id. This is the only function that removes a replica. The caller holds
@@ -237,4 +241,16 @@ impl Cluster {
         // pipeline again afterwards.
         self.membership.unregister(name);
     }
+}
+
+/// Waits until a pipeline's replication thread has exited, and fails at the deadline. The thread owns the
+/// value to which `alive` points.
+fn wait_for_thread(name: &str, alive: &Weak<()>, deadline: Instant) -> Result<(), Refusal> {
+    while alive.strong_count() > 0 {
+        if Instant::now() >= deadline {
+            return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }

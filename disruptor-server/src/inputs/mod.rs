@@ -161,21 +161,26 @@ impl Inputs {
         pairs.map(|((name, definition), progress)| Running { name, definition, progress })
     }
 
-    /// Tells all inputs to stop, and waits up to [`STOP_TIMEOUT`] for those that write their positions to the
-    /// pipeline's directory. It then forbids further writes, and waits without a timeout for a write in
-    /// progress. So no input writes to the directory after this returns, even if its thread still runs.
+    /// Tells all inputs to stop. No input writes to the pipeline's directory after this returns, even if its
+    /// thread still runs.
     pub(crate) fn stop(&self) {
         for input in self.running() {
             input.progress.stop();
         }
+        self.wait_for_positions();
+        for input in self.running() {
+            // This forbids further writes, and waits without a timeout for a write in progress.
+            input.progress.fence();
+        }
+    }
+
+    /// Waits up to [`STOP_TIMEOUT`] until the inputs that store their positions have finished.
+    fn wait_for_positions(&self) {
         let deadline = Instant::now() + STOP_TIMEOUT;
         let may_write =
             |it: Running<'_>| kind(it.definition).stores_position() && !it.progress.has_finished();
         while self.running().any(may_write) && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
-        }
-        for input in self.running() {
-            input.progress.fence();
         }
     }
 

@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 
 use disruptor_api::Definition;
-use disruptor_engine::{Error, Stream, system};
+use disruptor_engine::{ConsumerInfo, Error, Stream, system};
 
 use super::flow::{Flow, JOURNAL, REPLICATE};
 use super::stored::{keep_previous, read_previous, remove_previous, write_definition};
@@ -32,10 +32,8 @@ pub(crate) fn replace_definition(
     write_definition(directory, new)
 }
 
-/// Removes the consumers of the stages that `new` no longer has.
-///
-/// A failure is only logged, and the next opening of the pipeline tries again. The new definition stays,
-/// because some stages of the old one may have lost their positions already.
+/// Removes the consumers of the stages that `new` no longer has, and then the stored copy of the old
+/// definition. A failure is only logged.
 pub(super) fn finish(
     directory: &Path,
     stream: &Stream,
@@ -43,66 +41,87 @@ pub(super) fn finish(
     new: &Definition,
     flow: &Flow,
 ) {
-    // The stored copy may be older than `before`, if an earlier change was interrupted.
-    let mut old_definitions: Vec<_> = read_previous(directory).into_iter().chain(before).collect();
-    old_definitions.dedup();
-    for old in old_definitions.iter().filter(|old| *old != new) {
-        if let Err(error) = apply(stream, old, new, flow) {
+    for old in old_definitions(directory, before, new) {
+        if let Err(error) = apply(stream, &old, new, flow) {
             log(format_args!(
                 "warning: a removed stage of `{}` holds retention back until the next start: {}",
                 new.name,
                 system::explain(&error)
             ));
+            // Keep the copy, so that the next opening of the pipeline tries again. The new definition stays
+            // too, because some stages of the old one may have lost their positions already.
             return;
         }
     }
     remove_previous(directory);
 }
 
-/// Returns the names of the definition's stages, without the built-in ones. If a new definition lacks one of
-/// these names, the change removes that stage's consumer.
+/// Returns the different definitions that `new` replaces: the stored copy, and `before`. The copy may be the
+/// older one, if an earlier change was interrupted.
+fn old_definitions(directory: &Path, before: Option<Definition>, new: &Definition) -> Vec<Definition> {
+    let mut definitions: Vec<_> = read_previous(directory).into_iter().chain(before).collect();
+    definitions.dedup();
+    definitions.retain(|old| old != new);
+    definitions
+}
+
+/// Returns the names of the stages that the definition defines, and of the others in its flow that aren't
+/// built in. If a new definition lacks one of these names, the change removes that stage's consumer.
 fn stage_names(definition: &Definition) -> BTreeSet<String> {
+    // A local pipeline may define a stage of its own with the name `replicate`, which counts like any other.
+    let defined = definition.stages.keys().cloned();
     // Take the names from the flow as well, because custom stages appear only there.
     let flow = definition.flow.as_deref();
     let graph = flow.and_then(|flow| disruptor_topology::parse(flow).ok()).unwrap_or_default();
     let in_flow = graph.stages().map(|stage| graph.name(stage).to_owned());
-    let mut names: BTreeSet<String> = in_flow.collect();
     // The built-in stages keep their consumers.
-    names.remove(JOURNAL);
-    names.remove(REPLICATE);
-    // This adds `replicate` back if a local pipeline defines its own stage with that name.
-    names.extend(definition.stages.keys().cloned());
-    names
+    let not_built_in = in_flow.filter(|name| name != JOURNAL && name != REPLICATE);
+    defined.chain(not_built_in).collect()
 }
 
-/// Removes the consumers of stages that are gone, and logs each backlog that the change affects.
+/// Removes the consumers of stages that are gone, and logs each backlog that the change affects. `flow` is
+/// that of `new`.
 fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Result<(), Error> {
     let old_stages = stage_names(old);
     let pipeline = &new.name;
     for consumer in stream.consumers() {
         let name = consumer.name.as_str();
-        let lag = consumer.lag;
-        let position = consumer.position;
         if !old_stages.contains(name) {
             continue;
         }
-        let backlog = format!("its backlog of {lag} events from sequence {position} on");
-        if flow.graph.stage_named(name).is_none() {
-            crate::stages::forget_routed(stream, name)?;
-            // Remove the stage's consumer. Otherwise retention would keep its unhandled events forever.
-            stream.remove_consumer(name)?;
-            if lag > 0 {
-                log(format_args!("warning: removing the stage {pipeline}/{name} discards {backlog}"));
-            }
-            continue;
-        }
-        let is_changed = |stage: &str| old.stages.get(stage) != new.stages.get(stage);
-        // A stage's input depends on the flow, and on the filters and maps of its upstream stages.
-        if lag > 0 && (old.flow != new.flow || flow.before(name).any(is_changed)) {
+        let is_gone = flow.graph.stage_named(name).is_none();
+        if is_gone {
+            remove_stage(stream, pipeline, &consumer)?;
+        } else if consumer.lag > 0 && may_input_change(name, old, new, flow) {
+            let backlog = describe_backlog(&consumer);
             log(format_args!(
                 "the stage {pipeline}/{name} will get {backlog}, filtered by the new definition"
             ));
         }
     }
     Ok(())
+}
+
+/// Removes what the stream keeps for a stage that is gone, and warns if that discards a backlog.
+fn remove_stage(stream: &Stream, pipeline: &str, consumer: &ConsumerInfo) -> Result<(), Error> {
+    let name = consumer.name.as_str();
+    crate::stages::forget_routed(stream, name)?;
+    // Remove the stage's consumer. Otherwise retention would keep its unhandled events forever.
+    stream.remove_consumer(name)?;
+    if consumer.lag > 0 {
+        let backlog = describe_backlog(consumer);
+        log(format_args!("warning: removing the stage {pipeline}/{name} discards {backlog}"));
+    }
+    Ok(())
+}
+
+/// Whether a stage may get another input under `new`. The input depends on the flow, and on the filters and
+/// maps of the upstream stages.
+fn may_input_change(stage: &str, old: &Definition, new: &Definition, flow: &Flow) -> bool {
+    let is_changed = |upstream: &str| old.stages.get(upstream) != new.stages.get(upstream);
+    old.flow != new.flow || flow.before(stage).any(is_changed)
+}
+
+fn describe_backlog(consumer: &ConsumerInfo) -> String {
+    format!("its backlog of {} events from sequence {} on", consumer.lag, consumer.position)
 }

@@ -10,19 +10,13 @@ impl ServiceHost {
     /// already. A replica that is `NotReady` leads only if no other is ready, and one that is `Barred`
     /// doesn't stand for election.
     pub(crate) fn readiness(&self, leads: bool) -> Readiness {
+        // An operator is making this replica the leader, even if it has diverged.
         if self.replica.is_overruled() {
             return Readiness::Ready;
         }
         let (phase, failure) = self.backend.phase();
         if let Some(kind) = failure {
-            let reason = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
-            return match kind {
-                FailureKind::Diverged if !self.backend.may_lead() => Readiness::Barred(reason()),
-                // A leader whose effect has failed keeps the leadership. The effect would fail on the next
-                // leader too, so the leadership would move endlessly.
-                FailureKind::Effect if leads => Readiness::Ready,
-                _ => Readiness::NotReady(reason()),
-            };
+            return self.readiness_after_failure(kind, leads);
         }
         // Recovering disqualifies only a standby. Every new leader is briefly recovering while it applies the
         // last entries of the log.
@@ -30,5 +24,18 @@ impl ServiceHost {
             return Readiness::NotReady("its replica of the service is still recovering".to_owned());
         }
         self.replica.outputs_problem().map_or(Readiness::Ready, Readiness::NotReady)
+    }
+
+    /// Returns the readiness of a replica whose service has failed.
+    fn readiness_after_failure(&self, kind: FailureKind, leads: bool) -> Readiness {
+        let reason = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
+        match kind {
+            // `may_lead` is true if the divergence has been accepted.
+            FailureKind::Diverged if !self.backend.may_lead() => Readiness::Barred(reason()),
+            // A leader whose effect has failed keeps the leadership. The effect would fail on the next leader
+            // too, so the leadership would move endlessly.
+            FailureKind::Effect if leads => Readiness::Ready,
+            _ => Readiness::NotReady(reason()),
+        }
     }
 }

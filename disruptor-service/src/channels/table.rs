@@ -128,10 +128,16 @@ impl ChannelPorts {
     /// moved.
     pub(crate) fn move_inbox(&self, sender: &str, to: Position, may_move: impl Fn(Position) -> bool) -> bool {
         let mut inboxes = lock(&self.inboxes);
-        match inboxes.get_mut(sender) {
-            Some(inbox) if may_move(*inbox) => *inbox = to,
-            None if may_move(Position::default()) => _ = inboxes.insert(sender.to_owned(), to),
-            _ => return false,
+        let inbox = inboxes.get_mut(sender);
+        // A sender without an inbox is at the start.
+        let current = inbox.as_deref().copied().unwrap_or_default();
+        if !may_move(current) {
+            return false;
+        }
+        if let Some(inbox) = inbox {
+            *inbox = to;
+        } else {
+            inboxes.insert(sender.to_owned(), to);
         }
         true
     }

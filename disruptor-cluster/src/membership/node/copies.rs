@@ -79,6 +79,11 @@ impl BroadcastHandler<Identity> for News {
 }
 
 impl Latest {
+    /// Makes a node known, with no change yet, unless it is known already.
+    fn add_node(&mut self, session: u64) {
+        self.changes.entry(session).or_insert(0);
+    }
+
     /// Records a change number. Returns whether the node is known and the number is new.
     fn grow(&mut self, session: u64, last: u64) -> bool {
         let Some(known) = self.changes.get_mut(&session).filter(|known| **known < last) else { return false };
@@ -89,8 +94,10 @@ impl Latest {
 }
 
 /// A pending request to a node.
-struct Open {
-    next: Duration,
+struct Request {
+    /// When to send it, or to send it again.
+    due: Duration,
+    /// How often it was sent since the node last replied or announced a change.
     tries: u8,
 }
 
@@ -98,9 +105,9 @@ struct Open {
 pub(in crate::membership) struct Copies {
     news: News,
     copies: HashMap<u64, Copied>,
-    open: BTreeMap<u64, Open>,
-    /// How many more chunks the node may request in this gossip interval.
-    left: usize,
+    requests: BTreeMap<u64, Request>,
+    /// How many more parts the node may request in this gossip interval.
+    parts_left: usize,
     /// The latest change number that this node has announced.
     spread: u64,
     /// How often a copy has changed.
@@ -110,8 +117,8 @@ pub(in crate::membership) struct Copies {
 impl Copies {
     pub(super) fn new(news: News) -> Self {
         let copies = HashMap::new();
-        let open = BTreeMap::new();
-        Self { news, copies, open, left: MAX_PARTS_PER_ROUND, spread: 1, revision: 0 }
+        let requests = BTreeMap::new();
+        Self { news, copies, requests, parts_left: MAX_PARTS_PER_ROUND, spread: 1, revision: 0 }
     }
 
     pub(in crate::membership) fn get(&self, session: u64) -> Option<&Copied> {
@@ -125,8 +132,9 @@ impl Copies {
     /// Starts copying the pipeline list of a node that has joined or rejoined.
     pub(super) fn begin(&mut self, session: u64) {
         self.copies.entry(session).or_default();
-        self.news.with(|latest| *latest.changes.entry(session).or_insert(0));
-        // Every list has change 1, the node's details, so this schedules the first request for a new session.
+        self.news.with(|latest| latest.add_node(session));
+        // Every list has a change with the number 1, which holds the node's details. For a new session, that
+        // is news, so the next round requests the list.
         self.record_change(session, 1);
     }
 
@@ -139,8 +147,14 @@ impl Copies {
     /// that number was known before, because an earlier request may have been given up.
     pub(super) fn request_if_behind(&mut self, session: u64, last: u64, now: Duration) {
         if self.copies.get(&session).is_some_and(|copy| copy.ask().have < last) {
-            self.open.entry(session).or_insert(Open { next: now, tries: 0 });
+            self.requests.entry(session).or_insert(Request { due: now, tries: 0 });
         }
+    }
+
+    /// Returns the nodes to which a request is due, but no more than one round may ask.
+    fn due_sessions(&self, now: Duration) -> Vec<u64> {
+        let due = self.requests.iter().filter(|(_, request)| request.due <= now);
+        due.map(|(session, _)| *session).take(MAX_PARTS_PER_ROUND).collect()
     }
 
     /// Registers this node's new session, and makes the next round announce its latest change again.
@@ -186,47 +200,54 @@ impl Node {
 
     /// Schedules a request to each node that has announced a new change since the last round.
     fn schedule_requests(&mut self) {
-        for session in self.copies.news.with(|latest| std::mem::take(&mut latest.grown)) {
-            if session != self.identity().session {
-                let request = self.copies.open.entry(session).or_insert(Open { next: self.now, tries: 0 });
-                request.tries = 0;
+        let changed_sessions = self.copies.news.with(|latest| std::mem::take(&mut latest.grown));
+        for session in changed_sessions {
+            if session == self.identity().session {
+                continue;
+            }
+            if let Some(pending) = self.copies.requests.get_mut(&session) {
+                // The request stays due when it was, but gets all its tries back.
+                pending.tries = 0;
+            } else {
+                self.copies.requests.insert(session, Request { due: self.now, tries: 0 });
             }
         }
     }
 
-    /// Sends as many of the due requests as one round allows.
+    /// Sends as many of the due requests as one round allows. Gives up on nodes that are down or aren't
+    /// responding.
     fn send_due_requests(&mut self) {
-        self.copies.left = MAX_PARTS_PER_ROUND;
-        let due = self.copies.open.iter().filter(|(_, open)| open.next <= self.now);
-        let due: Vec<u64> = due.map(|(session, _)| *session).take(MAX_PARTS_PER_ROUND).collect();
-        for session in due {
-            let member = self.swim.iter_members().find(|member| member.id().session == session);
-            let address = member.map(|member| member.id().address);
-            if let Some(address) = address
-                && self.copies.open[&session].tries < MAX_ATTEMPTS
+        self.copies.parts_left = MAX_PARTS_PER_ROUND;
+        for session in self.copies.due_sessions(self.now) {
+            if let Some(address) = self.address_if_up(session)
+                && self.copies.requests[&session].tries < MAX_ATTEMPTS
             {
                 self.ask_services(session, address);
             } else {
-                // The peer is down or isn't responding.
-                self.copies.open.remove(&session);
+                self.copies.requests.remove(&session);
             }
         }
     }
 
-    /// Requests the next part of a node's pipeline list. If this round has no requests left, the next round
-    /// sends it.
+    /// Returns a node's address, or `None` if the node is down or unknown.
+    fn address_if_up(&self, session: u64) -> Option<SocketAddr> {
+        let member = self.swim.iter_members().find(|member| member.id().session == session)?;
+        Some(member.id().address)
+    }
+
+    /// Sends the pending request for the next part of a node's pipeline list, if there is such a request.
     fn ask_services(&mut self, session: u64, address: SocketAddr) {
-        let (Some(copy), Some(open)) = (self.copies.copies.get(&session), self.copies.open.get_mut(&session))
-        else {
-            return;
-        };
-        if self.copies.left == 0 {
-            open.next = self.now;
+        let Some(copy) = self.copies.copies.get(&session) else { return };
+        let Some(request) = self.copies.requests.get_mut(&session) else { return };
+        if self.copies.parts_left == 0 {
+            // This round may request no more, so leave it to the next one.
+            request.due = self.now;
             return;
         }
-        self.copies.left -= 1;
-        open.next = self.now + self.settings.response_timeout();
-        open.tries += 1;
+        self.copies.parts_left -= 1;
+        // Send it again if no reply has come by then.
+        request.due = self.now + self.settings.response_timeout();
+        request.tries += 1;
         let ask = copy.ask().write();
         self.send(Kind::AskServices, session, address, &ask);
     }
@@ -251,12 +272,15 @@ impl Node {
         content: &[u8],
     ) -> Result<(), Refused> {
         let Some(copy) = self.copies.copies.get_mut(&head.from) else { return Ok(()) };
-        let Some(is_up_to_date) = copy.apply(content)? else { return Ok(()) };
+        let Some(is_up_to_date) = copy.apply(content)? else {
+            // The part is out of sequence, so it wasn't applied.
+            return Ok(());
+        };
         self.copies.revision += 1;
         if is_up_to_date {
-            self.copies.open.remove(&head.from);
-        } else if let Some(open) = self.copies.open.get_mut(&head.from) {
-            open.tries = 0;
+            self.copies.requests.remove(&head.from);
+        } else if let Some(request) = self.copies.requests.get_mut(&head.from) {
+            request.tries = 0;
             self.ask_services(head.from, source);
         }
         Ok(())

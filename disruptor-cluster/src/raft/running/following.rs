@@ -1,18 +1,35 @@
 //! Watches a leader, through a call that stays open until something changes or the leader is gone.
 
+use std::convert::Infallible;
 use std::io;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
+use disruptor_engine::Sequence;
 use openraft::raft::TransferLeaderRequest;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::replica::{Following, Order, Replica};
-use crate::raft::formats::message::{Call, Reply, Standing};
+use crate::raft::formats::message::{Call, Reply, Report, Standing, View};
+use crate::raft::formats::types::Id;
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::peers::Peer;
 
 /// How long a follower waits for a commit, before it asks for one.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What ends one call of a follower that watches its leader.
+enum WatchEvent {
+    /// The leader has sent its view, and the sequence after its last event.
+    Replied(View, Sequence),
+    /// This replica has a new report for the leader.
+    ReportChanged,
+    /// A commit that this replica expects hasn't come.
+    CommitOverdue,
+    /// The leader is gone or replaced, or this replica leads.
+    Ended,
+}
 
 impl Replica {
     /// Joins the leader's history if this replica has none, and watches the leader until it is gone or
@@ -31,14 +48,18 @@ impl Replica {
         if self.history().is_some() {
             return Ok(());
         }
+        let has_events = self.machine.stream.committed() > 0;
         // Compare the events, even if they come from the same history. This replica may be a restored copy of
         // the group's only voter, and have accepted other events since.
-        if self.machine.stream.committed() > 0
-            && !self.origin(peer.member.disk, leader.history).await?.continues(&self.machine).await?
-        {
+        let can_join = !has_events || {
+            let leaders_stream = self.origin(peer.member.disk, leader.history).await?;
+            leaders_stream.continues(&self.machine).await?
+        };
+        if !can_join {
             tracing::debug!(group = self.key.name, "the leader's events don't continue this stream");
             let first_sequence = 0;
             self.order(Order::Reopen(Repair::Restart(first_sequence)));
+            // Reopening ends this replica's run, and this task with it.
             return std::future::pending().await;
         }
         self.machine.log.adopt(history);
@@ -50,50 +71,71 @@ impl Replica {
     /// following the leader at that moment.
     async fn watch_leader(&self, peer: &Peer, leader: &Standing) -> bool {
         let mut reports = self.report.subscribe();
+        let mut tracking = pin!(self.track_end(peer));
         // The view in the leader's last reply.
         let mut known_view = None;
-        let is_replaced = || {
-            let vote = self.vote();
-            vote.is_won && vote > leader.vote
-        };
-        let is_over = |has_replied| (is_replaced() && has_replied) || self.leading().is_some();
-        let mut tracking = std::pin::pin!(self.track_end(peer));
-        loop {
-            let report = reports.borrow_and_update().clone();
-            let reply = tokio::select! {
-                biased;
-                reply = self.call(peer, Call::Watch(report, known_view)) => reply,
-                () = self.wait_until(|| is_over(known_view.is_some())) => break,
-                _ = reports.changed() => continue,
-                never = &mut tracking => match never {},
-                () = self.wait_for_overdue_commit(), if known_view.is_some() => {
-                    // Watch as a new follower would, because the leader then sends its commit again.
-                    known_view = None;
-                    continue;
+        let was_following = loop {
+            let event = self.watch_once(peer, leader, known_view, &mut reports, tracking.as_mut()).await;
+            match event {
+                WatchEvent::Replied(view, end) => {
+                    known_view = Some(view);
+                    self.set_following(Following::Leader {
+                        member: peer.member.clone(),
+                        term: leader.vote.term,
+                        url: peer.url.clone(),
+                        view,
+                        end,
+                    });
+                    // The reply may come from a leader that doesn't know yet that it has been replaced.
+                    if self.knows_successor_of(leader) {
+                        break false;
+                    }
                 }
-            };
-            let Ok(Reply::View(view, end)) = reply else { break };
-            known_view = Some(view);
-            self.set_following(Following::Leader {
-                member: peer.member.clone(),
-                term: leader.vote.term,
-                url: peer.url.clone(),
-                view,
-                end,
-            });
-            // The reply may come from a leader that doesn't know yet that it has been replaced.
-            if is_replaced() {
-                known_view = None;
-                break;
+                // The next call carries the new report.
+                WatchEvent::ReportChanged => {}
+                // Watch as a new follower would, because the leader then sends its commit again.
+                WatchEvent::CommitOverdue => known_view = None,
+                WatchEvent::Ended => break known_view.is_some(),
             }
-        }
-        let was_following = known_view.is_some();
+        };
         if was_following && self.vote().leader == leader.replica {
             // Let an election begin without waiting for the lost leader's lease to run out.
             self.end_lease().await;
         }
         self.set_following(Following::Nobody(None));
         was_following
+    }
+
+    /// Sends this replica's report to the leader, which replies once its view differs from `known_view`.
+    /// Returns that reply, or whatever else ends the wait first. Meanwhile, this keeps `tracking` running.
+    async fn watch_once(
+        &self,
+        peer: &Peer,
+        leader: &Standing,
+        known_view: Option<View>,
+        reports: &mut watch::Receiver<Report>,
+        tracking: Pin<&mut impl Future<Output = Infallible>>,
+    ) -> WatchEvent {
+        let report = reports.borrow_and_update().clone();
+        let has_replied = known_view.is_some();
+        let has_ended = || (self.knows_successor_of(leader) && has_replied) || self.leading().is_some();
+        tokio::select! {
+            biased;
+            reply = self.call(peer, Call::Watch(report, known_view)) => match reply {
+                Ok(Reply::View(view, end)) => WatchEvent::Replied(view, end),
+                _ => WatchEvent::Ended,
+            },
+            () = self.wait_until(has_ended) => WatchEvent::Ended,
+            _ = reports.changed() => WatchEvent::ReportChanged,
+            never = tracking => match never {},
+            () = self.wait_for_overdue_commit(), if has_replied => WatchEvent::CommitOverdue,
+        }
+    }
+
+    /// Whether this replica knows that a later election than this leader's was won.
+    fn knows_successor_of(&self, leader: &Standing) -> bool {
+        let vote = self.vote();
+        vote.is_won && vote > leader.vote
     }
 
     pub(super) fn set_following(&self, following: Following) {
@@ -123,12 +165,8 @@ impl Replica {
         let log = &self.machine.log;
         loop {
             let committed = log.state().committed;
-            let own_end = self.machine.stream.committed();
-            let lacks_events =
-                matches!(*self.following.borrow(), Following::Leader { end, .. } if end > own_end);
-            let has_uncommitted_entries = log.state().last() > committed;
-            let expects_commit = has_uncommitted_entries || lacks_events;
-            if !expects_commit {
+            if !self.expects_commit_after(committed) {
+                // Look again after the next activity in the log.
                 log.activity().following.notified().await;
                 continue;
             }
@@ -139,9 +177,18 @@ impl Replica {
         }
     }
 
+    /// Whether this replica has entries after `committed`, or lacks events that the leader has.
+    fn expects_commit_after(&self, committed: Option<Id>) -> bool {
+        let own_end = self.machine.stream.committed();
+        let leaders_end = self.following.borrow().end();
+        let lacks_events = leaders_end.is_some_and(|end| end > own_end);
+        let has_uncommitted_entries = self.machine.log.state().last() > committed;
+        has_uncommitted_entries || lacks_events
+    }
+
     /// Updates the `end` of the leader's events in `self.following` whenever this replica falls behind. Never
     /// returns: if a call fails, the updates just stop. A leader of an earlier release fails every such call.
-    async fn track_end(&self, leader: &Peer) -> std::convert::Infallible {
+    async fn track_end(&self, leader: &Peer) -> Infallible {
         while let Ok(Reply::Sequence(latest)) = self.call(leader, Call::WatchLag(self.id)).await {
             self.following.send_modify(|following| {
                 if let Following::Leader { end, .. } = following {

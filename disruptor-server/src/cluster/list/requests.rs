@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::{Definition, Problem};
 use disruptor_cluster::membership::State;
-use disruptor_cluster::replication::{Details, Status};
+use disruptor_cluster::replication::Status;
 use disruptor_cluster::{Content, Error, Listing, Slot};
 
 use super::bootstrap::Creator;
@@ -112,23 +112,16 @@ impl Cluster {
     /// Rejects a name that has no pipeline in the list, if a server still has a replica with that name. That
     /// server is about to restore the missing entry.
     pub(super) fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
-        let held_by = |holder: &str| {
-            let text = format!(
-                "`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list"
-            );
-            let help = "retry once that server has restored the list entry; if the server runs an earlier \
-                        release, upgrade it first";
-            Refusal::Later(Problem::new(text).help(help))
-        };
         let members = self.membership.members();
         if self.has(name) {
-            return Err(held_by(self.node()));
+            return Err(still_held(name, self.node()));
         }
         // Other servers' replicas don't count if the list says that the pipeline was deleted.
-        if slot.content == Content::Vacant
-            && let Some(member) = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some())
-        {
-            return Err(held_by(member.name.as_str()));
+        if slot.content != Content::Vacant {
+            return Ok(());
+        }
+        if let Some(member) = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some()) {
+            return Err(still_held(name, &member.name));
         }
         Ok(())
     }
@@ -198,13 +191,9 @@ impl Cluster {
         // created a new pipeline with the same name in the meantime.
         let Some(own) = self.record(name) else { return Ok(false) };
         self.ensure_running()?;
-        // Check with a read that the list responds. A deletion that is sent to an unresponsive list could
+        // This read also checks that the list responds. A deletion that is sent to an unresponsive list could
         // take effect later, after the client was told that it failed.
-        let list = self.backend().list(Some(name))?;
-        let was_deleted = list.tombstones.contains(&(name.to_owned(), own.listing.id));
-        let listed = list.slots.get(name).and_then(Slot::listing);
-        let was_recreated = was_deleted && listed.is_some_and(|listed| listed.id != own.listing.id);
-        if was_recreated {
+        if self.was_recreated(name, own.listing.id)? {
             // This server's replica is outdated. Reporting success would tell the client that the name is
             // free, although the new pipeline has it.
             self.settle(name)?;
@@ -216,22 +205,40 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Waits until a pipeline that was just created or changed is open on this server and has a leader.
+    /// Reads the list, and returns whether the pipeline with this id was deleted and another has its name.
+    fn was_recreated(&self, name: &str, id: u64) -> Result<bool, Refusal> {
+        let list = self.backend().list(Some(name))?;
+        let was_deleted = list.tombstones.contains(&(name.to_owned(), id));
+        let listed = list.slots.get(name).and_then(Slot::listing);
+        Ok(was_deleted && listed.is_some_and(|listed| listed.id != id))
+    }
+
+    /// Waits until a pipeline that was just created or changed is open on this server and has a leader. For
+    /// up to `VOTERS_TIMEOUT`, it also waits for voters, so that even the first events reach a majority.
     fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
-        // Also wait until enough replicas are voters, so that even the first events are replicated to a
-        // majority. Stop waiting for them after `VOTERS_TIMEOUT`, because a server may be slow.
-        let alive = self.membership.members().iter().filter(|it| it.state == State::Alive).count();
+        let wanted_voters = self.wanted_voters();
+        // A server may be slow, so the request succeeds without the voters after this time.
         let voters_deadline = Instant::now() + VOTERS_TIMEOUT;
-        // Three voters are enough to survive the loss of one server.
-        let wanted_voters = alive.min(3);
-        let has_voters = |it: Details| it.is_available && it.voters.len() >= wanted_voters;
-        let is_done_with_voters =
-            || self.details(name).is_some_and(has_voters) || Instant::now() >= voters_deadline;
-        let is_ready = |status: &Status| status.leader.is_some() && is_done_with_voters();
+        let is_ready = |status: &Status| {
+            status.leader.is_some()
+                && (self.is_available_with(name, wanted_voters) || Instant::now() >= voters_deadline)
+        };
         self.wait_for(name, is_ready).map_err(|reason| {
             let problem = Problem::new(format!("the pipeline has this definition, but {reason}"));
             Refusal::Later(problem.help("retry the request to check whether it is ready"))
         })
+    }
+
+    /// Returns how many voters a pipeline should have before a request that creates or changes it succeeds.
+    fn wanted_voters(&self) -> usize {
+        let alive = self.membership.members().iter().filter(|it| it.state == State::Alive).count();
+        // Three voters are enough to survive the loss of one server.
+        alive.min(3)
+    }
+
+    /// Whether a pipeline is available, and has at least this many voters.
+    fn is_available_with(&self, name: &str, voters: usize) -> bool {
+        self.details(name).is_some_and(|details| details.is_available && details.voters.len() >= voters)
     }
 
     /// Waits until a pipeline is open on this server and its status satisfies `check`. The error says what is
@@ -256,4 +263,12 @@ impl Cluster {
             thread::sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// Returns the refusal for a name that is missing from the list, while the server `holder` has its replica.
+fn still_held(name: &str, holder: &str) -> Refusal {
+    let text = format!("`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list");
+    let help = "retry once that server has restored the list entry; if the server runs an earlier release, \
+                upgrade it first";
+    Refusal::Later(Problem::new(text).help(help))
 }

@@ -106,9 +106,11 @@ impl Series {
 
     /// Appends points without changing the number of the last step.
     fn append(&mut self, run: Run) {
+        if run.length == 0 {
+            return;
+        }
         self.length += run.length;
         match self.runs.back_mut() {
-            _ if run.length == 0 => {}
             Some(last) if last.point == run.point => last.length += run.length,
             _ => self.runs.push_back(run),
         }
@@ -131,24 +133,32 @@ impl Series {
 
     /// Returns the points of these steps, with `None` for each step outside the series.
     pub(super) fn window(&self, steps: RangeInclusive<u64>) -> impl Iterator<Item = Option<Point>> {
-        let begin = self.end + 1 - self.length;
-        let first = *steps.start();
         let count = (steps.end() + 1).saturating_sub(*steps.start());
-        let before = begin.saturating_sub(first);
-        let known = self.runs.iter().flat_map(|run| repeat_n(run.point, run.length as usize));
-        let known = known.skip(first.saturating_sub(begin) as usize);
-        repeat_n(None, before as usize).chain(known).chain(std::iter::repeat(None)).take(count as usize)
+        self.points_from(*steps.start()).take(count as usize)
     }
 
-    /// Rebuilds a series from what [`runs`](Self::runs) returned. `end` is the number of its last step.
-    /// Returns an empty series if the data is damaged: the runs have more than `most` points in total, or
-    /// more points than there are steps up to `end`.
+    /// Returns the points from the step `start` on, without end, with `None` for each step outside the
+    /// series.
+    fn points_from(&self, start: u64) -> impl Iterator<Item = Option<Point>> {
+        let first_stored = self.end + 1 - self.length;
+        let stored = self.runs.iter().flat_map(|run| repeat_n(run.point, run.length as usize));
+        // If `start` is before the stored points, pad them. If it is later, skip some.
+        let padding = repeat_n(None, first_stored.saturating_sub(start) as usize);
+        let stored_from_start = stored.skip(start.saturating_sub(first_stored) as usize);
+        padding.chain(stored_from_start).chain(std::iter::repeat(None))
+    }
+
+    /// Rebuilds a series from what [`runs`](Self::runs) returned. `end` is the number of its last step, and
+    /// `most` the limit for its points. Returns an empty series if damaged runs add up to too many points.
     pub(super) fn restore(end: u64, runs: impl Iterator<Item = Run>, most: u64) -> Self {
         let mut series = Self::default();
         for run in runs {
+            // Limit each run, so that damaged lengths can't overflow the total.
             series.append(Run { length: run.length.min(most), ..run });
         }
-        if series.length > most || series.length > end {
+        // An intact series keeps to the limit, and has at most one point for each step up to `end`.
+        let is_intact = series.length <= most && series.length <= end;
+        if !is_intact {
             return Self::default();
         }
         Self { end, ..series }

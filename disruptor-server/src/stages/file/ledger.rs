@@ -107,10 +107,11 @@ pub(super) struct Ledger {
 }
 
 /// The files that may belong to a stage, oldest first.
-struct Candidates {
-    entries: Vec<Entry>,
-    /// Whether they come from an intact ledger, and not from a search.
-    is_listed: bool,
+enum Candidates {
+    /// The entries of an intact ledger.
+    Listed(Vec<Entry>),
+    /// The result of a search, because the ledger is damaged or missing.
+    Found(Vec<Entry>),
 }
 
 impl Ledger {
@@ -137,24 +138,48 @@ impl Ledger {
         &self.location.directory
     }
 
-    /// Returns the candidates whose first event is in this stream, oldest first. That excludes files from an
+    /// Returns the stage's files that belong to this stream, oldest first. That excludes files from an
     /// earlier pipeline of the same name, and files whose events were lost in a failover.
     fn own_entries(
         &self,
+        is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
+    ) -> io::Result<Vec<Entry>> {
+        match self.candidates()? {
+            Candidates::Listed(entries) => Self::own_among_listed(entries, is_in_stream),
+            Candidates::Found(entries) => self.own_among_found(entries, is_in_stream),
+        }
+    }
+
+    /// Drops entries from the end of an intact ledger until the newest one belongs to this stream. The older
+    /// ones then do too, because a ledger lists the files of one history.
+    fn own_among_listed(
+        mut entries: Vec<Entry>,
         mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
     ) -> io::Result<Vec<Entry>> {
-        let Candidates { entries, is_listed } = self.candidates()?;
+        while let Some(newest) = entries.last() {
+            // If retention has removed the event, trust the ledger.
+            let is_own = is_in_stream(&newest.first)?.unwrap_or(true);
+            if is_own {
+                break;
+            }
+            entries.pop();
+        }
+        Ok(entries)
+    }
+
+    /// Returns those files of a search that belong to this stream, oldest first.
+    fn own_among_found(
+        &self,
+        entries: Vec<Entry>,
+        mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
+    ) -> io::Result<Vec<Entry>> {
         let mut own = Vec::new();
+        // Begin with the newest file, because retention may have removed the events of the older ones. Such a
+        // file counts as this stream's if a newer one does, or if no other stage uses the directory.
         for entry in entries.into_iter().rev() {
             let owns_newer_file = !own.is_empty();
-            // An intact ledger lists the files of one history, so the older files are this stage's too.
-            if is_listed && owns_newer_file {
-                own.push(entry);
-                continue;
-            }
-            // `is_in_stream` returns `None` if retention has removed the event. This guess then decides.
-            let is_likely_own = owns_newer_file || is_listed || self.location.is_private;
-            if is_in_stream(&entry.first)?.unwrap_or(is_likely_own) {
+            let is_own = is_in_stream(&entry.first)?.unwrap_or(owns_newer_file || self.location.is_private);
+            if is_own {
                 own.push(entry);
             }
         }
@@ -164,32 +189,43 @@ impl Ledger {
 
     /// Returns the entries of the ledger. If the ledger is damaged or missing, this searches the directory.
     fn candidates(&self) -> io::Result<Candidates> {
-        let from_search = |entries| Candidates { entries, is_listed: false };
-        let was_lost = || files::check_not_lost(&self.location.ledger).is_err();
-        let text = match fs::read(&self.location.ledger) {
-            Ok(text) => text,
-            Err(_) if was_lost() => return self.rebuild(Vec::new()).map(from_search),
-            // The ledger is missing, and nothing shows that it was ever written.
-            Err(error) if error.kind() == ErrorKind::NotFound => return self.unlisted().map(from_search),
-            Err(error) => return Err(error),
+        let error = match fs::read(&self.location.ledger) {
+            Ok(text) => return self.candidates_from_ledger(&text),
+            Err(error) => error,
         };
+        let was_lost = files::check_not_lost(&self.location.ledger).is_err();
+        if was_lost {
+            Ok(Candidates::Found(self.rebuild(Vec::new())?))
+        } else if error.kind() == ErrorKind::NotFound {
+            // Nothing shows that the ledger was ever written.
+            Ok(Candidates::Found(self.files_of_earlier_release()?))
+        } else {
+            Err(error)
+        }
+    }
+
+    /// Returns the entries in the ledger's `text`. If a line is damaged, or a crash has left the last line
+    /// incomplete, this also searches the directory.
+    fn candidates_from_ledger(&self, text: &[u8]) -> io::Result<Candidates> {
         let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
         let intact: Vec<_> = lines.clone().filter_map(Entry::decode).collect();
         if intact.len() < lines.count() {
-            // A line is damaged, or a crash has left the last line incomplete.
-            return self.rebuild(intact).map(from_search);
+            return Ok(Candidates::Found(self.rebuild(intact)?));
         }
-        Ok(Candidates { entries: intact, is_listed: true })
+        Ok(Candidates::Listed(intact))
     }
 
     /// Returns the files that an earlier release, which kept no ledger, may have written for this stage.
     /// Returns no files if they may belong to another stage.
-    fn unlisted(&self) -> io::Result<Vec<Entry>> {
-        let holds_a_ledger =
-            self.names()?.iter().any(|name| name.starts_with('.') && name.ends_with(".ledger"));
-        // Stages can share a configured directory. A stage that has handled no events has written no files.
-        let may_be_foreign = !self.location.is_private && (holds_a_ledger || !self.location.has_run);
-        if may_be_foreign {
+    fn files_of_earlier_release(&self) -> io::Result<Vec<Entry>> {
+        let is_ledger = |name: &String| name.starts_with('.') && name.ends_with(".ledger");
+        let has_other_ledger = self.names()?.iter().any(is_ledger);
+        if self.location.is_private {
+            return self.find_files("");
+        }
+        // Stages can share a configured directory. The files may be those of a stage whose ledger is there,
+        // and they can't be this stage's if it has handled no events.
+        if has_other_ledger || !self.location.has_run {
             return Ok(Vec::new());
         }
         self.find_files("")
@@ -199,16 +235,19 @@ impl Ledger {
     fn rebuild(&self, mut entries: Vec<Entry>) -> io::Result<Vec<Entry>> {
         let ledger = self.location.ledger.display();
         log(format_args!("{ledger} is incomplete or missing, so the stage looks for its files"));
-        // Prefer the files that name this stage, with the suffix `.PIPELINE.STAGE`.
-        let mut found = self.find_files(&format!(".{}", self.location.owner))?;
-        if found.is_empty() {
-            let last_known_suffix = entries.last().map_or("", |last| &last.suffix);
-            found = self.find_files(last_known_suffix)?;
-        }
+        let last_known_suffix = entries.last().map_or("", |last| &last.suffix);
+        let mut found = self.find_stage_files(last_known_suffix)?;
         found.retain(|entry| !entries.contains(entry));
         entries.append(&mut found);
         entries.sort_by_key(|entry| entry.first.sequence);
         Ok(entries)
+    }
+
+    /// Returns the files that name this stage, with the suffix `.PIPELINE.STAGE`. If there are none, returns
+    /// those with `fallback_suffix`.
+    fn find_stage_files(&self, fallback_suffix: &str) -> io::Result<Vec<Entry>> {
+        let named = self.find_files(&format!(".{}", self.location.owner))?;
+        if named.is_empty() { self.find_files(fallback_suffix) } else { Ok(named) }
     }
 
     /// Returns the files whose names have this suffix, oldest first.
@@ -268,20 +307,7 @@ impl Ledger {
         // file systems have no locks, but `create_new` still fails if the name is taken.
         let directory = File::open(self.directory())?;
         let _ = directory.lock();
-        let suffix = match self.entries.last() {
-            Some(last) => last.suffix.clone(),
-            None => self.free_suffix()?,
-        };
-        let mut entry = Entry { first, suffix };
-        if let Ok(existing) = fs::symlink_metadata(self.path(&entry)) {
-            // An earlier attempt may have created the file, but have written nothing.
-            let is_own_and_empty = existing.len() == 0 && self.entries.contains(&entry);
-            if is_own_and_empty {
-                fs::remove_file(self.path(&entry))?;
-            } else {
-                entry.suffix = self.free_suffix()?;
-            }
-        }
+        let entry = self.choose_entry(first)?;
         let path = self.path(&entry);
         self.add(entry)?;
         let file = File::options().append(true).create_new(true).open(&path)?;
@@ -289,26 +315,51 @@ impl Ledger {
         Ok((file, path))
     }
 
-    /// Returns a suffix that no file in the directory uses, including compressed and rotated files.
+    /// Returns the entry for a new file that will begin with this event. It has the newest entry's suffix,
+    /// unless that gives a name that is taken.
+    fn choose_entry(&self, first: Stamp) -> io::Result<Entry> {
+        let suffix = match self.entries.last() {
+            Some(last) => last.suffix.clone(),
+            None => self.free_suffix()?,
+        };
+        let entry = Entry { first, suffix };
+        let Ok(existing) = fs::symlink_metadata(self.path(&entry)) else { return Ok(entry) };
+        let is_own_and_empty = existing.len() == 0 && self.entries.contains(&entry);
+        if is_own_and_empty {
+            // An earlier attempt has created the file, but has written nothing. Remove it to free the name.
+            fs::remove_file(self.path(&entry))?;
+            return Ok(entry);
+        }
+        Ok(Entry { first: entry.first, suffix: self.free_suffix()? })
+    }
+
+    /// Returns the first suffix that no file in the directory uses. It tries the empty one, then
+    /// `.PIPELINE.STAGE`, then `.PIPELINE.STAGE.2` and so on.
     fn free_suffix(&self) -> io::Result<String> {
         let names = self.names()?;
         let owner = &self.location.owner;
-        let is_free = |suffix: &String| {
-            let end = format!("{suffix}{EXTENSION}");
-            !names.iter().filter_map(|name| after_sequence(name)).any(|rest| rest.starts_with(&end))
-        };
+        let unnumbered = [String::new(), format!(".{owner}")];
         let numbered = (2..).map(|number: u32| format!(".{owner}.{number}"));
-        Ok([String::new(), format!(".{owner}")]
-            .into_iter()
-            .chain(numbered)
-            .find(is_free)
-            .expect("one is free"))
+        let mut suffixes = unnumbered.into_iter().chain(numbered);
+        Ok(suffixes.find(|suffix| !is_suffix_used(suffix, &names)).expect("one is free"))
     }
 
     /// Makes `entry` the newest entry, and stores the ledger durably.
     fn add(&mut self, entry: Entry) -> io::Result<()> {
-        let count_before = self.entries.len();
         let line = entry.encode()?;
+        let count_before = self.entries.len();
+        self.add_in_memory(entry)?;
+        let has_only_grown = self.entries.len() == count_before + 1;
+        match File::options().append(true).open(&self.location.ledger) {
+            Ok(mut file) if has_only_grown => file.write_all(&line).and_then(|()| file.sync_data()),
+            // An entry was dropped or moved, or the ledger can't be opened, so write all of it again.
+            _ => self.save(),
+        }
+    }
+
+    /// Adds `entry` at the end of the list, or moves it there. Now and then, this also drops the entries of
+    /// missing files.
+    fn add_in_memory(&mut self, entry: Entry) -> io::Result<()> {
         self.entries.retain(|known| *known != entry);
         self.entries.push(entry);
         // Looking for missing files opens every listed file. Doing that only when the count is a power of two
@@ -316,12 +367,7 @@ impl Ledger {
         if self.entries.len().is_power_of_two() {
             self.forget_missing()?;
         }
-        // If an entry was dropped or moved, or the ledger can't be opened, appending the line isn't enough.
-        let has_only_grown = self.entries.len() == count_before + 1;
-        match File::options().append(true).open(&self.location.ledger) {
-            Ok(mut file) if has_only_grown => file.write_all(&line).and_then(|()| file.sync_data()),
-            _ => self.save(),
-        }
+        Ok(())
     }
 
     /// Removes all but the newest `keep` files.
@@ -359,6 +405,13 @@ impl Ledger {
         }
         files::replace(&self.location.ledger, &text)
     }
+}
+
+/// Whether one of these file names has this suffix after its sequence.
+fn is_suffix_used(suffix: &str, names: &[String]) -> bool {
+    let end = format!("{suffix}{EXTENSION}");
+    // Compressed and rotated files count too, and their names go on after the extension.
+    names.iter().filter_map(|name| after_sequence(name)).any(|rest| rest.starts_with(&end))
 }
 
 /// Returns the rest of a name that begins with a sequence.

@@ -13,27 +13,30 @@ use crate::http::problem::ApiError;
 use crate::services::ServiceHost;
 use crate::util::lock;
 
-/// Fails if no majority has confirmed this leader for a quarter of `silence`. Call this at every tick,
-/// because it also asks for a confirmation in the background, at most once in each tenth of `silence`.
+/// Fails if a majority has been asked to confirm this leader, and hasn't done so for a quarter of `silence`,
+/// which comes from `Silence::for_leadership`. Call this at every tick, because it also does the asking.
 pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
     let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return Ok(()) };
     let mut check = lock(&peer.service.leader_check);
     let now = Instant::now();
     check.silence = Some(silence);
+
     let since_last_check = check.began.map_or(Duration::MAX, |began| now - began);
     let is_check_due = !check.is_running && since_last_check >= silence / 10;
     if is_check_due {
         // Checks run only while there are connections. After a long gap, an earlier failure no longer counts.
-        let since = match check.unconfirmed_since {
-            Some(since) if since_last_check < 2 * silence => since,
-            _ => now,
-        };
+        if since_last_check >= 2 * silence {
+            check.unconfirmed_since = None;
+        }
+        // The leader counts as unconfirmed until `ask_majority` succeeds and clears this.
+        check.unconfirmed_since.get_or_insert(now);
         check.is_running = true;
         check.began = Some(now);
-        check.unconfirmed_since = Some(since);
         tokio::spawn(ask_majority(Arc::clone(cluster), Arc::clone(&peer.service), silence));
     }
-    if check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4) {
+
+    let is_overdue = check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4);
+    if is_overdue {
         return Err(ApiError::later("no majority confirms this leader").help("connect to another server"));
     }
     Ok(())
