@@ -33,6 +33,35 @@ pub(crate) enum Rejection {
     Expired,
 }
 
+/// The parts of a ticket whose signature hasn't been checked.
+struct Ticket<'a> {
+    expiry_seconds: u64,
+    token_id: &'a str,
+    signature: Vec<u8>,
+    /// The user's name, still in base64.
+    user: Option<&'a str>,
+}
+
+impl<'a> Ticket<'a> {
+    /// Parses `EXPIRY.TOKEN.SIGNATURE`, which may be followed by `.USER`.
+    fn parse(text: &'a str) -> Option<Self> {
+        let mut parts = text.splitn(4, '.');
+        let expiry_seconds = parts.next()?.parse().ok()?;
+        let token_id = parts.next()?;
+        let signature = URL_SAFE_NO_PAD.decode(parts.next()?).ok()?;
+        Some(Self { expiry_seconds, token_id, signature, user: parts.next() })
+    }
+
+    /// Whether one of the keys has signed the ticket for this token and this pipeline.
+    fn is_signed_for(&self, token: &Grant, pipeline: &str, keys: &[hmac::Key]) -> bool {
+        if token_id(token) != self.token_id {
+            return false;
+        }
+        let text = signed_text(self.expiry_seconds, token, pipeline, self.user);
+        keys.iter().any(|key| hmac::verify(key, text.as_bytes(), &self.signature).is_ok())
+    }
+}
+
 /// A ticket whose signature is right.
 struct Authentic {
     /// What its holder may do.
@@ -74,6 +103,14 @@ fn signed_text(expiry: u64, grant: &Grant, pipeline: &str, user: Option<&str>) -
     format!("{user}{expiry}.{}.{pipeline}", grant.sha256)
 }
 
+/// Returns the rights of a user's ticket that this token has issued. Returns `None` if the user's name can't
+/// be decoded, or if the token may no longer issue such a ticket.
+fn user_grant(token: &Grant, user_base64: &str, pipeline: &str, expiry: SystemTime) -> Option<Grant> {
+    let user = String::from_utf8(URL_SAFE_NO_PAD.decode(user_base64).ok()?).ok()?;
+    let may_issue = token.is_issuer() && token.covers(pipeline);
+    if may_issue { Some(token.for_user(&user, pipeline, expiry)) } else { None }
+}
+
 /// Whether a credential has the form of a user's ticket, `EXPIRY.TOKEN.SIGNATURE.USER`.
 pub(crate) fn names_user(ticket: &str) -> bool {
     let mut parts = ticket.split('.');
@@ -90,7 +127,9 @@ impl TicketKeys {
             (Some(secret), _) => vec![key(secret.reveal())],
             // A cluster without secrets runs on one machine. Its servers share only the hashes of the tokens.
             (None, Some([])) => vec![key("")],
-            (None, secrets) => secrets.unwrap_or_default().iter().map(|it| key(it.reveal())).collect(),
+            (None, Some(secrets)) => secrets.iter().map(|it| key(it.reveal())).collect(),
+            // A single server reads or generates its secret when it first needs a key.
+            (None, None) => Vec::new(),
         };
         Self { keys: Mutex::new(keys), file: data.join(SECRET_FILE) }
     }
@@ -154,28 +193,19 @@ impl TicketKeys {
         if now < expiry { Ok(grant) } else { Err(Rejection::Expired) }
     }
 
-    /// Checks that one of these tokens has issued the ticket for this pipeline, and returns the holder's
-    /// rights and the expiry, which it doesn't check. Returns `None` for an invalid ticket, and for a user's
-    /// ticket whose token may no longer issue it.
+    /// Returns a ticket's rights and expiry, if one of these tokens has issued it for this pipeline. The
+    /// ticket may have expired.
     fn authenticate(&self, ticket: &str, grants: &[Arc<Grant>], pipeline: &str) -> Option<Authentic> {
-        let mut parts = ticket.splitn(4, '.');
-        let expiry_seconds = parts.next()?.parse().ok()?;
-        let id = parts.next()?;
-        let signature = URL_SAFE_NO_PAD.decode(parts.next()?).ok()?;
-        let user = parts.next();
+        let ticket = Ticket::parse(ticket)?;
         let may_create = false;
         let keys = self.keys(may_create).ok()?;
-        let grant = grants.iter().filter(|grant| token_id(grant) == id).find(|grant| {
-            let text = signed_text(expiry_seconds, grant, pipeline, user);
-            keys.iter().any(|key| hmac::verify(key, text.as_bytes(), &signature).is_ok())
-        })?;
-        let expiry = UNIX_EPOCH.checked_add(Duration::from_secs(expiry_seconds))?;
-        let Some(user) = user else { return Some(Authentic { grant: Arc::clone(grant), expiry }) };
-        let user = String::from_utf8(URL_SAFE_NO_PAD.decode(user).ok()?).ok()?;
-        if !grant.is_issuer() || !grant.covers(pipeline) {
-            return None;
-        }
-        Some(Authentic { grant: Arc::new(grant.for_user(&user, pipeline, expiry)), expiry })
+        let token = grants.iter().find(|token| ticket.is_signed_for(token, pipeline, &keys))?;
+        let expiry = UNIX_EPOCH.checked_add(Duration::from_secs(ticket.expiry_seconds))?;
+        let grant = match ticket.user {
+            None => Arc::clone(token),
+            Some(user) => Arc::new(user_grant(token, user, pipeline, expiry)?),
+        };
+        Some(Authentic { grant, expiry })
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_engine::{Stream, WaitStrategy};
+use disruptor_engine::{Receipt, Stream, WaitStrategy};
 use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::background;
 use disruptor_pipeline::Monitor;
@@ -216,12 +216,15 @@ impl<D: Declaration> Service<D> {
     /// Returns [`Error::Failed`] if the recovery fails, and [`Error::Unavailable`] after the timeout.
     pub fn wait_until_recovered(&self, timeout: Duration) -> Result<(), Error> {
         let shared = &self.0.shared;
-        let recovered = shared.wait(Instant::now().checked_add(timeout), || match shared.readable_run() {
+        let deadline = Instant::now().checked_add(timeout);
+        let outcome = shared.wait(deadline, || match shared.readable_run() {
+            Ok(_) => Some(Ok(())),
+            // Keep waiting.
             Err(CallError::Recovering) => None,
-            Err(CallError::Failed(failure)) => Some(Err(failure.into())),
-            other => Some(other.map(drop).map_err(Error::from)),
+            Err(CallError::Failed(failure)) => Some(Err(Error::Failed(failure))),
+            Err(error) => Some(Err(Error::Unavailable(error))),
         });
-        recovered.unwrap_or(Err(CallError::Recovering.into()))
+        outcome.unwrap_or(Err(Error::Unavailable(CallError::Recovering)))
     }
 
     /// Skips the input, timer or effect that stopped the service at this sequence, and starts a recovery. The
@@ -232,16 +235,26 @@ impl<D: Declaration> Service<D> {
     /// earlier run has handled. It also returns that error if the skip isn't replicated in time, or before
     /// the service is detached. Such a skip may still stand. On a standby, it returns [`Error::Unavailable`].
     pub fn skip(&self, sequence: Sequence) -> Result<(), Error> {
-        let is_input =
-            |failure: Failure| failure.kind == FailureKind::Input && failure.sequence == Some(sequence);
-        if let Some(streams) = self.streams()
-            && self.status().failure.is_some_and(is_input)
-            && let Some(obstacle) = run::checks::skip_obstacle(&self.0.shared, &streams, sequence)?
-        {
+        self.refuse_handled_input(sequence)?;
+        let failed = self.failed_status(sequence, "skip", Failure::can_be_skipped)?;
+        self.decide(&failed, |commands| commands.skips.push(sequence))
+    }
+
+    /// Fails if the input with this sequence has stopped the service, although an earlier run has handled it.
+    fn refuse_handled_input(&self, sequence: Sequence) -> Result<(), Error> {
+        let Some(streams) = self.streams() else { return Ok(()) };
+        let has_stopped_at_input = self
+            .status()
+            .failure
+            .is_some_and(|failure| failure.kind == FailureKind::Input && failure.sequence == Some(sequence));
+        if !has_stopped_at_input {
+            return Ok(());
+        }
+        if let Some(obstacle) = run::checks::skip_obstacle(&self.0.shared, &streams, sequence)? {
             let reason = format!("{obstacle}, so it can't be skipped: deploy a build that handles the call");
             return Err(Error::Rejected { reason });
         }
-        self.decide(sequence, "skip", Failure::can_be_skipped, |commands| commands.skips.push(sequence))
+        Ok(())
     }
 
     /// Accepts this build's results as correct, although they differ from the recorded results at this
@@ -251,21 +264,18 @@ impl<D: Declaration> Service<D> {
     /// Fails like [`skip`](Self::skip).
     pub fn accept_divergence(&self, sequence: Sequence) -> Result<(), Error> {
         let is_divergence = |failure: &Failure| failure.kind == FailureKind::Diverged;
-        self.decide(sequence, "accept", is_divergence, |commands| {
-            commands.accepted_divergences.push(sequence)
-        })
+        let failed = self.failed_status(sequence, "accept", is_divergence)?;
+        self.decide(&failed, |commands| commands.accepted_divergences.push(sequence))
     }
 
-    /// Implements `skip` and `accept_divergence`. If the service has failed at this sequence, and `applies`
-    /// returns true for that failure, `allow` adds the decision to the supervisor's commands. Then waits
-    /// until the next recovery has started. `verb` names the decision in the error.
-    fn decide(
+    /// Returns the status if this replica leads, and has a failure at this sequence to which the operator's
+    /// command `applies`. Otherwise returns an error, in which `verb` names the command.
+    fn failed_status(
         &self,
         sequence: Sequence,
         verb: &str,
         applies: impl Fn(&Failure) -> bool,
-        allow: impl FnOnce(&mut Commands),
-    ) -> Result<(), Error> {
+    ) -> Result<Status, Error> {
         let status = self.status();
         if !status.leads {
             return Err(CallError::NotLeader.into());
@@ -278,10 +288,16 @@ impl<D: Declaration> Service<D> {
             let reason = format!("there is nothing to {verb} at sequence {sequence}: {state}");
             return Err(Error::Rejected { reason });
         }
-        self.recover_after(&status, allow)?;
+        Ok(status)
+    }
+
+    /// Gives the service an operator's decision about the failure in `failed`, and waits until the next
+    /// recovery has started. Fails unless the decision was replicated by then.
+    fn decide(&self, failed: &Status, decision: impl FnOnce(&mut Commands)) -> Result<(), Error> {
+        self.recover_after(failed, decision)?;
         // A new recovery doesn't prove that the decision was replicated: one also starts when a replaced
         // leader is attached again.
-        let is_replicated = lock(&self.0.shared.current).decided_recovery >= status.recoveries;
+        let is_replicated = lock(&self.0.shared.current).decided_recovery >= failed.recoveries;
         if !is_replicated {
             let reason = "the service has restarted before the decision was replicated: check the \
                           leader's status, and repeat the command if the service still fails";
@@ -324,26 +340,46 @@ impl<D: Declaration> Service<D> {
         shared.update(|current| current.status.snapshot_problem = None);
         shared.signals.with_isolation(|it| it.allow_snapshots());
         shared.command(|commands| commands.snapshot = true);
-        let outcome = |status: &Status| match status {
-            Status { snapshot: Some(latest), .. } if latest.next > before.committed => Some(Ok(*latest)),
-            Status { failure: Some(failure), .. } => Some(Err(failure.clone().into())),
-            // Only a leader saves snapshots.
-            Status { leads: false, .. } => Some(Err(shared.refusal().into())),
-            status => status.snapshot_problem.clone().map(|reason| Err(Error::Rejected { reason })),
-        };
-        let replayed_entries =
-            || lock(&shared.current).run.as_ref().map(|run| run.ports.replayed_entries.get());
+        self.wait_for_snapshot(before.committed)
+    }
+
+    /// Waits for a snapshot that includes the entry with this sequence. After a timeout, it waits again if
+    /// the replay that computes the snapshot's states has advanced meanwhile.
+    fn wait_for_snapshot(&self, sequence: Sequence) -> Result<SnapshotStatus, Error> {
+        let outcome = |status: &Status| self.snapshot_outcome(status, sequence);
         loop {
-            let entries_before = replayed_entries();
+            let replayed_before = self.replayed_entries();
             let result = self.wait_for(outcome);
             // A timeout is the only error that the status doesn't show.
-            let status_shows_error = || matches!(outcome(&self.status()), Some(Err(_)));
-            let has_timed_out = result.is_err() && !status_shows_error();
-            let extends_timeout = has_timed_out && replayed_entries() > entries_before;
-            if !extends_timeout {
-                return result;
+            let has_timed_out = result.is_err() && !matches!(outcome(&self.status()), Some(Err(_)));
+            if has_timed_out && self.replayed_entries() > replayed_before {
+                continue;
             }
+            return result;
         }
+    }
+
+    /// Returns the latest snapshot if it includes the entry with this sequence, or else the error that
+    /// prevents such a snapshot. Returns `None` while the status shows neither.
+    fn snapshot_outcome(&self, status: &Status, sequence: Sequence) -> Option<Result<SnapshotStatus, Error>> {
+        if let Some(latest) = status.snapshot
+            && latest.next > sequence
+        {
+            return Some(Ok(latest));
+        }
+        if let Some(failure) = &status.failure {
+            return Some(Err(failure.clone().into()));
+        }
+        // Only a leader saves snapshots.
+        if !status.leads {
+            return Some(Err(self.0.shared.refusal().into()));
+        }
+        status.snapshot_problem.clone().map(|reason| Err(Error::Rejected { reason }))
+    }
+
+    /// Returns how many entries the current run has replayed for snapshots, or `None` if there is no run.
+    fn replayed_entries(&self) -> Option<i64> {
+        lock(&self.0.shared.current).run.as_ref().map(|run| run.ports.replayed_entries.get())
     }
 
     /// Switches [`Context::version`](crate::Context::version) on all replicas, and returns the sequence from
@@ -363,21 +399,28 @@ impl<D: Declaration> Service<D> {
             return Err(Error::Rejected { reason });
         }
         let receipt = self.0.shared.gate.append(Entry::Version(version), SystemTime::now())?;
-        self.wait_for(|status| {
-            let is_processed = status.processed > receipt.sequence();
-            // At the start of a recovery, the status may still have the version of the previous run.
-            let has_recovered = matches!(status.phase, Phase::Standby | Phase::Live);
-            if receipt.is_lost() {
-                Some(Err(CallError::lost().into()))
-            } else if is_processed && status.version >= version {
-                Some(Ok(receipt.sequence()))
-            } else if is_processed && has_recovered {
-                let reason = "the leader has changed before the upgrade was committed: repeat the command";
-                Some(Err(Error::Rejected { reason: reason.to_owned() }))
-            } else {
-                status.failure.clone().map(|failure| Err(failure.into()))
+        self.wait_for(|status| Self::upgrade_outcome(status, &receipt, version))
+    }
+
+    /// Returns the result of an upgrade to `version`, or `None` while it isn't known. `receipt` belongs to
+    /// the upgrade's entry in the log.
+    fn upgrade_outcome(status: &Status, receipt: &Receipt, version: u32) -> Option<Result<Sequence, Error>> {
+        let sequence = receipt.sequence();
+        if receipt.is_lost() {
+            return Some(Err(CallError::lost().into()));
+        }
+        if status.processed > sequence {
+            if status.version >= version {
+                return Some(Ok(sequence));
             }
-        })
+            // Once the service has recovered, a lower version means that another leader replaced the entry.
+            // At the start of a recovery, the status may still have the version of the previous run.
+            if matches!(status.phase, Phase::Standby | Phase::Live) {
+                let reason = "the leader has changed before the upgrade was committed: repeat the command";
+                return Some(Err(Error::Rejected { reason: reason.to_owned() }));
+            }
+        }
+        status.failure.clone().map(|failure| Err(failure.into()))
     }
 
     /// Lets a [halted](crate::ChannelState::Halted) channel continue with the messages that its receiver
@@ -429,13 +472,27 @@ impl<D: Declaration> Service<D> {
                 reason: "the service is already running: detach it first".to_owned(),
             });
         }
-        let shared = Arc::clone(&self.0.shared);
         let streams = Streams { log, outputs };
+        self.check_placement()?;
+        self.enter_recovery(&streams);
+        *supervisor = Some(self.spawn_supervisor(streams)?);
+        Ok(())
+    }
+
+    /// Fails unless the stages can run in the processes and on the cores that were chosen for them.
+    fn check_placement(&self) -> Result<(), Error> {
+        let shared = &self.0.shared;
         lock(&shared.recipe)
             .places
             .check(D::STAGES, &shared.config)
             .and_then(|()| lock(&shared.placement).check())
-            .map_err(|reason| Error::Rejected { reason })?;
+            .map_err(|reason| Error::Rejected { reason })
+    }
+
+    /// Stores the streams, and sets the phase to `Recovering`. This also ends the effects of `hold_sessions`
+    /// and `expect_start`.
+    fn enter_recovery(&self, streams: &Streams) {
+        let shared = &self.0.shared;
         shared.signals.is_unreachable.set(false);
         // The log measures latencies only once someone has asked for them.
         drop(streams.log.latencies());
@@ -444,6 +501,11 @@ impl<D: Declaration> Service<D> {
             current.status.phase = Phase::Recovering;
         });
         shared.signals.is_expected.set(false);
+    }
+
+    /// Starts the supervisor's thread. If that fails, the service becomes detached again.
+    fn spawn_supervisor(&self, streams: Streams) -> Result<JoinHandle<()>, Error> {
+        let shared = Arc::clone(&self.0.shared);
         let thread = thread::Builder::new().name(format!("{}/supervisor", D::NAME));
         let spawned = background::spawn(thread, move || run::supervise(&shared, &streams));
         if spawned.is_err() {
@@ -452,8 +514,7 @@ impl<D: Declaration> Service<D> {
                 current.status.phase = Phase::Detached;
             });
         }
-        *supervisor = Some(spawned.map_err(disruptor_engine::Error::Thread)?);
-        Ok(())
+        spawned.map_err(disruptor_engine::Error::Thread).map_err(Error::Stream)
     }
 
     /// Replaces the builder's [`cores`](crate::Builder::cores) unless the list is empty, and its

@@ -106,10 +106,15 @@ pub(crate) struct Letters {
 }
 
 impl Letters {
+    /// Reads the page that begins with the dead letter number `from`.
     pub(crate) fn read(source: &Source, from: Sequence) -> Result<Self, Error> {
         let stored = source.dead_letters(from, LETTERS_PAGE_BYTES)?;
-        let next = from + stored.len() as Sequence;
-        Ok(Self { has_more: next > from && !source.dead_letters(next, 1)?.is_empty(), stored })
+        if stored.is_empty() {
+            return Ok(Self { stored, has_more: false });
+        }
+        // A limit of one byte is enough to see whether another letter follows.
+        let following = source.dead_letters(from + stored.len() as Sequence, 1)?;
+        Ok(Self { stored, has_more: !following.is_empty() })
     }
 }
 

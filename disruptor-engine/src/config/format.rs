@@ -52,22 +52,15 @@ impl Format {
     pub fn of_text(text: &str) -> Self {
         let has_content = |line: &&str| !line.is_empty() && !line.starts_with('#') && !line.starts_with("//");
         let Some(line) = text.lines().map(str::trim).find(has_content) else { return Self::Yaml };
-        let is_key = |key: &str| {
-            let key = key.trim_matches(['[', ']', ' ']);
-            !key.is_empty()
-                && key.chars().all(|letter| letter.is_alphanumeric() || "_-.\"' ".contains(letter))
-        };
         if line.starts_with('{') || line.starts_with("/*") {
             return Self::Json;
         }
         if line.starts_with('[') {
             // A line that begins with `[` is either a JSON array or a TOML table header.
-            let head = line.split('#').next().unwrap_or_default().trim_end();
-            let is_head = head.ends_with(']') && is_key(head) && !head.contains([',', '{']);
-            return if is_head { Self::Toml } else { Self::Json };
+            return if is_toml_header(line) { Self::Toml } else { Self::Json };
         }
         match line.split_once('=') {
-            Some((key, _)) if is_key(key) => Self::Toml,
+            Some((key, _)) if is_toml_key(key) => Self::Toml,
             _ => Self::Yaml,
         }
     }
@@ -79,6 +72,18 @@ impl Format {
             Self::Json => parse_json(text),
         }
     }
+}
+
+/// Whether a line that begins with `[` looks like the header of a TOML table, such as `[ring] # a comment`.
+fn is_toml_header(line: &str) -> bool {
+    let without_comment = line.split('#').next().unwrap_or_default().trim_end();
+    without_comment.ends_with(']') && is_toml_key(without_comment)
+}
+
+/// Whether the text looks like a TOML key, which may be dotted or quoted. Brackets around it are ignored.
+fn is_toml_key(text: &str) -> bool {
+    let key = text.trim_matches(['[', ']', ' ']);
+    !key.is_empty() && key.chars().all(|letter| letter.is_alphanumeric() || "_-.\"' ".contains(letter))
 }
 
 /// Returns a syntax error at this byte offset.
@@ -188,26 +193,36 @@ fn number(text: &str) -> Value {
 fn parse_yaml(text: &str) -> Result<Node, Vec<Problem>> {
     // Limit the nesting depth, because deeper nesting could overflow the stack.
     let options = serde_saphyr::options! { budget: serde_saphyr::budget! { max_depth: 32 } };
-    let parsed: Spanned<Yaml> = serde_saphyr::from_str_with_options(text, options).map_err(|error| {
-        let error = error.without_snippet();
-        let location = error.location().unwrap_or(Location::UNKNOWN);
-        let at = offset(text, location.line() as usize, location.column() as usize);
-        let message = error.to_string();
-        // Strip the location from the message, because the problem already carries it.
-        let message = message.split(" at line ").next().unwrap_or_default();
-        let mut problem = syntax(text, at, message);
-        let line = text.lines().nth(location.line().saturating_sub(1) as usize).unwrap_or_default();
-        if line.trim_start_matches(' ').starts_with('\t') {
-            problem.help = Some("indent with spaces: YAML allows no tabs there".to_owned());
-        }
-        vec![problem]
-    })?;
+    let parsed: Spanned<Yaml> = serde_saphyr::from_str_with_options(text, options)
+        .map_err(|error| vec![yaml_problem(text, &error)])?;
     let mut node = yaml_node(text, parsed);
     if matches!(node.value, Value::Null) {
         // A file that has only comments parses as null. Treat it as an empty table.
         node.value = Value::Table(Vec::new());
     }
     Ok(node)
+}
+
+/// Converts an error of the YAML parser to a syntax error, with a hint if its line is indented with a tab.
+fn yaml_problem(text: &str, error: &serde_saphyr::Error) -> Problem {
+    let error = error.without_snippet();
+    let location = error.location().unwrap_or(Location::UNKNOWN);
+    let at = offset(text, location.line() as usize, location.column() as usize);
+    let message = error.to_string();
+    // Strip the location from the message, because the problem already carries it.
+    let message = message.split(" at line ").next().unwrap_or_default();
+    let mut problem = syntax(text, at, message);
+    if is_indented_with_tab(text, location) {
+        problem.help = Some("indent with spaces: YAML allows no tabs there".to_owned());
+    }
+    problem
+}
+
+/// Whether the line of this location has a tab in its indentation.
+fn is_indented_with_tab(text: &str, location: Location) -> bool {
+    let line_index = location.line().saturating_sub(1) as usize;
+    let line = text.lines().nth(line_index).unwrap_or_default();
+    line.trim_start_matches(' ').starts_with('\t')
 }
 
 /// Returns the byte range of a location, whose column and length count characters.

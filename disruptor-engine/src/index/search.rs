@@ -60,20 +60,37 @@ impl KeySearch {
         self.hits.extend(found.take(wanted).map(|entry| Hit::new(buffer, entry)));
     }
 
-    /// Adds the hits in a run's file. Its entries are sorted, so the hits are next to each other.
+    /// Adds the hits in a run's file.
     fn scan_run(&mut self, run: &Run, directory: &Path) -> io::Result<()> {
         let numbers = self.numbers_in(run);
-        let wanted = self.max_hits - self.hits.len();
-        if numbers.is_empty() || wanted == 0 || run.entries == 0 {
+        let has_enough = self.hits.len() == self.max_hits;
+        if numbers.is_empty() || has_enough || run.entries == 0 {
             return Ok(());
         }
         let mut reader = run.open(directory)?;
-        let candidates: &mut dyn Iterator<Item = u32> = match self.direction {
-            Direction::OldestFirst => &mut (reader.entries_before(self.hash, numbers.start)?..run.entries),
-            Direction::NewestFirst => &mut (0..reader.entries_before(self.hash, numbers.end)?).rev(),
-        };
-        for index in candidates.take(wanted) {
-            let entry = reader.entry(index)?;
+        // The entries are sorted by hash and number, so the hits are next to each other. Begin at one end.
+        match self.direction {
+            Direction::OldestFirst => {
+                let start = reader.entries_before(self.hash, numbers.start)?;
+                self.add_leading_hits(run, (start..run.entries).map(|index| reader.entry(index)))
+            }
+            Direction::NewestFirst => {
+                let end = reader.entries_before(self.hash, numbers.end)?;
+                self.add_leading_hits(run, (0..end).rev().map(|index| reader.entry(index)))
+            }
+        }
+    }
+
+    /// Adds these entries of a run as hits, until one doesn't match or the search has enough hits.
+    fn add_leading_hits(
+        &mut self,
+        run: &Run,
+        entries: impl Iterator<Item = io::Result<Entry>>,
+    ) -> io::Result<()> {
+        let numbers = self.numbers_in(run);
+        let wanted = self.max_hits - self.hits.len();
+        for entry in entries.take(wanted) {
+            let entry = entry?;
             if entry.hash != self.hash || !numbers.contains(&entry.number) {
                 break;
             }
@@ -144,19 +161,27 @@ pub(crate) struct HitReader {
 impl HitReader {
     /// Returns the stored event.
     pub(crate) fn read(&mut self, tail: &Tail, hit: &Hit) -> Result<&[u8], ConsumeError> {
-        if self.segment.as_ref().is_none_or(|segment| segment.number() != hit.segment) {
+        let is_open = self.segment.as_ref().is_some_and(|segment| segment.number() == hit.segment);
+        if !is_open {
             self.segment = tail.open_segment(hit.segment)?;
         }
-        self.bytes.resize(hit.entry.length as usize, 0);
-        let is_read =
-            self.segment.as_ref().is_some_and(|it| it.read_at(&mut self.bytes, hit.entry.offset).is_ok());
-        if !is_read || checksum(&self.bytes) != hit.entry.checksum {
+        let is_intact = self.read_from_segment(&hit.entry);
+        if !is_intact {
             // The event was removed or is damaged. An ordinary read of the journal reports the exact error.
             let sequence = hit.sequence;
-            let mut events = tail.follow(hit.sequence)?;
-            self.bytes = events.next_event()?.ok_or(ConsumeError::Closed { sequence })?.bytes.to_vec();
+            let mut events = tail.follow(sequence)?;
+            let event = events.next_event()?.ok_or(ConsumeError::Closed { sequence })?;
+            self.bytes = event.bytes.to_vec();
         }
         Ok(&self.bytes)
+    }
+
+    /// Reads an entry's event from the open segment into `bytes`. Returns false if the segment is missing,
+    /// the read fails, or the checksum is wrong.
+    fn read_from_segment(&mut self, entry: &Entry) -> bool {
+        self.bytes.resize(entry.length as usize, 0);
+        let Some(segment) = &self.segment else { return false };
+        segment.read_at(&mut self.bytes, entry.offset).is_ok() && checksum(&self.bytes) == entry.checksum
     }
 
     pub(crate) fn held_bytes(&self) -> usize {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use disruptor_runtime::Sequence;
 use event_listener::EventListener;
 use futures_timer::Delay;
 
@@ -87,20 +88,27 @@ impl Stream {
         Room::new(&self.core)
     }
 
-    /// Syncs the events that [linger](crate::Publisher::linger). The future completes once they are on the
-    /// disk, or the journal has failed.
+    /// Syncs the events that [linger](crate::Publisher::linger), which means that their sync was allowed to
+    /// wait. The future completes once they are on the disk, or the journal has failed.
     pub fn flush(&self) -> impl Future<Output = ()> + Send + use<> {
         self.core.hurry();
-        let waiting = if self.core.may_linger.get() {
-            Some((Arc::clone(&self.core), self.next_sequence()))
+        // If no event has ever lingered, there is nothing to wait for.
+        let synced = if self.core.may_linger.get() {
+            Some(wait_until_synced(Arc::clone(&self.core), self.next_sequence()))
         } else {
             None
         };
         async move {
-            let Some((core, end)) = waiting else { return };
-            // A failure of the journal can lower the next sequence below `end`.
-            let is_over = || core.synced() >= end.min(core.next_sequence()) || core.is_unavailable();
-            core.signal.wait_until_async(is_over).await;
+            if let Some(synced) = synced {
+                synced.await;
+            }
         }
     }
+}
+
+/// Waits until the events below `end` are on the disk, or the journal has failed.
+async fn wait_until_synced(core: Arc<StreamCore>, end: Sequence) {
+    // A failure of the journal can lower the next sequence below `end`.
+    let is_synced = || core.synced() >= end.min(core.next_sequence());
+    core.signal.wait_until_async(|| is_synced() || core.is_unavailable()).await;
 }

@@ -61,10 +61,9 @@ impl Desk {
     /// Fails the queued queries, and drops the state unless a query is still reading it.
     pub(crate) fn close(&self) {
         let queries = std::mem::take(&mut *lock(&self.queries));
-
-        let Ok(mut parked) = self.parked.try_lock() else { return };
-        let state = parked.take();
-        drop(parked);
+        // A running query holds this lock, so don't wait for it.
+        let state = self.parked.try_lock().ok().and_then(|mut parked| parked.take());
+        // Both locks are released by now. Dropping a query fails it.
         drop(queries);
         drop(state);
     }

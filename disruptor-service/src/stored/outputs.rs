@@ -130,30 +130,15 @@ pub(crate) enum Written {
 }
 
 impl Written {
-    /// Finds out which outputs the stream already has, once all its events are on the disk. It searches
-    /// backwards for the last output, because the stream may also hold other events, such as the control
-    /// messages of agents.
+    /// Finds out which outputs the stream already has, once all its events are on the disk.
     pub(crate) fn find(stream: &Stream) -> Result<Self, Failure> {
         // The previous run in this process may have published outputs that aren't on the disk yet.
-        drop(stream.flush());
-        while stream.committed() < stream.next_sequence() {
-            thread::sleep(Duration::from_millis(1));
-        }
-        if let Some(reason) = stream.unavailable() {
-            return Err(unavailable(reason));
-        }
+        wait_until_committed(stream)?;
         let first = stream.first_sequence().map_err(unavailable)?;
-        let mut end = stream.committed();
-        let mut step = 16;
-        while end > first {
-            let start = first.max(end - step);
-            if let Some(last) = last_output_in(stream, start..end)? {
-                return Ok(Self::UpTo(last));
-            }
-            end = start;
-            step *= 4;
+        match last_output_since(stream, first)? {
+            Some(last) => Ok(Self::UpTo(last)),
+            None => Ok(Self::Count(first.unsigned_abs())),
         }
-        Ok(Self::Count(first.unsigned_abs()))
     }
 
     /// Returns true if the stream has all of these outputs.
@@ -163,6 +148,36 @@ impl Written {
             Self::Count(count) => produced.count <= count,
         }
     }
+}
+
+/// Blocks until all events of the stream are committed. Fails if the stream is then unavailable.
+fn wait_until_committed(stream: &Stream) -> Result<(), Failure> {
+    // The call itself starts the sync, so its future isn't needed.
+    drop(stream.flush());
+    while stream.committed() < stream.next_sequence() {
+        thread::sleep(Duration::from_millis(1));
+    }
+    match stream.unavailable() {
+        Some(reason) => Err(unavailable(reason)),
+        None => Ok(()),
+    }
+}
+
+/// Returns the cause of the last committed output at or after the sequence `first`.
+fn last_output_since(stream: &Stream, first: Sequence) -> Result<Option<Cause>, Failure> {
+    // The stream may end with other events, such as the control messages of agents. So search backwards, in
+    // ever larger steps.
+    let mut end = stream.committed();
+    let mut step = 16;
+    while end > first {
+        let start = first.max(end - step);
+        if let Some(last) = last_output_in(stream, start..end)? {
+            return Ok(Some(last));
+        }
+        end = start;
+        step *= 4;
+    }
+    Ok(None)
 }
 
 /// Returns the cause of the last output among the stream's events with these sequences.
@@ -305,19 +320,24 @@ impl OutputWriter {
     fn compare(&mut self, payload: &[u8]) {
         let cause = self.produced.last;
         self.note_missing_before(cause);
-        if let Some(stored) = self.tail.front()
-            && stored.cause == cause
-        {
-            self.has_reached_tail = true;
-            if stored.payload_hash != hashes::add(0, payload) {
-                self.mismatches.insert(cause.sequence);
+        let is_mismatch = match self.take_stored(cause) {
+            Some(stored) => {
+                self.has_reached_tail = true;
+                stored.payload_hash != hashes::add(0, payload)
             }
-            self.tail.pop_front();
-        } else if self.has_reached_tail {
-            // `tail` has only the newest stored outputs. So an output that isn't in `tail` is a mismatch only
-            // once the replay has found one that is.
+            // `tail` has only the newest stored outputs. Until the replay has found one of them, this output
+            // may just be older than those.
+            None => self.has_reached_tail,
+        };
+        if is_mismatch {
             self.mismatches.insert(cause.sequence);
         }
+    }
+
+    /// Removes and returns the first output of `tail`, if it has this cause.
+    #[inline]
+    fn take_stored(&mut self, cause: Cause) -> Option<StoredOutput> {
+        if self.tail.front()?.cause == cause { self.tail.pop_front() } else { None }
     }
 
     /// Counts the stored outputs before this cause as mismatches, because the replay has passed them without
@@ -346,7 +366,9 @@ impl OutputWriter {
 
     /// Ignores all further outputs, because another run writes them.
     pub(crate) fn retire(&mut self) {
+        // Every output now counts as written, so none is staged.
         self.written = Written::UpTo(Cause { sequence: Sequence::MAX, index: u32::MAX });
+        // With nothing to compare them with, no output is a mismatch either.
         self.tail.clear();
         self.mismatches.clear();
         self.has_reached_tail = false;

@@ -4,7 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use disruptor_engine::lock;
+use disruptor_engine::{Sequence, lock};
+use tokio::sync::watch;
 
 use super::node::Node;
 use super::registry::Folded;
@@ -19,30 +20,50 @@ use crate::raft::storage::wal::closed;
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Node {
-    /// Makes a call to the leader of the list of pipelines, which replies with a sequence. Waits until this
-    /// node's copy of the list includes all edits below that sequence, and returns what `read` finds in it.
-    /// `read` runs under the lock, because the copy is emptied whenever the list's replica closes.
+    /// Makes a call to the leader of the list of pipelines, which replies with a sequence. Returns what
+    /// `read` finds in this node's copy of the list, once that copy includes all edits below the sequence.
     async fn call_and_read<T>(&self, call: impl Fn() -> Call, read: impl Fn(&Folded) -> T) -> io::Result<T> {
         let end = self.call_leader(&Key::REGISTRY, call).await?;
-        let attempts = async {
-            loop {
-                {
-                    let folded = lock(&self.registry.folded);
-                    if folded.next >= end {
-                        return Ok(read(&folded));
-                    }
-                }
-                match self.replica(&Key::REGISTRY).map(|it| it.machine.next.subscribe()) {
-                    Ok(mut next) => drop(next.wait_for(|next| *next >= end).await),
-                    Err(_) => tokio::time::sleep(OPEN_POLL_INTERVAL).await,
-                }
-                let registry = Arc::clone(&self.registry);
-                self.endpoint.world.unblock(move || registry.fold(end)).await?;
-            }
-        };
-        tokio::time::timeout(LEADER_TIMEOUT, attempts)
+        tokio::time::timeout(LEADER_TIMEOUT, self.read_list_copy(end, read))
             .await
             .map_err(|_| io::Error::other("this server's replica of the list is behind"))?
+    }
+
+    /// Waits until this node's copy of the list includes all edits below `end`, and runs `read` on it.
+    async fn read_list_copy<T>(&self, end: Sequence, read: impl Fn(&Folded) -> T) -> io::Result<T> {
+        loop {
+            {
+                // Check and read under one lock, because the copy is emptied whenever the replica closes.
+                let copy = lock(&self.registry.folded);
+                if copy.next >= end {
+                    return Ok(read(&copy));
+                }
+            }
+            self.wait_for_list_edits(end).await;
+            self.update_list_copy(end).await?;
+        }
+    }
+
+    /// Waits until this node's replica of the list has all edits below `end`, or closes. If the replica isn't
+    /// open, this waits only for a moment.
+    async fn wait_for_list_edits(&self, end: Sequence) {
+        match self.watch_list_end() {
+            Ok(mut replica_end) => drop(replica_end.wait_for(|next| *next >= end).await),
+            Err(_) => tokio::time::sleep(OPEN_POLL_INTERVAL).await,
+        }
+    }
+
+    /// Watches the sequence after the last edit in this node's replica of the list. Fails unless the replica
+    /// is open.
+    fn watch_list_end(&self) -> io::Result<watch::Receiver<Sequence>> {
+        self.replica(&Key::REGISTRY).map(|it| it.machine.next.subscribe())
+    }
+
+    /// Applies the committed edits to this node's copy of the list. Returns true if the replica is open, and
+    /// the copy then includes all edits below `end`.
+    async fn update_list_copy(&self, end: Sequence) -> io::Result<bool> {
+        let registry = Arc::clone(&self.registry);
+        self.endpoint.world.unblock(move || registry.fold(end)).await
     }
 
     /// Publishes an edit, and reads the list once it includes that edit.
@@ -56,11 +77,13 @@ impl Node {
         self.call_and_read(|| Call::ReadIndex, |_| ()).await
     }
 
-    /// Returns the cluster in which this node's list has founded pipelines. It needs no leader.
+    /// Returns the id of the cluster in which this node's list has recorded the beginning of a pipeline, if
+    /// it has recorded any. This needs no leader.
     pub(crate) async fn listed_cluster(&self) -> io::Result<Option<u64>> {
-        let registry = Arc::clone(&self.registry);
-        // An unreadable list still shows the edits before its damage.
-        if let Ok(false) = self.endpoint.world.unblock(move || registry.fold(0)).await {
+        let required_edits = 0;
+        // Ignore an error, because an unreadable list still shows the edits before its damage.
+        let is_open = self.update_list_copy(required_edits).await.unwrap_or(true);
+        if !is_open {
             return Err(io::Error::other("this server's replica of the list isn't open yet"));
         }
         Ok(lock(&self.registry.folded).foundings.values().next().map(|it| it.history.cluster))
@@ -116,27 +139,30 @@ impl Node {
     /// never returns, so the caller needs a timeout.
     pub(crate) async fn wait_for_list(&self) {
         loop {
-            let folded_end = {
-                let mut folded = lock(&self.registry.folded);
-                if std::mem::take(&mut folded.has_changed) {
+            let copy_end = {
+                let mut copy = lock(&self.registry.folded);
+                if std::mem::take(&mut copy.has_changed) {
                     return;
                 }
-                folded.next
+                copy.next
             };
-            let Ok(mut applied_end) = self.replica(&Key::REGISTRY).map(|it| it.machine.next.subscribe())
-            else {
-                break;
-            };
-            let registry = Arc::clone(&self.registry);
-            let has_more = applied_end.wait_for(|end| *end > folded_end).await.is_ok();
-            if !has_more {
-                break;
-            }
-            let has_advanced = self.endpoint.world.unblock(move || registry.fold(folded_end + 1)).await;
-            if !matches!(has_advanced, Ok(true)) {
+            // Not every edit changes the list, so check again after the next one.
+            let has_advanced = self.advance_list_copy(copy_end).await;
+            if !has_advanced {
                 break;
             }
         }
         std::future::pending().await
+    }
+
+    /// Waits for an edit beyond the end of this node's copy of the list, and updates the copy. Returns false
+    /// if the list is closed or can't be read.
+    async fn advance_list_copy(&self, copy_end: Sequence) -> bool {
+        let Ok(mut replica_end) = self.watch_list_end() else { return false };
+        let has_new_edit = replica_end.wait_for(|end| *end > copy_end).await.is_ok();
+        if !has_new_edit {
+            return false;
+        }
+        self.update_list_copy(copy_end + 1).await.unwrap_or(false)
     }
 }

@@ -24,28 +24,73 @@ impl Replica {
         self.endpoint.identity.note_lost_peers();
         // Set the deadline before reading the list of pipelines, because that read can hang on the disk.
         let deadline = Some(Instant::now() + REOPEN_TIMEOUT);
-        // The new history needs the id of the cluster whose histories it replaces. A replica that has lost
-        // its checkpoint has forgotten that id. The other replicas or the list may still have the id.
-        let is_list = self.key == Key::REGISTRY;
-        let must_read_list = is_list && self.standing().lineage().is_none();
-        let listed_cluster = if must_read_list { node.listed_cluster().await? } else { None };
-        let mut standings = self.survey().await;
-        let own = self.standing();
-        let lineage = own.lineage().or_else(|| standings.iter().find_map(Standing::lineage));
-        let remembered_cluster = lineage.map(|it| it.cluster);
-        let cluster = if is_list {
-            remembered_cluster.or(listed_cluster).unwrap_or_else(|| fastrand::u64(..))
+        if self.key == Key::REGISTRY {
+            self.resolve_list(node, deadline).await
         } else {
-            node.cluster_id().or(remembered_cluster).ok_or_else(lost)?
-        };
+            self.resolve_pipeline(node, deadline).await
+        }
+    }
+
+    /// Resolves the list of pipelines. It keeps the cluster's id if that can be found, and otherwise draws a
+    /// new id.
+    async fn resolve_list(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
+        // A replica that has lost its checkpoint has forgotten the id. The other replicas or the contents of
+        // the list may still have it.
+        let has_forgotten_id = self.standing().lineage().is_none();
+        let listed_id = if has_forgotten_id { node.listed_cluster().await? } else { None };
+        let standings = Standings::gather(self).await;
+        let cluster = standings.cluster_id().or(listed_id).unwrap_or_else(|| fastrand::u64(..));
+        self.replace_histories(cluster, &standings, deadline);
+        Ok(())
+    }
+
+    /// Resolves a pipeline. Fails if neither the node nor a replica knows the cluster's id.
+    async fn resolve_pipeline(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
+        let standings = Standings::gather(self).await;
+        let cluster = node.cluster_id().or(standings.cluster_id()).ok_or_else(lost)?;
+        self.replace_histories(cluster, &standings, deadline);
+        Ok(())
+    }
+
+    /// Orders this replica to reopen with a new history, which replaces the histories of this cluster.
+    fn replace_histories(&self, cluster: u64, standings: &Standings, deadline: Option<Instant>) {
         // The new history must come after every generation and every term that these replicas know.
-        standings.push(own);
-        let latest_generation = standings.iter().filter_map(Standing::lineage).map(|it| it.generation).max();
-        let generation = latest_generation.unwrap_or(0) + 1;
-        let term = standings.iter().map(|it| it.past.nats_epoch().max(it.vote.term)).max().unwrap_or(0);
+        let generation = standings.latest_generation() + 1;
+        let term = standings.latest_term();
         tracing::debug!(group = self.key.name, generation, "this replica becomes authoritative");
         let seed = Seed { history: History::begin(cluster, generation), term, deadline };
         self.order(Order::Reopen(Repair::Seed(seed)));
-        Ok(())
+    }
+}
+
+/// What a replica has, and what the other replicas that respond have.
+struct Standings {
+    own: Standing,
+    others: Vec<Standing>,
+}
+
+impl Standings {
+    async fn gather(replica: &Replica) -> Self {
+        let others = replica.survey().await;
+        Self { own: replica.standing(), others }
+    }
+
+    /// Returns all standings, with the replica's own first.
+    fn all(&self) -> impl Iterator<Item = &Standing> {
+        std::iter::once(&self.own).chain(&self.others)
+    }
+
+    /// Returns the cluster's id from the first replica that remembers it.
+    fn cluster_id(&self) -> Option<u64> {
+        self.all().find_map(Standing::lineage).map(|history| history.cluster)
+    }
+
+    fn latest_generation(&self) -> u64 {
+        self.all().filter_map(Standing::generation).max().unwrap_or(0)
+    }
+
+    /// Returns the highest term. An epoch on NATS counts too, because Raft's terms continue after it.
+    fn latest_term(&self) -> u64 {
+        self.all().map(|it| it.past.nats_epoch().max(it.vote.term)).max().unwrap_or(0)
     }
 }

@@ -19,7 +19,9 @@ use super::endpoint::Endpoint;
 use super::link::{Link, Pending, lost, unexpected};
 use super::watchers::{Watcher, Watchers};
 use crate::raft::formats::message::{Call, Protocol, Reply, Request};
-use crate::raft::formats::types::{Ballot, DiskId, Id, Key, Member, ReplicaId, Types, Vote, next_index};
+use crate::raft::formats::types::{
+    Applied, Ballot, DiskId, Id, Key, Member, ReplicaId, Types, Vote, next_index,
+};
 use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::{Snapshot, SnapshotData};
 
@@ -145,6 +147,30 @@ impl Client {
             _ => Err(unreachable(unexpected()).into()),
         }
     }
+
+    /// Sends a snapshot to the follower, and returns the follower's vote.
+    async fn send_snapshot(&self, vote: Ballot, applied: Applied) -> io::Result<SnapshotResponse<Types>> {
+        self.require_presence().await?;
+        let last = applied.last;
+        let Reply::Vote(their_vote) = self.call(Protocol::Snapshot { vote, applied }).await? else {
+            return Err(unexpected());
+        };
+        // A reply with another vote acknowledges no entries.
+        let acknowledged = if their_vote == vote { last } else { None };
+        self.acknowledge(vote, acknowledged);
+        Ok(SnapshotResponse::new(their_vote.into()))
+    }
+
+    /// Fails if the follower is absent, but only once it has returned. openraft then retries with a current
+    /// snapshot, instead of one that has aged during the wait.
+    async fn require_presence(&self) -> io::Result<()> {
+        let is_present = |all: &BTreeMap<_, Watcher>| all.get(&self.target).is_some_and(Watcher::is_present);
+        if is_present(&self.network.watchers.borrow()) {
+            return Ok(());
+        }
+        let _ = self.network.watchers.subscribe().wait_for(is_present).await;
+        Err(lost())
+    }
 }
 
 impl NetBackoff<Types> for Client {
@@ -195,24 +221,7 @@ impl NetSnapshot<Types> for Client {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let vote = Ballot::from(vote);
-        let applied = snapshot.snapshot.applied;
-        let send = async {
-            let is_present =
-                |all: &BTreeMap<_, Watcher>| all.get(&self.target).is_some_and(Watcher::is_present);
-            if !is_present(&self.network.watchers.borrow()) {
-                // The follower is absent. Wait for its return and then fail, so that openraft retries with a
-                // current snapshot instead of this one.
-                let _ = self.network.watchers.subscribe().wait_for(is_present).await;
-                return Err(lost());
-            }
-            let last = applied.last;
-            let Reply::Vote(theirs) = self.call(Protocol::Snapshot { vote, applied }).await? else {
-                return Err(unexpected());
-            };
-            self.acknowledge(vote, if theirs == vote { last } else { None });
-            Ok(SnapshotResponse::new(theirs.into()))
-        };
+        let send = self.send_snapshot(Ballot::from(vote), snapshot.snapshot.applied);
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),

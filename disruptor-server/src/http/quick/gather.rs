@@ -21,32 +21,43 @@ pub(super) struct Gather {
     seen: u32,
     /// Whether other connections had started requests when this one started its latest.
     has_company: bool,
-    /// Holds the sync back.
-    cork: Option<Cork>,
-    /// The number of turns for which `cork` has been held.
+    /// Holds the sync back. Dropping it lets the sync start.
+    delayed_sync: Option<Cork>,
+    /// The number of turns for which that sync has been delayed.
     turns: u32,
 }
 
 impl Gather {
-    /// Calls `advance`, which serves the connection. If that publishes events while other connections are
-    /// active, their sync is delayed, so that the others' events can share it. While a sync is delayed and
-    /// the others keep starting requests, a poll only yields to them without calling `advance`, for up to
-    /// [`MAX_TURNS`] turns.
+    /// Calls `advance`, which serves the connection, unless a delayed sync should first give the other
+    /// connections another turn to add their events.
     pub(super) fn poll<T>(
         &mut self,
         context: &mut Context<'_>,
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        if self.cork.is_some() && self.turns < MAX_TURNS && self.have_others_started() {
+        let may_delay_longer = self.delayed_sync.is_some() && self.turns < MAX_TURNS;
+        // Another turn is worthwhile only while the others keep starting requests.
+        if may_delay_longer && self.have_others_started() {
             self.turns += 1;
             wake_after_others(context);
             return Poll::Pending;
         }
-        // Dropping the cork lets the sync start.
-        self.cork = None;
-        let (polled, cork) = corked(|| advance(self, context));
-        if cork.is_some() && self.has_company && polled.is_pending() {
-            self.cork = cork;
+        // Let the delayed sync start, if there is one.
+        self.delayed_sync = None;
+        self.advance_and_delay_sync(context, advance)
+    }
+
+    /// Calls `advance`. If that publishes events and then waits while other connections are active, this
+    /// delays the sync of the events, so that the others' events can share it.
+    fn advance_and_delay_sync<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
+    ) -> Poll<T> {
+        // `corked` holds back the sync of what `advance` publishes, until `delayed_sync` is dropped.
+        let (polled, delayed_sync) = corked(|| advance(self, context));
+        if delayed_sync.is_some() && self.has_company && polled.is_pending() {
+            self.delayed_sync = delayed_sync;
             self.turns = 1;
             wake_after_others(context);
         }

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 use std::{io, thread};
 
@@ -80,21 +80,17 @@ impl Pool {
         Ok(true)
     }
 
-    /// Starts another thread. Returns false if other stages are waiting for memory, or if the budget has no
-    /// room. Neither prevents the first thread.
+    /// Starts another thread. Returns false if its memory can't be reserved.
     fn add_thread(&self, state: &mut State) -> io::Result<bool> {
-        if state.threads > 0 && state.is_contended() {
-            return Ok(false);
-        }
-        // The first thread needs no reservation, so this size covers the new thread too.
-        if !state.memory.try_resize(state.threads * THREAD_BYTES) {
+        let is_reserved = state.try_reserve_thread();
+        if !is_reserved {
             return Ok(false);
         }
         let shared = Arc::clone(&self.0);
         let spawned = thread::Builder::new().name("webhook".to_owned()).spawn(move || shared.work());
         if let Err(error) = spawned {
-            // This gives the reserved memory back.
-            state.set_threads(state.threads);
+            // Give the new thread's memory back.
+            state.memory.resize(reserved_bytes(state.threads));
             return Err(error);
         }
         state.set_threads(state.threads + 1);
@@ -139,10 +135,24 @@ impl State {
         is_dropped || (self.threads > 1 && self.is_contended())
     }
 
+    /// Reserves the memory for one more thread. Returns false if other stages are waiting for memory, or if
+    /// the budget has no room. Neither prevents the first thread.
+    fn try_reserve_thread(&mut self) -> bool {
+        if self.threads > 0 && self.is_contended() {
+            return false;
+        }
+        self.memory.try_resize(reserved_bytes(self.threads + 1))
+    }
+
     fn set_threads(&mut self, threads: usize) {
         self.threads = threads;
-        self.memory.resize(threads.saturating_sub(1) * THREAD_BYTES);
+        self.memory.resize(reserved_bytes(threads));
     }
+}
+
+/// Returns the memory that a pool with this many threads reserves. The first thread needs no reservation.
+fn reserved_bytes(threads: usize) -> usize {
+    threads.saturating_sub(1) * THREAD_BYTES
 }
 
 impl Shared {
@@ -166,16 +176,23 @@ impl Shared {
         }
     }
 
-    /// Waits for a request. Returns `None` if the thread must end: it has been idle for too long, the pool is
-    /// dropped, or other stages need its memory. The thread then no longer counts as part of the pool.
+    /// Waits for a request. Returns `None` if the thread must end, and then no longer counts the thread.
     fn next_request(&self) -> Option<Arc<Request>> {
-        let keeps_waiting = |state: &mut State| state.requests.is_empty() && !state.must_shrink();
-        let waited = self.has_request.wait_timeout_while(lock(&self.state), IDLE_TIMEOUT, keeps_waiting);
-        let state = &mut *waited.unwrap_or_else(PoisonError::into_inner).0;
+        let mut state = self.wait_while_idle();
         let request = state.requests.pop_front();
         if request.is_none() {
-            state.set_threads(state.threads - 1);
+            let other_threads = state.threads - 1;
+            state.set_threads(other_threads);
         }
         request
+    }
+
+    /// Waits until a request is queued, the pool must shrink, or `IDLE_TIMEOUT` has passed. Returns the
+    /// locked state.
+    fn wait_while_idle(&self) -> MutexGuard<'_, State> {
+        let keeps_waiting = |state: &mut State| state.requests.is_empty() && !state.must_shrink();
+        let waited = self.has_request.wait_timeout_while(lock(&self.state), IDLE_TIMEOUT, keeps_waiting);
+        let (state, _timeout) = waited.unwrap_or_else(PoisonError::into_inner);
+        state
     }
 }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt::Display;
 use std::io::{self, Read};
 use std::net::Shutdown;
+use std::ops::ControlFlow;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -176,24 +177,39 @@ impl Link {
     pub(crate) fn run(&self, ports: &Ports) {
         let mut sent = Status::default();
         loop {
-            // Stop sending updates once the replica is live, because its status then stays the same until the
-            // run ends.
-            if !sent.is_live {
-                self.send_changed_status(ports, &mut sent);
-            }
-            let timeout = if sent.is_live { None } else { Some(STATUS_INTERVAL) };
+            let next_check = self.report_status(ports, &mut sent);
             // Wait until a message arrives, or until it is time to check the status again.
-            is_readable(&self.stream, timeout);
-            let mut inbox = lock(&self.inbox);
-            // Poll again under the lock, because another thread may have read the bytes in the meantime. A
-            // socket that is still readable but returns no bytes has been closed.
-            let is_still_readable = is_readable(&self.stream, Some(Duration::ZERO));
-            match self.read(&mut inbox, ports) {
-                Ok(0) if is_still_readable => return self.fail(ports, &"its connection was closed"),
-                Ok(_) => {}
-                Err(error) => return self.fail(ports, &error),
+            is_readable(&self.stream, next_check);
+            if self.receive_or_end(ports).is_break() {
+                return;
             }
         }
+    }
+
+    /// Keeps the stage process informed of the run's status, of which it has last received `sent`. Returns
+    /// how soon to call this again, or `None` if the status can't change any more.
+    fn report_status(&self, ports: &Ports, sent: &mut Status) -> Option<Duration> {
+        // Once the replica is live, its status stays the same until the run ends.
+        if sent.is_live {
+            return None;
+        }
+        self.send_changed_status(ports, sent);
+        if sent.is_live { None } else { Some(STATUS_INTERVAL) }
+    }
+
+    /// Adds the messages that have arrived to the ports. If the connection is closed or can't be read, this
+    /// reports the process as gone, and returns `Break`.
+    fn receive_or_end(&self, ports: &Ports) -> ControlFlow<()> {
+        let mut inbox = lock(&self.inbox);
+        // Poll under the lock, because another thread may have read the bytes that ended the caller's wait.
+        let was_readable = is_readable(&self.stream, Some(Duration::ZERO));
+        match self.read(&mut inbox, ports) {
+            // A socket that is readable but returns no bytes has been closed.
+            Ok(0) if was_readable => self.fail(ports, &"its connection was closed"),
+            Ok(_) => return ControlFlow::Continue(()),
+            Err(error) => self.fail(ports, &error),
+        }
+        ControlFlow::Break(())
     }
 
     /// Sends the run's status if it differs from `sent`, and updates `sent`.
@@ -231,8 +247,16 @@ impl Link {
     }
 
     /// Reads the bytes that are in the socket, handles each complete message, and returns the number of bytes
-    /// read. A message that can't be decoded is an error, but the later ones are still handled.
-    fn read(&self, Inbox { bytes, states }: &mut Inbox, ports: &Ports) -> io::Result<usize> {
+    /// read.
+    fn read(&self, inbox: &mut Inbox, ports: &Ports) -> io::Result<usize> {
+        let bytes_read = self.append_available(&mut inbox.bytes)?;
+        self.handle_complete_messages(inbox, ports)?;
+        Ok(bytes_read)
+    }
+
+    /// Appends the bytes that are in the socket, and returns their number. After an error, `bytes` is as
+    /// before.
+    fn append_available(&self, bytes: &mut Vec<u8>) -> io::Result<usize> {
         let start = bytes.len();
         let available = rustix::io::ioctl_fionread(&self.stream)? as usize;
         bytes.resize(start + available, 0);
@@ -240,8 +264,15 @@ impl Link {
             bytes.truncate(start);
             return Err(error);
         }
+        Ok(available)
+    }
+
+    /// Handles each complete message in the inbox, and removes it. A message that can't be decoded is an
+    /// error, but the later ones are still handled.
+    fn handle_complete_messages(&self, inbox: &mut Inbox, ports: &Ports) -> io::Result<()> {
+        let Inbox { bytes, states } = inbox;
         let mut rest = &bytes[..];
-        let mut result = Ok(available);
+        let mut result = Ok(());
         while let Some((message, payload)) = message::take(&mut rest) {
             match serde_json::from_slice(message) {
                 Ok(message) => self.handle(message, payload, states, ports),

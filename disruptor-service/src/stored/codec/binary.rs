@@ -70,10 +70,8 @@ impl Binary {
     ///
     /// The postcard bytes that a client has sent for such a value can then be logged as they are.
     pub fn is_stored_unchecked<T: Encode>(value: &T) -> bool {
-        LAST_UNCHECKED_BINARY.set("");
-        // The `encode` of such a type sets `LAST_UNCHECKED_BINARY`. Its result doesn't matter.
-        let _ = catch(|| checked(|| EncodeBuffer::new().encode(value).is_ok()));
-        LAST_UNCHECKED_BINARY.get() == type_name::<T>()
+        // Compare the names, because an unchecked type that is only a part of the value doesn't count.
+        last_unchecked_type(value) == type_name::<T>()
     }
 
     /// Checks a reply before it travels in this format.
@@ -83,10 +81,22 @@ impl Binary {
     #[inline]
     pub fn check_reply(buffer: &mut EncodeBuffer, reply: &impl Encode) -> Result<(), BoxError> {
         let is_checked = true;
-        let check_result = Self::refusing_json(|| encode_reply(buffer, reply, is_checked))?;
-        check_result?;
-        Ok(())
+        match Self::refusing_json(|| encode_reply(buffer, reply, is_checked)) {
+            Ok(Ok(_bytes)) => Ok(()),
+            Ok(Err(failed_check)) => Err(failed_check.into()),
+            Err(stored_as_json) => Err(stored_as_json.into()),
+        }
     }
+}
+
+/// Encodes the value as a trial, and returns the name of the last type that has skipped the check because it
+/// has `stored_as_binary!(unchecked: …)`. Returns `""` if none has.
+fn last_unchecked_type(value: &impl Encode) -> &'static str {
+    // `Encode` has no way to ask for this, so the `encode` of such a type leaves its name in a thread-local.
+    LAST_UNCHECKED_BINARY.set("");
+    // Only that name matters, so ignore the bytes, an error and a panic.
+    let _ = catch(|| checked(|| EncodeBuffer::new().encode(value).is_ok()));
+    LAST_UNCHECKED_BINARY.get()
 }
 
 /// Runs `read` on the bytes. Fails if it needs more than `max_stack_bytes`, or leaves bytes unread.

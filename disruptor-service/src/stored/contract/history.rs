@@ -63,54 +63,107 @@ impl History {
         key_of: impl Fn(&str) -> String,
         rollback: Rollback,
     ) -> Result<(), String> {
-        let mut refused = BTreeMap::new();
+        let mut admission = Admission { contract, rollback, refused: BTreeMap::new() };
         for (name, describe) in &contract.parts {
-            let written = describe(Direction::Written);
-            let read = describe(Direction::Read);
+            let new =
+                NewType { name, written: describe(Direction::Written), read: describe(Direction::Read) };
             let types = self.0.entry(key_of(name)).or_default();
-            let is_known = types.iter().any(|known| known.stored == written);
-            let previous = if is_known { None } else { types.len().checked_sub(1) };
-            let is_raw = name == RAW_INPUT;
-            let compared_below = compared_types(types, &written, rollback, is_raw);
-            let confirmed = types.iter().flat_map(|known| known.accepted.clone()).collect::<BTreeSet<_>>();
-            for (index, Written { stored, accepted }) in types.iter_mut().enumerate() {
-                let mut breaks = Breaks::new();
-                if *stored == written {
-                    // This build writes such data again.
-                    accepted.clear();
-                } else if index < compared_below {
-                    let data = OldData { is_previous: previous == Some(index), is_raw };
-                    compare(stored, &read, name, data, &mut breaks);
-                }
-                for (path, reason) in breaks {
-                    let confirmation = confirmation(&path, &reason, &confirmed);
-                    let was_accepted = accepted.get(&path) == Some(&reason);
-                    if was_accepted || contract.accepted_paths.contains(&confirmation) {
-                        accepted.insert(path, reason);
-                    } else {
-                        refused.entry(path).or_insert(Refused { reason, confirmation });
-                    }
-                }
-            }
-            if !is_known {
-                types.push(Written { stored: written, accepted: Breaks::new() });
-            }
+            admission.check(&new, types);
+            record(new, types);
         }
-        refuse(&refused)
+        refuse(&admission.refused)
     }
 }
 
-/// Returns how many of a part's `types`, oldest first, are compared with a build that writes `written`.
-///
-/// After a rollback to an earlier type, the build needn't be compared with the later types. Unless a change
-/// was confirmed, those only allow more values, and the sequencer stops at such a value instead of misreading
-/// it. It can't do that for a raw input, which a stage parses.
-fn compared_types(types: &[Written], written: &StoredType, rollback: Rollback, is_raw: bool) -> usize {
-    if rollback == Rollback::JudgedByTypes || is_raw {
-        return types.len();
+/// The type that the new build has for one part of its contract.
+struct NewType<'a> {
+    /// The part's name, such as `input`.
+    name: &'a str,
+    written: StoredType,
+    read: StoredType,
+}
+
+impl NewType<'_> {
+    fn is_raw(&self) -> bool {
+        self.name == RAW_INPUT
     }
-    let returns_to = types.iter().position(|known| known.stored == *written && known.accepted.is_empty());
-    returns_to.unwrap_or(types.len())
+
+    fn is_among(&self, types: &[Written]) -> bool {
+        types.iter().any(|old| old.stored == self.written)
+    }
+
+    /// Returns the changes that keep this type from reading the data of an old type. `is_previous` says that
+    /// no build lies between the two.
+    fn breaks(&self, old: &StoredType, is_previous: bool) -> Breaks {
+        let mut breaks = Breaks::new();
+        if *old != self.written {
+            compare(old, &self.read, self.name, OldData { is_previous, is_raw: self.is_raw() }, &mut breaks);
+        }
+        breaks
+    }
+}
+
+/// The check of a new build's types against the history.
+struct Admission<'a> {
+    contract: &'a Contract,
+    rollback: Rollback,
+    /// The first refused change at each path.
+    refused: BTreeMap<String, Refused>,
+}
+
+impl Admission<'_> {
+    /// Compares a part's new type with its old `types`, and judges each change that breaks their data.
+    fn check(&mut self, new: &NewType<'_>, types: &mut [Written]) {
+        let confirmed: BTreeSet<_> = types.iter().flat_map(|old| old.accepted.clone()).collect();
+        // If the new type isn't in the history yet, its predecessor is the last type there.
+        let previous = if new.is_among(types) { None } else { types.len().checked_sub(1) };
+        for (index, old) in self.types_to_compare(new, types).iter_mut().enumerate() {
+            let breaks = new.breaks(&old.stored, previous == Some(index));
+            self.judge(breaks, old, &confirmed);
+        }
+    }
+
+    /// Returns the old `types` that the new type must be able to read. These are all of them, unless the
+    /// build goes back to an old type, and the sequencer can guard against the data of the later ones.
+    fn types_to_compare<'t>(&self, new: &NewType<'_>, types: &'t mut [Written]) -> &'t mut [Written] {
+        // The sequencer stops at a value that the build can't read, instead of misreading it. It can't do
+        // that for a raw input, which a stage parses.
+        let relies_on_sequencer = self.rollback == Rollback::JudgedByData && !new.is_raw();
+        if !relies_on_sequencer {
+            return types;
+        }
+        // That suffices only if no change to the old type was confirmed, because the later types then just
+        // allow more values.
+        let returns_to = types.iter().position(|old| old.stored == new.written && old.accepted.is_empty());
+        let end = returns_to.unwrap_or(types.len());
+        &mut types[..end]
+    }
+
+    /// Accepts each of the changes to `old` that this or an earlier build has confirmed, and refuses the
+    /// others. `confirmed` has the path and the reason of each change that earlier builds have confirmed.
+    fn judge(&mut self, breaks: Breaks, old: &mut Written, confirmed: &BTreeSet<(String, String)>) {
+        for (path, reason) in breaks {
+            let confirmation = confirmation(&path, &reason, confirmed);
+            let was_accepted = old.accepted.get(&path) == Some(&reason);
+            if was_accepted || self.contract.accepted_paths.contains(&confirmation) {
+                old.accepted.insert(path, reason);
+            } else {
+                self.refused.entry(path).or_insert(Refused { reason, confirmation });
+            }
+        }
+    }
+}
+
+/// Records in a part's `types` that data of the new type is written from now on.
+fn record(new: NewType<'_>, types: &mut Vec<Written>) {
+    if !new.is_among(types) {
+        types.push(Written { stored: new.written, accepted: Breaks::new() });
+        return;
+    }
+    for old in types.iter_mut().filter(|old| old.stored == new.written) {
+        // This build writes such data again, so the changes that broke it need a new confirmation.
+        old.accepted.clear();
+    }
 }
 
 /// A change that breaks old data, and that the build hasn't confirmed.
@@ -120,14 +173,14 @@ struct Refused {
     confirmation: String,
 }
 
-/// Returns what `accept_type_change` must be given for this change: the path, followed by `#2` for a second
-/// change at that path, and so on. So a confirmation that was left in the code accepts no other change.
-/// `confirmed` has the path and the reason of each earlier one.
+/// Returns what `accept_type_change` must be given for a change: `PATH` for the first change at its path,
+/// `PATH#2` for the second, and so on. `confirmed` has the path and the reason of each confirmed change.
 fn confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String, String)>) -> String {
-    match confirmed.iter().filter(|(at, why)| at == path && why != reason).count() {
-        0 => path.to_owned(),
-        earlier => format!("{path}#{}", earlier + 1),
-    }
+    let at_path = confirmed.iter().filter(|(confirmed_path, _)| confirmed_path == path);
+    let other_changes = at_path.filter(|(_, confirmed_reason)| confirmed_reason != reason).count();
+    // The number keeps a confirmation that was left in the code from accepting another change.
+    let number = other_changes + 1;
+    if number == 1 { path.to_owned() } else { format!("{path}#{number}") }
 }
 
 /// Fails with a list of these paths, if there are any.
