@@ -351,15 +351,22 @@ impl Consumer {
         }
     }
 
-    /// Whether the event `next` can be read. Returns `None` while it may still arrive, and `false` if it
-    /// never will.
+    /// Returns `Some(true)` if the event `next` can be read, and `Some(false)` if waiting for it must end,
+    /// because the stream has ended or the consumer is stopped. `None` means to keep waiting.
     pub(crate) fn is_available(&self, next: Sequence) -> Option<bool> {
-        let ended = if self.confirms() { self.core.has_written() } else { self.core.signal.has_ended() };
+        // Check for the end before the limit, so that the stream's last events aren't missed.
+        let ended = self.has_stream_ended();
         if self.limit() > next {
             return Some(true);
         }
         // Relaxed: the flag guards no other data.
         if ended || self.stops.load(Ordering::Relaxed) { Some(false) } else { None }
+    }
+
+    /// Whether the stream has stopped adding events for this consumer.
+    fn has_stream_ended(&self) -> bool {
+        // If commits wait for this consumer, it reads the events as soon as they are written.
+        if self.confirms() { self.core.has_written() } else { self.core.signal.has_ended() }
     }
 
     /// Waits until the next event can be read. Returns false at the deadline, or if the consumer is stopped
@@ -369,40 +376,57 @@ impl Consumer {
         self.core.signal.wait(deadline, || self.is_available(self.next)).unwrap_or(false)
     }
 
-    /// Loads the next event into `batch`, and moves past it. Returns false if the consumer `skips` the event,
-    /// or if the index has found no event with the consumer's key.
+    /// Moves on in the stream, and returns true if the consumer now has an event to deliver. Returns false if
+    /// it has only skipped events.
     fn fetch(&mut self) -> Result<bool, ConsumeError> {
         let start = self.next;
-        if self.key.is_some() && !self.skip_to_key()? {
-            self.confirm_skipped(start)?;
-            return Ok(false);
+        // A consumer with a key lets the index skip the events that lack the key, which may be all of them.
+        let has_candidate = self.key.is_none() || self.skip_to_key()?;
+        if has_candidate && self.move_past_next()? {
+            return Ok(true);
         }
+        self.confirm_skipped(start)?;
+        Ok(false)
+    }
+
+    /// Loads the next event into `batch`, and moves past it. Returns whether the consumer receives it.
+    #[inline]
+    fn move_past_next(&mut self) -> Result<bool, ConsumeError> {
         self.load()?;
         let sequence = self.next;
         let stored = self.batch.get(sequence).ok_or(ConsumeError::Closed { sequence })?;
-        let is_skipped = self.skips(sequence, stored);
+        let is_received = !self.skips(sequence, stored);
         self.next += 1;
-        if is_skipped {
-            self.confirm_skipped(start)?;
-        }
-        Ok(!is_skipped)
+        Ok(is_received)
     }
 
-    /// Whether the event is a timer, has another key, or was rejected or dead-lettered upstream. A consumer
-    /// that confirms by hand also skips the events that it has rejected or dead-lettered itself.
+    /// Whether this consumer doesn't receive the event.
     #[inline]
     fn skips(&self, sequence: Sequence, stored: &[u8]) -> bool {
-        if Event::is_timer(stored) || self.key.as_ref().is_some_and(|key| !key.matches(stored)) {
-            return true;
-        }
-        if let Some(named) = &self.named {
-            let is_withheld = named.withheld_by(sequence).is_some();
-            if is_withheld || (self.is_by_hand && named.has_exception(sequence)) {
-                return true;
-            }
-        }
-        let Some(upstream) = &self.after else { return false };
-        upstream.has_exception(sequence) || upstream.withheld_by(sequence).is_some()
+        Event::is_timer(stored)
+            || self.key.as_ref().is_some_and(|key| !key.matches(stored))
+            || self.is_withheld_upstream(sequence)
+            || (self.is_by_hand && self.has_given_up(sequence))
+            || self.is_withheld_by_after(sequence)
+    }
+
+    /// Whether a consumer upstream of this named one has rejected or dead-lettered the event.
+    #[inline]
+    fn is_withheld_upstream(&self, sequence: Sequence) -> bool {
+        self.named.as_ref().is_some_and(|named| named.withheld_by(sequence).is_some())
+    }
+
+    /// Whether this named consumer has rejected or dead-lettered the event itself.
+    #[inline]
+    fn has_given_up(&self, sequence: Sequence) -> bool {
+        self.named.as_ref().is_some_and(|named| named.has_exception(sequence))
+    }
+
+    /// Whether the consumer in `after`, or one upstream of it, has rejected or dead-lettered the event.
+    #[inline]
+    fn is_withheld_by_after(&self, sequence: Sequence) -> bool {
+        let Some(after) = &self.after else { return false };
+        after.has_exception(sequence) || after.withheld_by(sequence).is_some()
     }
 
     /// Marks the events that were skipped since `start` as handled. A user who confirms by hand never sees

@@ -4,19 +4,21 @@ use disruptor_topology::{Finding, check, parse};
 
 use crate::Error;
 
-/// Returns each consumer with the consumers directly upstream.
+/// Parses and checks an order. Returns each consumer's name, with the names of those directly upstream.
 pub(super) fn read(order: &str) -> Result<Vec<(String, Vec<String>)>, Error> {
-    let wrong = |findings: Vec<Finding>| {
-        let line = |finding: &Finding| format!("{}\nhelp: {}", finding.text, finding.help);
-        let problems = findings.iter().map(line).collect::<Vec<_>>().join("\n");
-        Error::Order { order: order.to_owned(), problems }
-    };
-    let graph = parse(order).map_err(wrong)?;
-    let plan = check(&graph).map_err(wrong)?;
-    let named = |stage| graph.name(stage).to_owned();
-    Ok(plan
-        .order()
-        .iter()
-        .map(|stage| (named(*stage), plan.upstreams(*stage).iter().map(|before| named(*before)).collect()))
-        .collect())
+    let graph = parse(order).map_err(|findings| wrong_order(order, &findings))?;
+    let plan = check(&graph).map_err(|findings| wrong_order(order, &findings))?;
+    let mut consumers = Vec::with_capacity(plan.order().len());
+    for &stage in plan.order() {
+        let name = graph.name(stage).to_owned();
+        let upstream = plan.upstreams(stage).iter().map(|&before| graph.name(before).to_owned()).collect();
+        consumers.push((name, upstream));
+    }
+    Ok(consumers)
+}
+
+/// Returns an error that lists the problems of an order, each with its help.
+fn wrong_order(order: &str, findings: &[Finding]) -> Error {
+    let lines: Vec<_> = findings.iter().map(|it| format!("{}\nhelp: {}", it.text, it.help)).collect();
+    Error::Order { order: order.to_owned(), problems: lines.join("\n") }
 }

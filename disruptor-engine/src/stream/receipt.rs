@@ -25,9 +25,8 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Returns the receipt of a call that published `events` events, starting at the sequence `first`. If all
-    /// events were duplicates, this returns the receipt of the `known` event, or else of the last committed
-    /// event.
+    /// Returns the receipt of a call that published `events` events, starting at the sequence `first`.
+    /// `first` is `None` if all events were duplicates, and `known` may then name one of the originals.
     #[inline]
     pub(super) fn new(
         core: &Arc<StreamCore>,
@@ -36,14 +35,13 @@ impl Receipt {
         events: usize,
         known: Option<Sequence>,
     ) -> Self {
-        let last = first.map(|first| first + events as Sequence - 1);
-        let sequence = last.or(known).unwrap_or_else(|| core.signal.committed() - 1);
-        Self {
-            core: Some(Arc::clone(core)),
-            epoch,
-            sequence,
-            events: if last.is_some() { events } else { 0 },
-        }
+        let (sequence, events) = match (first, known) {
+            (Some(first), _) => (first + events as Sequence - 1, events),
+            // Nothing is new, so the receipt stands for the original, or else for the last committed event.
+            (None, Some(known)) => (known, 0),
+            (None, None) => (core.signal.committed() - 1, 0),
+        };
+        Self { core: Some(Arc::clone(core)), epoch, sequence, events }
     }
 
     /// Like [`new`](Self::new), but stores the receipt in `old`. A receipt of the same stream is updated in
@@ -89,11 +87,20 @@ impl Receipt {
     #[must_use]
     pub fn committed_events(&self) -> usize {
         let Some(core) = &self.core else { return self.events };
-        // Read the loss last. It is recorded before other events are committed with the lost sequences.
-        let committed = core.signal.committed();
-        let end = core.signal.lost_from(self.epoch).map_or(committed, |lost| lost.min(committed));
-        let uncommitted = usize::try_from(self.sequence + 1 - end).unwrap_or(0);
+        let call_end = self.sequence + 1;
+        // The difference is negative if later events are committed too.
+        let uncommitted = usize::try_from(call_end - self.committed_end(core)).unwrap_or(0);
         self.events.saturating_sub(uncommitted)
+    }
+
+    /// Returns the sequence below which the call's events are committed, and not lost.
+    fn committed_end(&self, core: &StreamCore) -> Sequence {
+        let committed = core.signal.committed();
+        // Read the loss last. It is recorded before other events are committed with the lost sequences.
+        match core.signal.lost_from(self.epoch) {
+            Some(first_lost) => first_lost.min(committed),
+            None => committed,
+        }
     }
 
     /// Whether the event was lost in a journal failure. If so, its sequence may have been reused for another
@@ -211,9 +218,9 @@ impl Receipt {
     }
 
     /// Returns the event's sequence once it is committed, or an error if it never will be. Returns `None`
-    /// while the event may still be committed. In that case, this also starts the sync of events that linger,
-    /// because the caller is waiting.
+    /// while the event may still be committed.
     fn result(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
+        // The order of these three reads matters. Read the end first, so that the last commit isn't missed.
         let ended = core.signal.has_ended();
         let is_committed = core.signal.committed() > self.sequence;
         // Read the loss last. It is recorded before another event is committed with the same sequence.
@@ -223,6 +230,7 @@ impl Receipt {
         if is_committed {
             return Some(Ok(self.sequence));
         }
+        // The caller is waiting, so start any sync that a publisher has delayed with `linger`.
         core.hurry();
         if ended { Some(Err(CommitError::Closed)) } else { None }
     }

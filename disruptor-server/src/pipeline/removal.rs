@@ -22,21 +22,38 @@ const MAX_ATTEMPTS: usize = 16;
 /// Removes the directory of a deleted pipeline, if the directory exists. After an error, the directory may be
 /// gone, but not durably.
 pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
-    // Threads that are still exiting must not write to a new pipeline with the same name. The files of an
-    // earlier deletion may still be there, so each gets a name of its own.
-    let renamed = directory.with_extension(format!("{:016x}.{EXTENSION}", fastrand::u64(..)));
-    // Nothing changes before this step, so a crash leaves either a whole pipeline or none.
-    if_there(fs::rename(directory, &renamed))
-        .map_err(|error| problems::file_failed(&format!("cannot remove {}", directory.display()), &error))?;
+    // Nothing changes before the renaming, so a crash leaves either a whole pipeline or none.
+    let renamed = rename_as_deleted(directory)?;
     let synced = files::sync_parent(directory);
+    // The files go even if the sync has failed.
     remove_files(renamed);
-    let Err(error) = synced else { return Ok(()) };
+    match synced {
+        Ok(()) => Ok(()),
+        Err(error) => handle_failed_sync(directory, &error),
+    }
+}
+
+/// Renames a pipeline's directory if it exists, and returns the new path. Threads that are still exiting
+/// then can't write to a new pipeline with the same name.
+fn rename_as_deleted(directory: &Path) -> Result<PathBuf, Problem> {
+    // The files of an earlier deletion may still be there, so each gets a name of its own.
+    let renamed = directory.with_extension(format!("{:016x}.{EXTENSION}", fastrand::u64(..)));
+    if let Err(error) = if_there(fs::rename(directory, &renamed)) {
+        return Err(problems::file_failed(&format!("cannot remove {}", directory.display()), &error));
+    }
+    Ok(renamed)
+}
+
+/// Handles a failure to make the renaming durable. A disk error fails the deletion, and any other error is
+/// only logged.
+fn handle_failed_sync(directory: &Path, error: &io::Error) -> Result<(), Problem> {
     let context = format!("a power failure could bring {} back", directory.display());
-    let problem = problems::file_failed(&context, &error);
+    let problem = problems::file_failed(&context, error);
     if problem.cause == ProblemCause::DiskError {
         return Err(problem.help("check the disk, and delete the pipeline again"));
     }
-    // The sync needs a file descriptor, and deleting a pipeline is how an operator frees some.
+    // The sync may have lacked a file descriptor. The deletion must succeed even then, because deleting a
+    // pipeline is how an operator frees some.
     log(format_args!("warning: {}", problem.text));
     Ok(())
 }
@@ -87,28 +104,32 @@ fn remove_files(directory: PathBuf) {
     if try_to_remove(&directory).is_ok() {
         return;
     }
-    let warn = |directory: &Path, error: io::Error| {
-        log(format_args!(
-            "warning: {} holds the files of a deleted pipeline until the next start: {}",
-            directory.display(),
-            system::explain(&error)
-        ));
-    };
     let path = directory.clone();
-    let retry = move || {
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
-        for attempt in 1..=MAX_ATTEMPTS {
-            thread::sleep(backoff.next_delay());
-            match try_to_remove(&path) {
-                Ok(()) => return,
-                Err(error) if attempt == MAX_ATTEMPTS => warn(&path, error),
-                Err(_) => {}
-            }
-        }
-    };
-    if let Err(error) = thread::Builder::new().name("removal".to_owned()).spawn(retry) {
-        warn(&directory, error);
+    let spawned = thread::Builder::new().name("removal".to_owned()).spawn(move || retry_removal(&path));
+    if let Err(error) = spawned {
+        warn_of_leftover(&directory, &error);
     }
+}
+
+/// Tries up to `MAX_ATTEMPTS` times to remove a renamed directory, and warns if the last attempt fails too.
+fn retry_removal(directory: &Path) {
+    let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
+    for attempt in 1..=MAX_ATTEMPTS {
+        thread::sleep(backoff.next_delay());
+        match try_to_remove(directory) {
+            Ok(()) => return,
+            Err(error) if attempt == MAX_ATTEMPTS => warn_of_leftover(directory, &error),
+            Err(_) => {}
+        }
+    }
+}
+
+fn warn_of_leftover(directory: &Path, error: &io::Error) {
+    log(format_args!(
+        "warning: {} holds the files of a deleted pipeline until the next start: {}",
+        directory.display(),
+        system::explain(error)
+    ));
 }
 
 #[cfg(test)]

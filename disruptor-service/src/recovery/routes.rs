@@ -3,6 +3,8 @@
 //! A snapshot holds a few recent inputs, and the worker that each of them reaches. A later build routes the
 //! same inputs. Only plain stages run for this, so it covers the shards that follow no stateful stage.
 
+use std::ops::Range;
+
 use disruptor_journal::Sequence;
 
 use crate::base::declaration::{Declaration, StageKind};
@@ -20,24 +22,29 @@ const SAMPLED_ENTRIES: Sequence = 4_096;
 const MAX_SAMPLES: usize = 64;
 const MAX_SAMPLE_BYTES: usize = 16 << 10;
 
-/// Returns the indices of the stages that must run to find out which workers get a call: each shard with a
-/// key and several workers that has only plain stages upstream, and those upstream stages. The result is
-/// empty if there is no such shard.
+/// Returns the stages that must run to find out which workers get a call, as indices into `D::STAGES`. These
+/// are the shards that route by key and follow only plain stages, and those plain stages. There may be none.
 fn routing_stages<D: Declaration>() -> Vec<usize> {
-    let rows = D::TOPOLOGY.stages;
     let mut needed = Vec::new();
-    // A row is an index into the topology, and a stage is an index into `D::STAGES`.
-    let stage_of =
-        |row: usize| D::STAGES.iter().position(|it| it.name == rows[row].name.trim_start_matches("r#"));
-    for row in 0..rows.len() {
-        let is_shard = |stage: &usize| D::STAGES[*stage].shard_key.is_some() && D::STAGES[*stage].workers > 1;
-        let Some(shard) = stage_of(row).filter(is_shard) else { continue };
-        let upstream: Vec<_> = upstream_rows::<D>(row).into_iter().filter_map(stage_of).collect();
-        if upstream.iter().all(|stage| D::STAGES[*stage].kind == StageKind::Plain) {
-            needed.extend(upstream.into_iter().chain([shard]));
+    for row in 0..D::TOPOLOGY.stages.len() {
+        let Some(stage) = stage_of::<D>(row) else { continue };
+        let routes_by_key = D::STAGES[stage].shard_key.is_some() && D::STAGES[stage].workers > 1;
+        if !routes_by_key {
+            continue;
+        }
+        let upstream: Vec<usize> = upstream_rows::<D>(row).into_iter().filter_map(stage_of::<D>).collect();
+        if upstream.iter().all(|before| D::STAGES[*before].kind == StageKind::Plain) {
+            needed.extend(upstream);
+            needed.push(stage);
         }
     }
     needed
+}
+
+/// Converts a row, which is an index into the topology, to the index of the same stage in `D::STAGES`.
+fn stage_of<D: Declaration>(row: usize) -> Option<usize> {
+    let name = D::TOPOLOGY.stages[row].name.trim_start_matches("r#");
+    D::STAGES.iter().position(|stage| stage.name == name)
 }
 
 /// Returns the rows of the topology for which this row waits, directly or through others.
@@ -68,16 +75,7 @@ pub(crate) fn recent_inputs<D: Declaration>(
     }
     let mut look_back = SAMPLED_ENTRIES;
     loop {
-        // This search only visits the entries, and its condition says where to stop.
-        log.find(next - look_back, |sequence, entry| {
-            if let Entry::Call { input, .. } = entry
-                && sequence < next
-                && !skipped.contains(&sequence)
-            {
-                add_input(&mut inputs, input);
-            }
-            sequence >= next || inputs.len() == MAX_SAMPLES
-        })?;
+        add_logged_inputs(&mut inputs, log, (next - look_back)..next, skipped)?;
         for sample in previous {
             add_input(&mut inputs, &sample.input);
         }
@@ -88,6 +86,28 @@ pub(crate) fn recent_inputs<D: Declaration>(
         // The last entries may all be ticks, so look further back until there is a call.
         look_back = look_back.saturating_mul(16);
     }
+}
+
+/// Adds the inputs of the calls at these sequences of the log, except for the `skipped` ones.
+fn add_logged_inputs(
+    inputs: &mut Vec<Vec<u8>>,
+    log: &impl Source,
+    sequences: Range<Sequence>,
+    skipped: &[Sequence],
+) -> Result<(), Failure> {
+    // `find` serves as a loop over the entries, which ends when the closure returns true.
+    log.find(sequences.start, |sequence, entry| {
+        if sequence >= sequences.end {
+            return true;
+        }
+        if let Entry::Call { input, .. } = entry
+            && !skipped.contains(&sequence)
+        {
+            add_input(inputs, input);
+        }
+        inputs.len() == MAX_SAMPLES
+    })?;
+    Ok(())
 }
 
 /// Adds an input to the sampled ones, if it is new and within the limits.
@@ -124,25 +144,33 @@ pub(super) fn rerouted<D: Declaration>(
     let stages = routing_stages::<D>();
     let mut rerouted = Vec::new();
     let Some(mut router) = Machine::router(recipe, &stages) else { return rerouted };
-    let has_name = |stage: &Stage, name: &str| {
-        let is_renamed = config.renamed_stages.iter().any(|it| it.old == stage.name && it.new == name);
-        stage.name == name || is_renamed || stage.former_names.iter().any(|former| former == name)
-    };
-    // If a reshard was recorded after the snapshot, the samples say nothing about the current workers.
-    let has_sampled_workers = |stage: &Stage| {
-        let mut saved_stages = snapshot.manifest.iter().flat_map(|it| &it.stages);
-        saved_stages.any(|saved| saved.id == stage.id && saved.reshards == stage.reshards)
-    };
+    // A sample names each shard by its id in the manifest, and the router by its name in this build.
     let is_comparable = |id: &str, name: &str| {
-        let mut stages = manifest.stages.iter();
-        stages.any(|stage| stage.id == id && has_name(stage, name) && has_sampled_workers(stage))
+        let mut with_id = manifest.stages.iter().filter(|stage| stage.id == id);
+        with_id.any(|stage| has_name(stage, name, config) && has_same_workers(stage, snapshot))
     };
-    for Sample { input, workers } in &snapshot.samples {
-        for (name, worker) in router.route(input) {
-            if workers.iter().any(|(id, recorded)| *recorded != worker && is_comparable(id, name)) {
+    for sample in &snapshot.samples {
+        for (name, worker) in router.route(&sample.input) {
+            let has_moved =
+                sample.workers.iter().any(|(id, recorded)| *recorded != worker && is_comparable(id, name));
+            if has_moved {
                 rerouted.push(name);
             }
         }
     }
     rerouted
+}
+
+/// Whether a stage of the manifest has this name now, had it earlier, or is renamed to it by `config`.
+fn has_name(stage: &Stage, name: &str, config: &Config) -> bool {
+    stage.name == name
+        || stage.former_names.iter().any(|former| former == name)
+        || config.renamed_stages.iter().any(|it| it.old == stage.name && it.new == name)
+}
+
+/// Whether the snapshot knows the stage, and no reshard was recorded since. After a reshard, the snapshot's
+/// samples say nothing about the current workers.
+fn has_same_workers(stage: &Stage, snapshot: &Snapshot) -> bool {
+    let Some(saved) = &snapshot.manifest else { return false };
+    saved.stages.iter().any(|it| it.id == stage.id && it.reshards == stage.reshards)
 }

@@ -171,18 +171,28 @@ impl<'a> Network<'a> {
                 return Err(Found(Fault::Failure, text));
             }
             for target in member.targets() {
-                let resolved = resolve(name, target, names, |index| members[index].input());
-                let receiver = resolved.map_err(|reason| {
-                    Found(Fault::Failure, format!("The service {reason}, or call `named`."))
-                })?;
+                let receiver = Self::find_receiver(name, target, members, names)?;
                 let caller = Caller::service(name);
                 let target = target.name();
-                if !channels.iter().any(|known| known.sender == sender && known.target == target) {
+                let has_channel = channels.iter().any(|it| it.sender == sender && it.target == target);
+                if !has_channel {
                     channels.push(Channel { sender, receiver, caller, target, answer: Position::default() });
                 }
             }
         }
         Ok(channels)
+    }
+
+    /// Returns the index of the service that `sender` means by `target`. Fails if there is none, or if its
+    /// input isn't the type that is sent to it.
+    fn find_receiver(
+        sender: &str,
+        target: &Target,
+        members: &[&'a dyn Member],
+        names: &[&str],
+    ) -> Result<usize, Found> {
+        resolve(sender, target, names, |index| members[index].input())
+            .map_err(|reason| Found(Fault::Failure, format!("The service {reason}, or call `named`.")))
     }
 
     fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
@@ -233,27 +243,37 @@ impl<'a> Network<'a> {
         })
     }
 
-    /// Sends a channel's next batch. `fate` says whether the batch and its answer arrive. The answer is the
-    /// receiver's position, and the sender logs the delivery if that position is new.
+    /// Sends a channel's next batch. `fate` says whether the batch and the receiver's answer arrive.
     fn send(&mut self, channel: usize, fate: Fate, report: &mut Report) -> Result<(), Found> {
         let Channel { sender, target, answer: last_answer, .. } = self.channels[channel];
         let messages = lock(&self.services.0[sender].channels().outboxes)[target].batch(last_answer);
         let sent = Sent { channel, start: last_answer, messages };
+        // A later `Step::Arrive` may deliver the batch late, or a second time.
         self.sent.push(sent.clone());
         if fate == Fate::Delayed {
             return Ok(());
         }
         let answer = self.arrive(&sent, report)?;
-        if fate == Fate::AnswerLost || answer == last_answer {
+        if fate == Fate::AnswerLost {
+            return Ok(());
+        }
+        self.take_answer(channel, answer)
+    }
+
+    /// Gives a channel's sender the answer, which is the receiver's position. If that position is new, the
+    /// sender logs the delivery.
+    fn take_answer(&mut self, channel: usize, answer: Position) -> Result<(), Found> {
+        let Channel { sender, target, answer: last_answer, .. } = self.channels[channel];
+        if answer == last_answer {
             return Ok(());
         }
         self.channels[channel].answer = answer;
         self.on(sender, |service| {
             // The answer must be a position in the outbox.
             let found = lock(&service.channels().outboxes)[target].find(answer);
-            found.map_err(|mismatch| {
-                Found(Fault::Delivery, format!("The channel to `{target}` halts: {mismatch}"))
-            })?;
+            if let Err(mismatch) = found {
+                return Err(Found(Fault::Delivery, format!("The channel to `{target}` halts: {mismatch}")));
+            }
             service.log_delivery(target, answer.next)
         })
     }

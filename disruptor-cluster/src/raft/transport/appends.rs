@@ -125,36 +125,32 @@ struct Appends<'a, S> {
     has_failed: bool,
 }
 
+/// Returns how long a follower may go without hearing of a commit. Large entries allow a longer time.
+#[inline]
+fn commit_delay(request: &AppendEntriesRequest<Types>) -> Duration {
+    let is_bulk = request.entries.iter().any(|entry| content_bytes(entry) >= BULK_BYTES);
+    if is_bulk { BULK_COMMIT_DELAY } else { COMMIT_DELAY }
+}
+
+/// Whether the request has entries that the leader hasn't committed yet.
+#[inline]
+fn has_uncommitted(request: &AppendEntriesRequest<Types>) -> bool {
+    let Some(last) = request.entries.last() else { return false };
+    request.leader_commit.is_none_or(|commit| last.log_id > commit)
+}
+
 impl<S> Appends<'_, S> {
-    /// Sends an append request, and adds it to `flights`, where it awaits its reply. The request leaves out
-    /// the leader's commit if one was announced recently and another request is sure to follow.
+    /// Sends an append request, and adds it to `flights`, where it awaits its reply.
     fn send(&mut self, request: AppendEntriesRequest<Types>) {
         let vote = request.vote.into();
-        let bytes = request.entries.iter().map(content_bytes).sum();
-        let is_bulk = request.entries.iter().any(|entry| content_bytes(entry) >= BULK_BYTES);
+        let bytes: usize = request.entries.iter().map(content_bytes).sum();
+        let delay = commit_delay(&request);
         let now = Instant::now();
-        let delay = if is_bulk { BULK_COMMIT_DELAY } else { COMMIT_DELAY };
-        let log = &self.client.network.log;
-        // A trailing follower's next entries wait for `delay`, unless it is behind or this request is large.
-        if let Some(trailing) = &mut self.trailing {
-            let has_all =
-                request.entries.last().is_some_and(|it| Some(it.log_id.into()) == log.state().last());
-            trailing.until = if has_all && bytes < MAX_TRAILING_BYTES { Some(now + delay) } else { None };
-        }
-        // If this request has uncommitted entries, their commit will cause another request, which can
-        // announce the commit instead.
-        let last_id = request.entries.last().map(|it| it.log_id);
-        let has_uncommitted =
-            last_id.is_some_and(|id| request.leader_commit.is_none_or(|commit| id > commit));
-        let committed = if has_uncommitted && self.announced.is_some_and(|at| now - at < delay) {
-            None
-        } else {
-            self.announced = Some(now);
-            request.leader_commit.map(Into::into)
-        };
+        self.pause_if_trailing(&request, bytes, now + delay);
+        let committed = self.announce_commit(&request, now, delay);
         let previous = request.prev_log_id.map(Into::into);
         let entries = request.entries.into_iter().map(Into::into).collect();
-        let checked = log.stream().checked();
+        let checked = self.client.network.log.stream().checked();
         let reply =
             self.client.send(&self.link, Protocol::Append { vote, previous, entries, committed, checked });
         if self.flights.is_empty() {
@@ -163,7 +159,35 @@ impl<S> Appends<'_, S> {
         }
         self.flights.push_back(Flight { reply, vote, acknowledged: self.client.acknowledged(vote), bytes });
         self.bytes += bytes;
+        // This request replaces any request without entries that was held back.
         self.held = None;
+    }
+
+    /// If the follower trails, makes the entries after this request, which has `bytes`, wait until `end`.
+    /// They don't wait if the follower is behind, or if this request is large.
+    #[inline]
+    fn pause_if_trailing(&mut self, request: &AppendEntriesRequest<Types>, bytes: usize, end: Instant) {
+        let Some(trailing) = &mut self.trailing else { return };
+        let log = &self.client.network.log;
+        let has_all = request.entries.last().is_some_and(|it| Some(it.log_id.into()) == log.state().last());
+        trailing.until = if has_all && bytes < MAX_TRAILING_BYTES { Some(end) } else { None };
+    }
+
+    /// Returns the commit that this request announces, and notes the time. Returns `None` instead if the last
+    /// announcement is more recent than `delay`, and a later request is sure to make the next one.
+    #[inline]
+    fn announce_commit(
+        &mut self,
+        request: &AppendEntriesRequest<Types>,
+        now: Instant,
+        delay: Duration,
+    ) -> Option<Id> {
+        // Committing the request's own entries will cause that later request.
+        if has_uncommitted(request) && self.announced.is_some_and(|at| now - at < delay) {
+            return None;
+        }
+        self.announced = Some(now);
+        request.leader_commit.map(Into::into)
     }
 
     fn fail(&mut self, error: io::Error) -> RPCError<Types> {
@@ -200,15 +224,18 @@ impl<S> Appends<'_, S> {
         }
     }
 
-    /// Decides whether the follower trails, which means that it gets its entries less often. Only one
-    /// follower may trail at a time. `last` is the last entry that the follower has acknowledged.
+    /// Decides whether the follower trails, which means that it gets its entries less often. `last` is
+    /// the last entry that the follower has acknowledged.
     fn decide_trailing(&mut self, last: Option<Id>) {
-        let Network { endpoint, log, trailing, .. } = &self.client.network;
+        let Network { endpoint, log, trailing: permits, .. } = &self.client.network;
         // If `last` is committed already, the other replicas are a majority without this follower.
         let is_spare = endpoint.has_few_cores && last <= log.state().committed;
         if !is_spare {
             self.trailing = None;
-        } else if let Ok(_permit) = trailing.try_acquire() {
+            return;
+        }
+        // There is only one permit, so that only one follower trails. If this one has it, it keeps it.
+        if let Ok(_permit) = permits.try_acquire() {
             self.trailing = Some(Trailing { _permit, until: None });
         }
     }
@@ -244,6 +271,39 @@ impl<S> Appends<'_, S> {
         Some(self.heard + APPEND_TIMEOUT + transfer_time)
     }
 
+    /// Polls the reply to the oldest request in flight. Stays pending if there is no such request.
+    #[inline]
+    fn poll_oldest_reply(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Reply>> {
+        match self.flights.front_mut() {
+            Some(oldest) => oldest.reply.poll_unpin(context),
+            None => Poll::Pending,
+        }
+    }
+
+    /// Returns the earliest time at which `do_due_work` has something to do.
+    #[inline]
+    fn next_due(&self) -> Option<Instant> {
+        let held_until = self.held.as_ref().map(|held| held.due);
+        [self.reply_deadline(), held_until, self.trails_until()].into_iter().flatten().min()
+    }
+
+    /// Does whatever is due at `now`. Fails if the oldest request in flight has timed out.
+    fn do_due_work(&mut self, now: Instant) -> io::Result<()> {
+        if self.reply_deadline().is_some_and(|deadline| deadline <= now) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        if let Some(trailing) = &mut self.trailing
+            && trailing.until.is_some_and(|until| until <= now)
+        {
+            // The follower's pause is over, so `take_requests` takes requests again.
+            trailing.until = None;
+        }
+        if let Some(held) = self.held.take_if(|held| held.due <= now) {
+            self.send(held.request);
+        }
+        Ok(())
+    }
+
     /// Polls the timer, which fires at `due` or earlier.
     fn poll_timer(&mut self, due: Instant, context: &mut Context<'_>) -> Poll<()> {
         // A timer that is too early stays as it is until it fires, because setting it costs a system call.
@@ -259,9 +319,8 @@ impl<S> Appends<'_, S> {
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'_, S> {
     type Item = Appended;
 
-    /// Sends what openraft has ready, and returns the next reply. While no reply is there, it waits for the
-    /// earliest of three times: the oldest request's timeout, the time to send a held request, and the end of
-    /// a trailing follower's pause.
+    /// Sends what openraft has ready, and returns the next reply. Until that reply is there, it does the work
+    /// that a timer makes due.
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Appended>> {
         let this = &mut *self;
         if this.has_failed {
@@ -269,29 +328,17 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
         }
         loop {
             this.take_requests(context);
-            if let Some(oldest) = this.flights.front_mut()
-                && let Poll::Ready(reply) = oldest.reply.poll_unpin(context)
-            {
-                return Poll::Ready(Some(this.settle(reply).map_err(|error| this.fail(error))));
+            if let Poll::Ready(reply) = this.poll_oldest_reply(context) {
+                let appended = this.settle(reply).map_err(|error| this.fail(error));
+                return Poll::Ready(Some(appended));
             }
-            let reply_deadline = this.reply_deadline();
-            let dues = [reply_deadline, this.held.as_ref().map(|held| held.due), this.trails_until()];
-            let Some(due) = dues.into_iter().flatten().min() else {
+            let Some(due) = this.next_due() else {
+                // Nothing is in flight or held back, so only openraft can bring more work.
                 return if this.input.is_done() { Poll::Ready(None) } else { Poll::Pending };
             };
             ready!(this.poll_timer(due, context));
-            let now = Instant::now();
-            if reply_deadline.is_some_and(|deadline| deadline <= now) {
-                return Poll::Ready(Some(Err(this.fail(io::ErrorKind::TimedOut.into()))));
-            }
-            if let Some(trailing) = &mut this.trailing
-                && trailing.until.is_some_and(|until| until <= now)
-            {
-                // The pause is over, so the next turn of the loop takes requests again.
-                trailing.until = None;
-            }
-            if let Some(held) = this.held.take_if(|held| held.due <= now) {
-                this.send(held.request);
+            if let Err(timeout) = this.do_due_work(Instant::now()) {
+                return Poll::Ready(Some(Err(this.fail(timeout))));
             }
         }
     }

@@ -30,7 +30,7 @@ pub(crate) struct Notes {
     /// One entry for each slot of the ring.
     roots: Box<[Caused]>,
     /// The number of messages that were caused by another message.
-    followers: AtomicU64,
+    caused_count: AtomicU64,
 }
 
 /// The last message in a slot that an agent has published.
@@ -53,17 +53,25 @@ impl Notes {
             urgent: Mutex::default(),
             last_urgent: AtomicI64::new(-1),
             roots: (0..slots).map(|_| no_root()).collect(),
-            followers: AtomicU64::new(0),
+            caused_count: AtomicU64::new(0),
         }
     }
 
-    /// Records that a message is published at this time after `started`.
+    /// Whether the `earlier` message has left the ring by the time that the slot for `claimed` is claimed.
+    /// Every agent has then passed the messages that are a whole ring earlier.
+    fn has_left_ring(&self, earlier: Sequence, claimed: Sequence) -> bool {
+        let slots = self.roots.len() as Sequence;
+        earlier + slots <= claimed
+    }
+
+    /// Records that a message is published at this time after `started`, and forgets the samples that have
+    /// left the ring.
     pub(crate) fn add_sample(&self, sequence: Sequence, time: Duration) {
         let mut samples = lock(&self.samples);
         // Insert the sample in sequence order, because another publisher may already have added a later one.
         let index = samples.partition_point(|(noted, _)| *noted < sequence);
         samples.insert(index, (sequence, time.as_nanos() as u64));
-        while samples.front().is_some_and(|(noted, _)| noted + self.roots.len() as Sequence <= sequence) {
+        while samples.front().is_some_and(|(oldest, _)| self.has_left_ring(*oldest, sequence)) {
             samples.pop_front();
         }
         self.last_sample.fetch_max(sequence, Ordering::Relaxed);
@@ -72,9 +80,7 @@ impl Notes {
     pub(crate) fn add_control(&self, sequence: Sequence, agent: &str, control: Control) {
         let mut controls = lock(&self.controls);
         controls.insert(sequence, (agent.to_owned(), control));
-        // This slot is claimed, so every agent has passed the messages that are a whole ring earlier.
-        let slots = self.roots.len() as Sequence;
-        while controls.first_key_value().is_some_and(|(first, _)| first + slots <= sequence) {
+        while controls.first_key_value().is_some_and(|(oldest, _)| self.has_left_ring(*oldest, sequence)) {
             controls.pop_first();
         }
         self.last_control.fetch_max(sequence, Ordering::Relaxed);
@@ -84,7 +90,7 @@ impl Notes {
     pub(crate) fn add_urgent(&self, sequence: Sequence) {
         let mut urgent = lock(&self.urgent);
         urgent.insert(sequence);
-        while urgent.first().is_some_and(|first| first + self.roots.len() as Sequence <= sequence) {
+        while urgent.first().is_some_and(|oldest| self.has_left_ring(*oldest, sequence)) {
             urgent.pop_first();
         }
         self.last_urgent.fetch_max(sequence, Ordering::Relaxed);
@@ -111,7 +117,7 @@ impl Notes {
         let caused = &self.roots[sequence as usize % self.roots.len()];
         caused.root.store(root, Ordering::Relaxed);
         caused.sequence.store(sequence, Ordering::Relaxed);
-        self.followers.fetch_add(1, Ordering::Relaxed);
+        self.caused_count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the first sequence at or after `sequence` that is a latency sample or a control message, or
@@ -150,13 +156,15 @@ impl Notes {
         lock(&self.controls).get(&sequence).cloned()
     }
 
-    /// Returns the sequence of this message's root, which is its own sequence if nothing caused it.
+    /// Returns the first message in this message's chain of causes: the message itself, if nothing caused it.
     pub(crate) fn root(&self, sequence: Sequence) -> Sequence {
-        if self.followers.load(Ordering::Relaxed) == 0 {
+        if self.caused_count.load(Ordering::Relaxed) == 0 {
             return sequence;
         }
-        let Caused { sequence: own, root } = &self.roots[sequence as usize % self.roots.len()];
-        if own.load(Ordering::Relaxed) == sequence { root.load(Ordering::Relaxed) } else { sequence }
+        let entry = &self.roots[sequence as usize % self.roots.len()];
+        // Only a message with a cause writes its slot's entry, so the entry may belong to an older message.
+        let has_cause = entry.sequence.load(Ordering::Relaxed) == sequence;
+        if has_cause { entry.root.load(Ordering::Relaxed) } else { sequence }
     }
 }
 

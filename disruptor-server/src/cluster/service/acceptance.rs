@@ -36,15 +36,20 @@ impl Cluster {
         let has_diverged_there =
             failure.is_some_and(|it| it.kind == FailureKind::Diverged && it.sequence == Some(sequence));
         let must_lead_first = has_diverged_there && !self.is_available(&host.name);
-        if !must_lead_first {
-            return self.accept_and_announce(host, sequence);
+        if must_lead_first {
+            // Inside `overrule`, the replica counts as ready to lead, although it has diverged.
+            return host.replica.overrule(|| self.lead_and_accept(host, sequence));
         }
-        host.replica.overrule(|| {
-            if let Some(Err(error)) = self.promote(&host.name, ELECTION_TIMEOUT) {
-                return Err(Error::Rejected { reason: error.to_string() });
-            }
-            self.accept_and_announce(host, sequence)
-        })
+        self.accept_and_announce(host, sequence)
+    }
+
+    /// Makes this server the service's leader, and then accepts the divergence.
+    fn lead_and_accept(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
+        match self.promote(&host.name, ELECTION_TIMEOUT) {
+            Some(Err(error)) => Err(Error::Rejected { reason: error.to_string() }),
+            // `None` means that the service isn't replicated, and so needs no election.
+            Some(Ok(())) | None => self.accept_and_announce(host, sequence),
+        }
     }
 
     /// Has the service accept the divergence, and then tells the other replicas.

@@ -92,7 +92,7 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiErro
         check_parameters(operation, method, query, publishes, &mut warnings)?;
     }
     for name in headers.keys() {
-        if is_unused(operation, name, headers, publishes) {
+        if !may_have_effect(operation, name, headers, publishes) {
             warnings.add(format!("the header {} has no effect on this request", quote(name.as_str())));
         }
     }
@@ -123,28 +123,47 @@ fn check_parameters(
     publishes: bool,
     warnings: &mut Warnings,
 ) -> Result<(), ApiError> {
-    let pairs = query.split('&').filter(|it| !it.is_empty()).map(|it| it.split_once('=').unwrap_or((it, "")));
-    let has_until = || pairs.clone().any(|(name, _)| name == "until");
-    for (name, value) in pairs.clone() {
+    for (name, value) in split_query(query) {
         let name = percent_decode_str(name).decode_utf8_lossy();
         if !operation.takes_parameter(&name) {
-            if !method.is_safe() && is_safeguard(&name) {
-                let detail = format!("this route has no parameter {}, so nothing was changed", quote(&name));
-                let help = "correct the parameter's name, or remove the parameter";
-                return Err(ApiError::invalid_parameter(detail).help(help));
-            }
+            check_safe_to_ignore(method, &name)?;
             warnings.add(format!("this route has no parameter {}", quote(&name)));
             continue;
         }
-        if percent_decode_str(value).decode_utf8().is_err() {
-            // The query's parser replaces invalid bytes, which would make different keys equal.
-            let detail = format!("the parameter {} isn't UTF-8", quote(&name));
-            let help = "percent-encode the UTF-8 bytes of the value";
-            return Err(ApiError::invalid_parameter(detail).help(help));
-        }
-        if publishes && name == "timeout" && !has_until() {
+        check_utf8(&name, value)?;
+        if publishes && name == "timeout" && !has_parameter(query, "until") {
             warnings.add("the parameter `timeout` has no effect without `until`".to_owned());
         }
+    }
+    Ok(())
+}
+
+/// Returns the name and the value of each parameter, both still percent-encoded.
+fn split_query(query: &str) -> impl Iterator<Item = (&str, &str)> {
+    query.split('&').filter(|it| !it.is_empty()).map(|it| it.split_once('=').unwrap_or((it, "")))
+}
+
+fn has_parameter(query: &str, wanted: &str) -> bool {
+    split_query(query).any(|(name, _)| name == wanted)
+}
+
+/// Rejects a parameter that the route lacks, if it is meant to prevent a change that this method may make.
+fn check_safe_to_ignore(method: &Method, name: &str) -> Result<(), ApiError> {
+    if !method.is_safe() && is_safeguard(name) {
+        let detail = format!("this route has no parameter {}, so nothing was changed", quote(name));
+        let help = "correct the parameter's name, or remove the parameter";
+        return Err(ApiError::invalid_parameter(detail).help(help));
+    }
+    Ok(())
+}
+
+/// Rejects a parameter whose decoded value isn't UTF-8. The query's parser would replace the invalid bytes,
+/// which would make different keys equal.
+fn check_utf8(name: &str, value: &str) -> Result<(), ApiError> {
+    if percent_decode_str(value).decode_utf8().is_err() {
+        let detail = format!("the parameter {} isn't UTF-8", quote(name));
+        let help = "percent-encode the UTF-8 bytes of the value";
+        return Err(ApiError::invalid_parameter(detail).help(help));
     }
     Ok(())
 }
@@ -156,21 +175,29 @@ fn is_safeguard(parameter: &str) -> bool {
     SAFEGUARDS.contains(&normalized.as_str())
 }
 
-/// Whether a header that the server knows has no effect on this request. `publishes` says whether the request
-/// posts events to one pipeline.
+/// Whether a header may have an effect on this request. `publishes` says whether the request posts events to
+/// one pipeline.
 #[inline]
-fn is_unused(operation: &Operation, name: &HeaderName, headers: &HeaderMap, publishes: bool) -> bool {
+fn may_have_effect(operation: &Operation, name: &HeaderName, headers: &HeaderMap, publishes: bool) -> bool {
     if name.as_str().starts_with(CLOUD_EVENT_PREFIX) {
-        let is_binary_mode = publishes && headers.contains_key("ce-specversion") && !is_structured(headers);
-        let is_overridden = name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE);
-        return !is_binary_mode || is_overridden;
+        return publishes && is_used_attribute(name, headers);
     }
     if name == DRY_RUN {
-        let publishes_with_key = publishes && headers.contains_key(IDEMPOTENCY_KEY);
-        return !publishes_with_key;
+        return publishes && headers.contains_key(IDEMPOTENCY_KEY);
     }
-    let is_for_some_routes = name == IDEMPOTENCY_KEY || name == IDEMPOTENCY_PART || name == LAST_EVENT_ID;
-    is_for_some_routes && !operation.takes_header(name.as_str())
+    if name == IDEMPOTENCY_KEY || name == IDEMPOTENCY_PART || name == LAST_EVENT_ID {
+        return operation.takes_header(name.as_str());
+    }
+    // No other header gets a warning.
+    true
+}
+
+/// Whether a publish request takes an attribute of its CloudEvent from this `ce-` header.
+fn is_used_attribute(name: &HeaderName, headers: &HeaderMap) -> bool {
+    // Only in binary mode are the attributes in the headers. In structured mode, they are in the body.
+    let is_binary_mode = headers.contains_key("ce-specversion") && !is_structured(headers);
+    let is_overridden = name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE);
+    is_binary_mode && !is_overridden
 }
 
 fn has_body(headers: &HeaderMap) -> bool {

@@ -16,6 +16,7 @@ use crate::clients::Client;
 use crate::http::body::{COPIES, FREE_BYTES};
 use crate::http::guard::{self, Pass};
 use crate::http::idempotency::check_key;
+use crate::http::problem::ApiError;
 use crate::http::service;
 use crate::http::target::{Route, Target, find_route};
 use crate::traces;
@@ -92,26 +93,39 @@ impl Repeats {
     ) -> Option<Repeated<'a>> {
         let (head, pass) = self.checked.as_ref()?;
         let Call { key, body, bytes } = head.find_call(read)?;
-        let id = key.map(check_key).transpose().ok()?;
-        let is_small = COPIES * body.len() <= FREE_BYTES && body.len() as u64 <= pass.policy.limits.request.0;
-        if !is_small || !needs_no_conversion(body) || !pass.is_valid(app) {
+        let id = match key {
+            Some(key) => Some(check_key(key).ok()?),
+            None => None,
+        };
+        let may_skip_checks = is_small(body, &pass.policy) && needs_no_conversion(body) && pass.is_valid(app);
+        if !may_skip_checks {
             return None;
         }
+        // The rate limit still applies. `admit` returns how many of the requests may proceed.
         let may_call = || guard::admit(&pass.policy, client, arrived, 1) == 1;
         let replied =
             service::try_call(app, &head.service, body, id, pass.caller.as_ref(), arrived, &may_call)?;
+        // This call is now the newest request, so `confirm` must not accept the head of an earlier one.
         self.proposed = None;
-        let answer = async move {
-            let answer = match replied.await {
-                Ok(text) => Answer::Json(text),
-                // Box this future, so that the futures of all other calls stay small.
-                Err(failure) => Box::pin(collect(failure.into_response())).await,
-            };
-            app.counters.count_answers(answer.status().as_u16(), 1);
-            answer
-        };
-        Some(Repeated { answer: Box::pin(answer), bytes })
+        Some(Repeated { answer: Box::pin(await_answer(app, replied)), bytes })
     }
+}
+
+/// Waits for the service's reply, and returns it as an answer, whose status it counts.
+async fn await_answer(app: &App, replied: impl Future<Output = Result<Vec<u8>, ApiError>>) -> Answer {
+    let answer = match replied.await {
+        Ok(text) => Answer::Json(text),
+        // Box this future, so that the futures of all other calls stay small.
+        Err(failure) => Box::pin(collect(failure.into_response())).await,
+    };
+    app.counters.count_answers(answer.status().as_u16(), 1);
+    answer
+}
+
+/// Whether a body needs no reservation of memory, and is within the size limit for requests.
+#[inline]
+fn is_small(body: &[u8], policy: &Policy) -> bool {
+    COPIES * body.len() <= FREE_BYTES && body.len() as u64 <= policy.limits.request.0
 }
 
 /// Whether a body begins like JSON in UTF-8, which reaches the service unchanged whatever its media type is.
@@ -152,45 +166,63 @@ impl Head {
         let mut request = httparse::Request::new(&mut headers);
         let parsed = request.parse(&read[..read.len().min(MAX_HEAD_BYTES)]).ok()?;
         let httparse::Status::Complete(head_bytes) = parsed else { return None };
-        let range_of = |value: &[u8]| {
-            let start = value.as_ptr().addr() - read.as_ptr().addr();
-            start..start + value.len()
-        };
-        let authorization = request.headers.iter().find(|it| it.name.eq_ignore_ascii_case("authorization"));
-        let credential = match authorization {
-            Some(header) if !header.value.is_empty() => range_of(header.value),
-            _ => 0..0,
-        };
-        let fields = find_fields(request.headers, range_of)?;
+        let credential = find_credential(request.headers, read);
+        let fields = find_fields(request.headers, |value| range_in(read, value))?;
         Some(Self { text: read[..head_bytes].into(), fields, credential, service: service.to_owned() })
     }
 
     /// Returns the call at the start of `read`, if it is complete, and its head equals this one byte for
     /// byte, apart from the values of the idempotency key and the length.
     fn find_call<'a>(&self, read: &'a [u8]) -> Option<Call<'a>> {
-        let mut rest = read;
-        let mut text_offset = 0;
         let mut key = None;
         let mut length = None;
-        for (field, range) in &self.fields {
-            rest = rest.strip_prefix(&self.text[text_offset..range.start])?;
-            // A value consists of visible ASCII characters. They can't end a header, so the head keeps its
-            // structure.
-            let value_bytes = rest.iter().position(|byte| !byte.is_ascii_graphic())?;
-            let (value, after) = rest.split_at(value_bytes);
-            let value = str::from_utf8(value).ok()?;
+        // The head alternates between fixed text, which `read` must repeat, and values that may differ.
+        let mut rest = read;
+        let mut fixed_start = 0;
+        for (field, value_range) in &self.fields {
+            let fixed_text = &self.text[fixed_start..value_range.start];
+            let (value, after_value) = split_value(rest.strip_prefix(fixed_text)?)?;
             match field {
                 Field::Key => key = Some(value),
-                // Rust's parser accepts a sign, but HTTP doesn't.
-                Field::Length if value.starts_with('+') => return None,
-                Field::Length => length = value.parse().ok(),
+                Field::Length => length = parse_length(value),
             }
-            rest = after;
-            text_offset = range.end;
+            rest = after_value;
+            fixed_start = value_range.end;
         }
-        rest = rest.strip_prefix(&self.text[text_offset..])?;
-        let body = rest.get(..length?)?;
-        Some(Call { key, body, bytes: read.len() - rest.len() + body.len() })
+        let after_head = rest.strip_prefix(&self.text[fixed_start..])?;
+        let head_bytes = read.len() - after_head.len();
+        let body = after_head.get(..length?)?;
+        Some(Call { key, body, bytes: head_bytes + body.len() })
+    }
+}
+
+/// Splits `read` into the header value at its start, and what follows. Returns `None` if nothing follows yet.
+#[inline]
+fn split_value(read: &[u8]) -> Option<(&str, &[u8])> {
+    // A value consists of visible ASCII characters. They can't end a header, so the head keeps its structure.
+    let value_bytes = read.iter().position(|byte| !byte.is_ascii_graphic())?;
+    let (value, after) = read.split_at(value_bytes);
+    Some((str::from_utf8(value).ok()?, after))
+}
+
+/// Parses the value of `Content-Length`.
+#[inline]
+fn parse_length(value: &str) -> Option<usize> {
+    // Rust's parser accepts a sign, but HTTP doesn't.
+    if value.starts_with('+') { None } else { value.parse().ok() }
+}
+
+/// Returns where `part` is in `whole`, of which it must be a slice.
+fn range_in(whole: &[u8], part: &[u8]) -> Range<usize> {
+    let start = part.as_ptr().addr() - whole.as_ptr().addr();
+    start..start + part.len()
+}
+
+/// Returns where the value of the first `Authorization` is in `read`, or an empty range if there is none.
+fn find_credential(headers: &[httparse::Header<'_>], read: &[u8]) -> Range<usize> {
+    match headers.iter().find(|it| it.name.eq_ignore_ascii_case("authorization")) {
+        Some(header) if !header.value.is_empty() => range_in(read, header.value),
+        _ => 0..0,
     }
 }
 

@@ -64,11 +64,32 @@ struct Partial {
 }
 
 /// An event that was serialized into a buffer.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 struct Written {
     sequence: Sequence,
     /// Where the event begins in the buffer.
     offset: usize,
+    /// The id with which a browser reconnects after this event. Only server-sent events have one.
+    id: Option<LastEvent>,
+}
+
+/// The result of trying to serialize the next event.
+enum Attempt {
+    Wrote(Written),
+    /// The reader has skipped events that retention has removed, and can try again at once.
+    Skipped,
+    NoEventYet,
+    Ended(End),
+}
+
+/// What has ended a wait for new events.
+enum WakeUp {
+    /// The consumer says whether more events may follow.
+    Consumer(Result<bool, ConsumeError>),
+    Stopping,
+    Tick,
+    /// The buffers have been kept for as long as they may be.
+    BuffersExpired,
 }
 
 /// A client that reads events. The server keeps no state for the client after the connection closes.
@@ -226,49 +247,60 @@ impl Reading {
         future.await
     }
 
-    /// Waits until there may be new events, and then returns `None`, so that the caller tries to read. A
-    /// timer can cause `None` too. Returns a step if a heartbeat is due or reading has ended. A long wait, or
-    /// a lack of memory, frees the reader's buffers.
+    /// Waits for new events or a timer. Returns a step if a heartbeat is due or reading has ended. `None`
+    /// tells the caller to try to read again.
     async fn wait_for_events(&mut self) -> Option<Step> {
+        match self.wait_for_wake_up().await {
+            WakeUp::Consumer(Ok(true)) => None,
+            WakeUp::Consumer(Ok(false)) => Some(Step::End(self.explain(None))),
+            WakeUp::Consumer(Err(error)) => Some(Step::End(self.explain(Some(error)))),
+            WakeUp::Stopping => Some(Step::End(End::Stopping)),
+            WakeUp::Tick => self.handle_tick(),
+            WakeUp::BuffersExpired => {
+                self.release();
+                None
+            }
+        }
+    }
+
+    /// Waits for whichever `WakeUp` comes first. If the reader may not keep its buffers while it waits, this
+    /// frees them first.
+    async fn wait_for_wake_up(&mut self) -> WakeUp {
         let keep_timeout = self.outlet.keep_timeout();
         if keep_timeout.is_none() {
             self.release();
         }
         let expired = async { tokio::time::sleep(keep_timeout.unwrap_or_default()).await };
-        let ready = tokio::select! {
-            ready = self.consumer.wait_async() => Some(ready),
-            _ = self.stops.wait_for(|stops| *stops) => return Some(Step::End(End::Stopping)),
-            _ = self.ticks.tick() => {
-                // A heartbeat is due if nothing was sent since the last tick. It counts as data sent before
-                // the next tick, so an idle reader gets a heartbeat at every second tick.
-                let was_silent = !self.has_sent_since_tick;
-                self.has_sent_since_tick = was_silent;
-                let is_due = was_silent && self.partial.is_none();
-                return if is_due { Some(Step::Heartbeat) } else { None };
-            }
-            () = expired, if keep_timeout.is_some() => None,
-        };
-        let Some(ready) = ready else {
-            // The buffers have been kept for as long as they may be.
-            self.release();
-            return None;
-        };
-        match ready {
-            Ok(true) => None,
-            Ok(false) => Some(Step::End(self.explain(None))),
-            Err(error) => Some(Step::End(self.explain(Some(error)))),
+        tokio::select! {
+            ready = self.consumer.wait_async() => WakeUp::Consumer(ready),
+            _ = self.stops.wait_for(|stops| *stops) => WakeUp::Stopping,
+            _ = self.ticks.tick() => WakeUp::Tick,
+            () = expired, if keep_timeout.is_some() => WakeUp::BuffersExpired,
         }
+    }
+
+    /// Returns a heartbeat if nothing was sent since the last tick, unless an event is only partly sent.
+    fn handle_tick(&mut self) -> Option<Step> {
+        if self.has_sent_since_tick {
+            self.has_sent_since_tick = false;
+            return None;
+        }
+        // The heartbeat counts as sent data, so an idle reader gets one at every second tick.
+        self.has_sent_since_tick = true;
+        if self.is_within_event() { None } else { Some(Step::Heartbeat) }
     }
 
     /// Frees all buffers. If they held the unsent rest of an event, the consumer will repeat that event.
     fn release(&mut self) {
-        let rest = self.partial.as_mut().map(|partial| std::mem::take(&mut partial.rest));
-        let repeats = rest.is_some_and(|rest| !rest.is_empty());
-        if repeats {
-            // The event will be serialized and counted again.
+        let must_repeat = self.partial.as_ref().is_some_and(|partial| !partial.rest.is_empty());
+        if let Some(partial) = &mut self.partial {
+            partial.rest = Bytes::new();
+        }
+        if must_repeat {
+            // The event has counted against the limit already, and will count again when it is repeated.
             self.left += 1;
         }
-        self.consumer.release_memory(repeats);
+        self.consumer.release_memory(must_repeat);
         self.outlet.release();
     }
 
@@ -301,22 +333,30 @@ impl Reading {
         }
     }
 
-    /// Serializes the next events, and returns them as a chunk. If the last event goes too far beyond
-    /// `max_bytes`, the chunk ends there, and `partial` keeps the rest of that event.
+    /// Serializes the next events, and returns them as a chunk. If the chunk would be much larger than
+    /// `max_bytes`, its last event is split.
     fn begin_events(&mut self, max_bytes: usize) -> Bytes {
         let mut buffer = BytesMut::with_capacity(self.capacity);
         // Each WebSocket message carries exactly one event, so stop after the first event.
         let enough = if self.writer.frame() == Frame::Nothing { 1 } else { max_bytes };
         let last = self.fill(&mut buffer, enough);
+        // The next chunk is probably about as large as this one.
         self.capacity = if buffer.is_empty() { 0 } else { buffer.len().min(max_bytes) + SLACK_BYTES / 4 };
-        let Some(Written { sequence, offset }) = last else { return buffer.freeze() };
-        if buffer.len() <= max_bytes + SLACK_BYTES {
-            return buffer.freeze();
+        let is_too_large = buffer.len() > max_bytes + SLACK_BYTES;
+        match last {
+            Some(last) if is_too_large => self.split_last_event(buffer, last, max_bytes),
+            _ => buffer.freeze(),
         }
-        let bytes = Bytes::copy_from_slice(&buffer[..max_bytes]);
-        buffer.advance(max_bytes);
-        self.partial = Some(Partial { sequence, sent_bytes: max_bytes - offset, rest: buffer.freeze() });
-        bytes
+    }
+
+    /// Returns the first `chunk_bytes` of the buffer, which end within the event `last`. The rest of that
+    /// event is kept in `partial`.
+    fn split_last_event(&mut self, mut buffer: BytesMut, last: Written, chunk_bytes: usize) -> Bytes {
+        let chunk = Bytes::copy_from_slice(&buffer[..chunk_bytes]);
+        buffer.advance(chunk_bytes);
+        let sent_bytes = chunk_bytes - last.offset;
+        self.partial = Some(Partial { sequence: last.sequence, sent_bytes, rest: buffer.freeze() });
+        chunk
     }
 
     /// Returns the next chunk of a partly sent event, which is serialized again if its buffer was freed. The
@@ -339,73 +379,88 @@ impl Reading {
     }
 
     /// Serializes a partly sent event again, and returns the part that hasn't been sent. Returns `None` if
-    /// the event's filters were interrupted, or if the event is gone, which also sets `end`.
+    /// that isn't possible, for now or for good.
     fn serialize_rest(&mut self, partial: &Partial) -> Option<Bytes> {
         let mut buffer = BytesMut::new();
+        // Asking for one byte gives one whole event. After `release`, the consumer repeats the partial one.
         let written = self.fill(&mut buffer, 1);
         if self.consumer.is_busy() {
+            // The event's filters were interrupted, so a later step tries again.
             return None;
         }
-        let is_same_event = written == Some(Written { sequence: partial.sequence, offset: 0 });
-        if !is_same_event || buffer.len() <= partial.sent_bytes {
-            // The partly sent event can't be serialized again, because retention has removed it.
-            self.end = Some(End::Closed);
-            return None;
+        let is_same_event = written.is_some_and(|it| it.sequence == partial.sequence && it.offset == 0);
+        if is_same_event && buffer.len() > partial.sent_bytes {
+            return Some(buffer.freeze().slice(partial.sent_bytes..));
         }
-        Some(buffer.freeze().slice(partial.sent_bytes..))
+        // Retention has removed the event, so reading ends.
+        self.end = Some(End::Closed);
+        None
     }
 
     /// Serializes the available events until the buffer has `enough` bytes, and returns the last of them.
-    /// Server-sent events are followed by the id of the last one. Sets `end` if reading is complete or has
-    /// failed.
+    /// Sets `end` if reading is complete or has failed.
     fn fill(&mut self, buffer: &mut BytesMut, enough: usize) -> Option<Written> {
-        let is_server_sent = self.writer.frame() == Frame::ServerSent;
         let mut last = None;
-        let mut last_id = None;
         while buffer.len() < enough {
-            if self.is_complete() {
-                self.end = Some(End::Complete);
-                break;
+            match self.write_next(buffer) {
+                Attempt::Wrote(written) => last = Some(written),
+                Attempt::Skipped => {}
+                Attempt::NoEventYet => break,
+                Attempt::Ended(end) => {
+                    self.end = Some(end);
+                    break;
+                }
             }
-            let event = match self.consumer.poll() {
-                Ok(Polled::Event(event)) => event,
-                Ok(Polled::Busy) => {
-                    self.end = if self.deletion.has_begun() { Some(self.explain(None)) } else { None };
-                    break;
-                }
-                Ok(Polled::Empty) => {
-                    // No event is available. Without `follow`, reading is complete, even if the stage in
-                    // `after` hasn't reached the end of the stream yet.
-                    self.end = if self.follows() { None } else { Some(End::Complete) };
-                    break;
-                }
-                // Retention has removed the first event, and the reader takes whatever is left.
-                Err(ConsumeError::Gone { wanted, first }) if self.movable_start == Some(wanted) => {
-                    self.movable_start = Some(first);
-                    if let Err(error) = self.consumer.skip_to(first) {
-                        self.end = Some(End::Failed(error.into()));
-                        break;
-                    }
-                    continue;
-                }
-                Err(error) => {
-                    self.end = Some(self.explain(Some(error)));
-                    break;
-                }
-            };
-            self.movable_start = None;
-            last = Some(Written { sequence: event.sequence, offset: buffer.len() });
-            if is_server_sent {
-                let time = Some(event.time());
-                last_id = Some(LastEvent { sequence: event.sequence, time, instance: self.instance });
-            }
-            self.writer.write(&event, buffer);
-            self.left -= 1;
         }
-        if let Some(id) = last_id {
+        // Server-sent events are followed by the id of the last one.
+        if let Some(Written { id: Some(id), .. }) = last {
             buffer.extend_from_slice(id_block(id).as_bytes());
         }
         last
+    }
+
+    /// Tries to serialize one more event into the buffer, without waiting for new events.
+    #[inline]
+    fn write_next(&mut self, buffer: &mut BytesMut) -> Attempt {
+        if self.is_complete() {
+            return Attempt::Ended(End::Complete);
+        }
+        let follows = self.follows();
+        let event = match self.consumer.poll() {
+            Ok(Polled::Event(event)) => event,
+            Ok(Polled::Empty) if follows => return Attempt::NoEventYet,
+            // Without `follow`, reading is complete, even if the stage in `after` hasn't reached the end of
+            // the stream yet.
+            Ok(Polled::Empty) => return Attempt::Ended(End::Complete),
+            Ok(Polled::Busy) if self.deletion.has_begun() => return Attempt::Ended(self.explain(None)),
+            Ok(Polled::Busy) => return Attempt::NoEventYet,
+            Err(error) => return self.skip_or_end(error),
+        };
+        // Now that reading has begun, it must not skip events any more.
+        self.movable_start = None;
+        let mut written = Written { sequence: event.sequence, offset: buffer.len(), id: None };
+        if self.writer.frame() == Frame::ServerSent {
+            let time = Some(event.time());
+            written.id = Some(LastEvent { sequence: event.sequence, time, instance: self.instance });
+        }
+        self.writer.write(&event, buffer);
+        self.left -= 1;
+        Attempt::Wrote(written)
+    }
+
+    /// Handles an error of the consumer. If retention has removed the first event, and the client wants
+    /// whatever is retained, this skips to the oldest event. Any other error ends reading.
+    fn skip_or_end(&mut self, error: ConsumeError) -> Attempt {
+        match error {
+            ConsumeError::Gone { wanted, first } if self.movable_start == Some(wanted) => {
+                self.movable_start = Some(first);
+                match self.consumer.skip_to(first) {
+                    Ok(()) => Attempt::Skipped,
+                    Err(error) => Attempt::Ended(End::Failed(error.into())),
+                }
+            }
+            other => Attempt::Ended(self.explain(Some(other))),
+        }
     }
 
     /// Whether the reader has reached its limit of events, or the sequence at which reading ends.

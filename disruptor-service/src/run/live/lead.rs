@@ -35,47 +35,69 @@ impl<D: Declaration> Run<D> {
         self.sessions.write(&leading, sleep)
     }
 
-    /// Logs a request for a snapshot if one is due or was asked for, unless another is in progress. If none
-    /// is due, it makes the collector wake the supervisor after enough calls.
+    /// Logs a request for a snapshot if one is due or was asked for, unless another is in progress.
     fn request_snapshot(&mut self) {
         let shared = &self.shared;
         let ports = &self.handle.ports;
+        // Forget the last request once it has passed through the ring, or is lost.
         self.snapshot_request.take_if(|receipt| !shared.gate.is_in_flight(receipt));
+        // Cancel any wake-up that the previous turn has asked the collector for.
         ports.wake_at_work.set(i64::MAX);
-        if self.snapshot_request.is_some() || ports.is_snapshotting.get() {
+        let is_in_progress = self.snapshot_request.is_some() || ports.is_snapshotting.get();
+        if is_in_progress {
             return;
         }
         let work = ports.work.get();
-        let last_request = self.snapshot;
-        let due_at_work = last_request.work.saturating_add_unsigned(shared.config.snapshot_calls);
-        let has_new_work = work > last_request.work;
-        let is_late = has_new_work && last_request.at.elapsed() >= shared.config.snapshot_interval;
-        let is_due = work >= due_at_work || is_late || self.holds_back_retention();
-        let is_wanted = is_due || lock(&shared.commands).snapshot;
-        if !is_wanted {
-            ports.wake_at_work.set(due_at_work);
-            return;
+        let is_wanted = self.is_snapshot_due(work) || lock(&shared.commands).snapshot;
+        if is_wanted {
+            self.log_snapshot_request(work);
+        } else {
+            // The collector wakes the supervisor once there have been enough calls for a snapshot.
+            ports.wake_at_work.set(self.snapshot_due_at_work());
         }
+    }
+
+    /// Returns the value of `work`, the count of this run's calls and ticks, at which a snapshot becomes due.
+    fn snapshot_due_at_work(&self) -> i64 {
+        self.snapshot.work.saturating_add_unsigned(self.shared.config.snapshot_calls)
+    }
+
+    /// Whether a snapshot is due, now that this run has seen `work` calls and ticks.
+    fn is_snapshot_due(&self, work: i64) -> bool {
+        let last_request = self.snapshot;
+        let has_new_work = work > last_request.work;
+        let is_late = has_new_work && last_request.at.elapsed() >= self.shared.config.snapshot_interval;
+        is_late || work >= self.snapshot_due_at_work() || self.is_snapshot_due_for_retention()
+    }
+
+    /// Appends a request for a snapshot to the log, and remembers that it was made at this count of `work`.
+    fn log_snapshot_request(&mut self, work: i64) {
         // If the log refuses the entry, the next turn tries again.
-        let Ok(receipt) = shared.gate.append(Entry::Snapshot, SystemTime::now()) else { return };
-        lock(&shared.commands).snapshot = false;
+        let Ok(receipt) = self.shared.gate.append(Entry::Snapshot, SystemTime::now()) else { return };
+        lock(&self.shared.commands).snapshot = false;
         self.snapshot_request = Some(receipt);
         self.snapshot = Mark::now(work);
         self.has_requested_snapshot = true;
     }
 
-    /// Returns true if a new snapshot is due so that retention by age can remove old data. One is needed even
-    /// without new calls, because the older stored snapshot keeps retention from removing the log after it,
-    /// and both stored snapshots contain replies.
-    fn holds_back_retention(&self) -> bool {
+    /// Whether retention by age needs a new snapshot, so that it can remove old data.
+    ///
+    /// That happens even without new calls. Two snapshots are stored: the older one keeps retention from
+    /// removing the log after it, and both contain replies.
+    fn is_snapshot_due_for_retention(&self) -> bool {
         let Some(age) = self.retention_age else { return false };
         let interval = (age / SNAPSHOTS_PER_RETENTION_AGE).max(CHECKPOINT_INTERVAL);
-        let since_request = self.snapshot.at.elapsed();
-        // `since_request` starts at zero in each run, so a service that often restarts would never reach the
+        let has_interval_passed = self.snapshot.at.elapsed() >= interval;
+        // That clock starts again with each run, so a service that often restarts would never reach the
         // interval. Until the run's first request, the stored snapshot's age therefore counts too.
-        let snapshot = lock(&self.shared.current).status.snapshot;
-        let is_old = snapshot.is_none_or(|it| it.time.elapsed().is_ok_and(|elapsed| elapsed >= interval));
-        since_request >= interval || (is_old && !self.has_requested_snapshot)
+        let is_due_from_earlier_run = self.lacks_snapshot_within(interval) && !self.has_requested_snapshot;
+        has_interval_passed || is_due_from_earlier_run
+    }
+
+    /// Whether there is no stored snapshot, or the newest one is at least `age` old.
+    fn lacks_snapshot_within(&self, age: Duration) -> bool {
+        let Some(newest) = lock(&self.shared.current).status.snapshot else { return true };
+        newest.time.elapsed().is_ok_and(|elapsed| elapsed >= age)
     }
 
     /// Asks the collector to log the hashes of any new calls, and syncs the positions of the effects.

@@ -34,23 +34,31 @@ impl<D: Declaration> Run<D> {
         stalls.iter().flatten().any(|stall| stall.since.elapsed() >= MAX_STALL_IN_RECOVERY)
     }
 
-    /// If a stuck effect holds up the recovery, turns this run into a side run, which only runs the effects.
-    /// Returns the effects' ports, with which the caller must then start a new main run. Returns `None` if
-    /// this run doesn't become a side run. If its plan is outdated, the run is made to end instead.
-    pub(crate) fn set_aside_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
-        let ports = &self.handle.ports;
+    /// Whether this run isn't live yet, and waits for a stuck effect of its own.
+    fn is_recovery_held_up(&self) -> bool {
         let has_own_effects = self.side_run.is_none();
-        let is_recovery_held_up = !ports.is_live.get() && has_own_effects && self.has_stuck_effect();
-        if !is_recovery_held_up {
+        !self.handle.ports.is_live.get() && has_own_effects && self.has_stuck_effect()
+    }
+
+    /// If a stuck effect holds up the recovery, tries to turn this run into a side run, which only runs the
+    /// effects. On success, returns the effects' ports, with which the caller must start a new main run.
+    pub(crate) fn set_aside_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
+        if !self.is_recovery_held_up() {
             return None;
         }
-        if lock(&self.handle.watch).is_premature(self.log.next_sequence()) {
+        let ports = &self.handle.ports;
+        let needs_new_plan = lock(&self.handle.watch).is_premature(self.log.next_sequence());
+        if needs_new_plan {
+            // Make this run end instead, so that the supervisor plans the recovery again.
             ports.fail(RunError::Replan);
             return None;
         }
-        if !ports.side_run.set_aside(|| self.shared.gate.processed()) {
+        let is_set_aside = ports.side_run.set_aside(|| self.shared.gate.processed());
+        if !is_set_aside {
+            // The collector is in a batch, or the run is aside already.
             return None;
         }
+        // From now on, the main run stores the snapshots.
         self.threads.stop_snapshots(ports);
         Some(Arc::clone(&ports.effects))
     }
@@ -61,16 +69,17 @@ impl<D: Declaration> Run<D> {
         Self { side_run: Some(Box::new(side_run)), ..self }
     }
 
-    /// Returns true if this run is live, and the effects of its side run are less than one turn of the
-    /// supervisor behind. Call this once per turn: it notes how far this run has got, and the next call
-    /// checks whether all effects have reached that sequence.
+    /// Whether the effects in the side run have got as far as this live run was at the supervisor's previous
+    /// turn. Call this once per turn, because each call sets the target for the next one.
     pub(crate) fn has_side_run_caught_up(&mut self) -> bool {
         let ports = &self.handle.ports;
         if self.side_run.is_none() || !ports.is_live.get() {
             return false;
         }
-        let target = self.side_run_target.replace(self.shared.gate.processed());
-        target.is_some_and(|target| ports.effects.iter().all(|effect| effect.next() >= target))
+        let previous_target = self.side_run_target;
+        self.side_run_target = Some(self.shared.gate.processed());
+        let Some(target) = previous_target else { return false };
+        ports.effects.iter().all(|effect| effect.next() >= target)
     }
 
     /// Stops this run gracefully, and ends its side run. It returns [`RunError::Replan`] unless the run has

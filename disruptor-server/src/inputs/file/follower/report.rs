@@ -4,7 +4,6 @@ use std::path::Path;
 
 use super::Follower;
 use crate::inputs::feed::Stop;
-use crate::inputs::file::known::Known;
 use crate::inputs::file::matching::SETTLE_TIME;
 use crate::inputs::file::scanner::Scan;
 
@@ -33,14 +32,30 @@ impl Follower {
     }
 
     /// Returns everything that keeps a file from being read, and whether each problem blocks the whole input.
-    /// If the path is a pattern, a problem blocks only if reading a file has stopped at an error, or if a
-    /// file is unreadable under `disruptor run` and the input doesn't skip mistakes.
     fn obstacles(&self, scan: &Scan) -> Vec<Obstacle> {
+        // This is `None` if the input's path is a pattern.
         let single_file = self.selector.single_file();
         let mut all = Vec::new();
+        // Reading these files has stopped at an error.
         for blocked in self.blocked.values() {
             all.push(Obstacle { reason: blocked.reason.clone(), is_blocking: true });
         }
+        self.add_unclosed_lines(&mut all);
+        self.add_unreadable_files(&mut all, scan, single_file.as_deref());
+        // These files end before what another server has read.
+        for reason in &scan.matches.short {
+            all.push(Obstacle { reason: reason.clone(), is_blocking: single_file.is_some() });
+        }
+        if let Some(path) = &single_file {
+            self.add_missing_single_file(&mut all, scan, path);
+        } else if let Some(reason) = self.missing_file() {
+            all.push(Obstacle { reason, is_blocking: false });
+        }
+        all
+    }
+
+    /// Adds the lines in which a quote or bracket has been open for a while. They don't block the input.
+    fn add_unclosed_lines(&self, all: &mut Vec<Obstacle>) {
         for tail in self.tails.values() {
             if let Some(line) = tail.unclosed_for(SETTLE_TIME) {
                 let cause = "a quote or bracket isn't closed, so the following lines can't be read yet";
@@ -48,29 +63,33 @@ impl Follower {
                 all.push(Obstacle { reason, is_blocking: false });
             }
         }
+    }
+
+    /// Adds the files that the scan couldn't read. Each blocks the input if the input can't do without it.
+    fn add_unreadable_files(&self, all: &mut Vec<Obstacle>, scan: &Scan, single_file: Option<&Path>) {
+        // Under `disruptor run`, an input needs every regular file, unless it skips mistakes.
+        let needs_every_file = self.is_local && !self.input.skip_mistakes;
         for file in &scan.unreadable {
-            let is_needed = self.is_local && file.is_file && !self.input.skip_mistakes;
-            let is_blocking = is_needed || single_file.as_ref() == Some(&file.path);
+            let is_only_file = single_file == Some(file.path.as_path());
+            let is_blocking = is_only_file || (needs_every_file && file.is_file);
             let reason = format!("cannot read {}: {}", file.path.display(), file.reason);
             all.push(Obstacle { reason, is_blocking });
         }
-        for reason in &scan.matches.short {
-            all.push(Obstacle { reason: reason.clone(), is_blocking: single_file.is_some() });
+    }
+
+    /// Blocks the input if its only file is missing, either under `disruptor run`, or although the former
+    /// leader has read the file.
+    fn add_missing_single_file(&self, all: &mut Vec<Obstacle>, scan: &Scan, path: &Path) {
+        if self.is_local && scan.entries.is_empty() && !path.exists() {
+            let reason = format!("cannot read {}: there is no such file", path.display());
+            all.push(Obstacle { reason, is_blocking: true });
         }
-        if let Some(path) = &single_file {
-            if self.is_local && scan.entries.is_empty() && !path.exists() {
-                let reason = format!("cannot read {}: there is no such file", path.display());
-                all.push(Obstacle { reason, is_blocking: true });
-            }
-            if scan.matches.short.is_empty() && self.lacks_inherited(path) {
-                let cause = "is missing or empty on this server, but the former leader has read it";
-                let reason = format!("{} {cause}; provide the same file here", path.display());
-                all.push(Obstacle { reason, is_blocking: true });
-            }
-        } else if let Some(reason) = self.missing_file() {
-            all.push(Obstacle { reason, is_blocking: false });
+        let is_reported_as_short = !scan.matches.short.is_empty();
+        if !is_reported_as_short && self.lacks_inherited(path) {
+            let cause = "is missing or empty on this server, but the former leader has read it";
+            let reason = format!("{} {cause}; provide the same file here", path.display());
+            all.push(Obstacle { reason, is_blocking: true });
         }
-        all
     }
 
     /// Whether the former leader had the file with this path, and this server has lacked it for a while.
@@ -82,11 +101,14 @@ impl Follower {
         })
     }
 
-    /// Returns a warning if this server lacks the newest file of a pattern that the former leader had. Older
-    /// files may have been removed on purpose, so the warning ends once the input has found a newer file.
+    /// Returns a warning if the former leader had the newest file of a pattern, and this server lacks it.
     fn missing_file(&self) -> Option<String> {
-        let is_missing = |file: &&Known| file.is_elsewhere && self.inherited.contains(&file.number);
-        let newest = self.known.files.last().filter(is_missing)?;
+        // Older files may have been removed on purpose, so the warning ends once a newer file is found.
+        let newest = self.known.files.last()?;
+        let is_missing_here = newest.is_elsewhere && self.inherited.contains(&newest.number);
+        if !is_missing_here {
+            return None;
+        }
         Some(format!(
             "{} is missing on this server, but the former leader has read it; provide the same files here",
             newest.name
