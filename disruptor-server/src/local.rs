@@ -37,29 +37,12 @@ impl Local {
     pub fn start(file: &Path, data: &Path) -> Result<Self, Error> {
         let mut kinds = StageKinds::default().local();
         let mut definitions = Config::open_any(file, &mut kinds)?.pipelines;
-        if definitions.iter().all(|definition| definition.inputs.is_empty())
-            && let Some(first) = definitions.first_mut()
-        {
-            let input = InputDefinition::Stdin(StdinInput::default());
-            first.inputs.insert("stdin".to_owned(), input);
-        }
-        let first = definitions.first().map(|definition| definition.name.clone());
+        read_stdin_by_default(&mut definitions);
+        let first_name = definitions.first().map(|definition| definition.name.clone());
         let is_interrupted = disruptor_cluster::outside_runtime(watch_signals).map_err(Error::Start)?;
-        let mut pipelines = Vec::new();
-        while !definitions.is_empty() {
-            // A pipeline starts before the pipelines that publish to it. Validation has ruled out cycles.
-            let is_ready = |definition: &Definition| {
-                let targets = crate::stages::targets(definition);
-                !definitions.iter().any(|other| targets.contains_key(&other.name))
-            };
-            let next = definitions.iter().position(is_ready).unwrap_or(0);
-            let mut definition = definitions.remove(next);
-            definition.retention.get_or_insert(Retention::Size(DEFAULT_KEEP_BYTES));
-            let directory = data.join(&definition.name);
-            pipelines.push(Pipeline::new(&directory, definition, &kinds)?);
-        }
-        // `false` sorts first, so this moves the file's first pipeline to the front.
-        pipelines.sort_by_key(|pipeline| Some(&pipeline.spec().name) != first.as_ref());
+        let mut pipelines = start_pipelines(definitions, data, &kinds)?;
+        // `false` sorts first, so this moves the file's first pipeline back to the front.
+        pipelines.sort_by_key(|pipeline| Some(&pipeline.spec().name) != first_name.as_ref());
         Ok(Self { pipelines, is_interrupted, quiet_at: None })
     }
 
@@ -93,6 +76,39 @@ impl Local {
         self.quiet_at = if is_quiet { Some(events) } else { None };
         is_quiet && was_quiet
     }
+}
+
+/// Makes the first pipeline read standard input, if no pipeline has an input.
+fn read_stdin_by_default(definitions: &mut [Definition]) {
+    if definitions.iter().all(|definition| definition.inputs.is_empty())
+        && let Some(first) = definitions.first_mut()
+    {
+        let input = InputDefinition::Stdin(StdinInput::default());
+        first.inputs.insert("stdin".to_owned(), input);
+    }
+}
+
+/// Starts each pipeline before the pipelines that publish to it, and returns them in that order.
+fn start_pipelines(
+    mut waiting: Vec<Definition>,
+    data: &Path,
+    kinds: &StageKinds,
+) -> Result<Vec<Pipeline>, Error> {
+    let mut pipelines = Vec::new();
+    while !waiting.is_empty() {
+        // Validation has ruled out cycles, so some pipeline publishes to none that is still waiting.
+        let next = waiting.iter().position(|definition| !publishes_to_any(definition, &waiting)).unwrap_or(0);
+        let mut definition = waiting.remove(next);
+        definition.retention.get_or_insert(Retention::Size(DEFAULT_KEEP_BYTES));
+        let directory = data.join(&definition.name);
+        pipelines.push(Pipeline::new(&directory, definition, kinds)?);
+    }
+    Ok(pipelines)
+}
+
+fn publishes_to_any(definition: &Definition, others: &[Definition]) -> bool {
+    let targets = crate::stages::targets(definition);
+    others.iter().any(|other| targets.contains_key(&other.name))
 }
 
 /// Returns a flag that the first SIGINT or SIGTERM sets. A second signal ends the process.

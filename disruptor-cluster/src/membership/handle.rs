@@ -1,6 +1,7 @@
 //! A running node.
 
 use std::fmt;
+use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -37,24 +38,16 @@ impl Membership {
             Some(address) => address,
             None => socket.local_addr().map_err(listen)?,
         };
-        let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let generation = u64::try_from(started.as_millis()).unwrap_or(0);
-        let rng =
-            SmallRng::try_from_rng(&mut SysRng).map_err(|error| listen(std::io::Error::other(error)))?;
+        // The generation should be higher at each start, so that other nodes prefer the new identity.
+        let generation = unix_millis();
+        let rng = SmallRng::try_from_rng(&mut SysRng).map_err(|error| listen(io::Error::other(error)))?;
         let seal = Seal::new(&settings.secrets);
         let seeds = settings.seeds.clone();
-        let interval = settings.probe_interval * 5;
+        let lookup_interval = settings.probe_interval * 5;
         let node = Node::new(settings, address, generation, rng);
         let shared = Arc::new(Shared::new(socket, node, seal));
-        let spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
-            thread::Builder::new().name(name.into()).spawn(run).map_err(listen)
-        };
-        if !seeds.is_empty() {
-            let shared = Arc::downgrade(&shared);
-            spawn("seeds", Box::new(move || driver::keep_resolving(&shared, &seeds, interval)))?;
-        }
-        let running = Arc::clone(&shared);
-        let thread = spawn("gossip", Box::new(move || running.run()))?;
+
+        let thread = spawn_threads(&shared, seeds, lookup_interval).map_err(listen)?;
         let exposed = [bind, address].into_iter().find(|address| !address.ip().is_loopback());
         Ok(Self { shared, address, exposed, thread: Some(thread) })
     }
@@ -93,32 +86,14 @@ impl Membership {
     pub fn join(&self, seed: &str, timeout: Duration) -> Result<(), Error> {
         let begin = Instant::now();
         let addresses = driver::resolve(seed)?;
-        let has_secret = self.shared.lock().seal.encrypts();
-        if !has_secret && let Some(&address) = addresses.iter().find(|address| !address.ip().is_loopback()) {
-            return Err(Error::Unprotected { address });
-        }
+        self.check_protection(&addresses)?;
         let mut attempts: Vec<u64> = self
             .shared
             .act(|inner, _| addresses.iter().map(|address| inner.node.begin(*address, None)).collect());
         let mut inner = self.shared.lock();
         let result = loop {
-            let mut refusal = None;
-            let mut has_joined = false;
-            attempts.retain(|attempt| {
-                let Some(outcome) = inner.node.take_result(*attempt) else { return true };
-                match outcome {
-                    Ok(()) => has_joined = true,
-                    Err(error) => refusal = Some(error),
-                }
-                false
-            });
-            if has_joined {
-                break Ok(());
-            }
-            if attempts.is_empty()
-                && let Some(error) = refusal
-            {
-                break Err(error);
+            if let Some(result) = take_join_result(&mut inner.node, &mut attempts) {
+                break result;
             }
             let waited = begin.elapsed();
             let Some(left) = timeout.checked_sub(waited).filter(|left| !left.is_zero()) else {
@@ -130,6 +105,15 @@ impl Membership {
             inner.node.abandon(attempt);
         }
         result
+    }
+
+    /// Fails if this node has no secret, and one of `addresses` isn't on loopback.
+    fn check_protection(&self, addresses: &[SocketAddr]) -> Result<(), Error> {
+        let has_secret = self.shared.lock().seal.encrypts();
+        if !has_secret && let Some(&address) = addresses.iter().find(|address| !address.ip().is_loopback()) {
+            return Err(Error::Unprotected { address });
+        }
+        Ok(())
     }
 
     /// Announces that this node runs a pipeline, or updates that announcement. Changes are batched into the
@@ -174,6 +158,48 @@ impl Membership {
     pub fn leave(&self) {
         self.shared.act(|inner, _| inner.node.leave());
     }
+}
+
+/// Returns the milliseconds since 1970, or 0 if the clock is out of range.
+fn unix_millis() -> u64 {
+    let elapsed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(0)
+}
+
+/// Starts the thread that looks up the seeds, if there are any, and the thread that gossips. Returns the
+/// latter.
+fn spawn_threads(
+    shared: &Arc<Shared>,
+    seeds: Vec<String>,
+    lookup_interval: Duration,
+) -> io::Result<JoinHandle<()>> {
+    if !seeds.is_empty() {
+        let shared = Arc::downgrade(shared);
+        let resolve = move || driver::keep_resolving(&shared, &seeds, lookup_interval);
+        thread::Builder::new().name("seeds".to_owned()).spawn(resolve)?;
+    }
+    let shared = Arc::clone(shared);
+    thread::Builder::new().name("gossip".to_owned()).spawn(move || shared.run())
+}
+
+/// Returns the result of a join once one of its `attempts` has succeeded, or the last one has failed. Failed
+/// attempts are removed from the list. The caller abandons the rest.
+fn take_join_result(node: &mut Node, attempts: &mut Vec<u64>) -> Option<Result<(), Error>> {
+    let mut index = 0;
+    while index < attempts.len() {
+        match node.take_result(attempts[index]) {
+            // This attempt is still running.
+            None => index += 1,
+            Some(Ok(())) => return Some(Ok(())),
+            Some(Err(error)) => {
+                attempts.remove(index);
+                if attempts.is_empty() {
+                    return Some(Err(error));
+                }
+            }
+        }
+    }
+    None
 }
 
 impl Drop for Membership {

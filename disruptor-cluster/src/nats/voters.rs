@@ -25,6 +25,31 @@ struct Peer {
     furthest: Option<Sequence>,
 }
 
+impl Peer {
+    /// Whether this replica may take over another replica's vote.
+    fn may_inherit(&self, lease: Duration, now: Instant) -> bool {
+        // It needs every record that the other may have confirmed, which is the whole log as it was when
+        // this replica appeared.
+        let has_all_records = self.ack.log >= self.appeared.log;
+        // The delay keeps two running nodes with one name from taking turns.
+        has_all_records && now - self.appeared.at >= lease / 2
+    }
+}
+
+/// How a replica without a vote is related to the voters.
+enum Newcomer<'a> {
+    /// It has neither a voter's name nor a voter's disk.
+    Unrelated,
+    /// It has a voter's name, but another disk.
+    SameName,
+    /// It has the disk of the voter with this name, which no longer runs.
+    RenamedFrom(&'a str),
+    /// It has a copy of the disk of a voter that runs beside it.
+    Cloned,
+    /// It is a renamed voter, and its ack is an old one, sent under its former name.
+    OldAck,
+}
+
 /// When a replica was first heard under its node's name.
 #[derive(Clone, Copy, Debug)]
 struct Appearance {
@@ -49,21 +74,30 @@ impl Voters {
         Self { own, instance, term, peers: BTreeMap::new(), since: now }
     }
 
-    /// Records a standby's ack. The standby counts as keeping up if it is in this term, and has either made
-    /// progress or has all events in the log. Those are the events below `next`, and `log` is the number of
-    /// the log's last record.
+    /// Records a standby's ack, and whether the standby keeps up. `next` is the sequence after the log's last
+    /// event, and `log` is the number of its last record.
     pub(super) fn handle_ack(&mut self, ack: Ack, next: Sequence, log: u64, now: Instant) {
-        let before = self.peers.get(&ack.node).filter(|peer| peer.ack.instance == ack.instance);
-        let furthest = before.and_then(|peer| peer.furthest);
-        let has_moved = ack.next > furthest || ack.next >= Some(next);
-        let kept_up = if ack.term == self.term && has_moved {
-            now
-        } else {
-            before.map_or(self.since, |peer| peer.kept_up)
-        };
-        let appeared = before.map_or(Appearance { at: now, log }, |peer| peer.appeared);
-        let furthest = furthest.max(ack.next);
-        self.peers.insert(ack.node.clone(), Peer { ack, heard: now, appeared, kept_up, furthest });
+        let mut peer = self.sender_of(ack, log, now);
+        let has_progressed = peer.ack.next > peer.furthest;
+        let has_all_events = peer.ack.next >= Some(next);
+        if peer.ack.term == self.term && (has_progressed || has_all_events) {
+            peer.kept_up = now;
+        }
+        peer.furthest = peer.furthest.max(peer.ack.next);
+        self.peers.insert(peer.ack.node.clone(), peer);
+    }
+
+    /// Returns what is known about the sender of `ack`, with that as its last ack. `log` is the number of the
+    /// log's last record.
+    fn sender_of(&self, ack: Ack, log: u64, now: Instant) -> Peer {
+        match self.peers.get(&ack.node) {
+            Some(known) if known.ack.instance == ack.instance => Peer { ack, heard: now, ..*known },
+            // The node is new, or has another replica than before.
+            _ => {
+                let appeared = Appearance { at: now, log };
+                Peer { ack, heard: now, appeared, kept_up: self.since, furthest: None }
+            }
+        }
     }
 
     /// Restarts every replica's timeout after an outage during which no replica was reachable.
@@ -162,10 +196,8 @@ impl Voters {
         able.filter(|ack| ack.next.is_some()).max_by_key(|ack| ack.next).map(|ack| ack.node.clone())
     }
 
-    /// Returns the voters after the next change, or `None` if no change is due. In this order, a change
-    /// removes a voter that leaves or lags, records the leader's own replica, or adds a replica that has
-    /// caught up, which means that it has the events below `recent`. Changing one voter at a time ensures
-    /// that the old and new majorities overlap.
+    /// Returns the voters after the next change, or `None` if no change is due. Changing one voter at a time
+    /// ensures that the old and new majorities overlap. A new voter needs the events below `recent`.
     pub(super) fn change(
         &self,
         voters: &Roster,
@@ -173,65 +205,78 @@ impl Voters {
         lease: Duration,
         now: Instant,
     ) -> Option<Roster> {
-        let is_leaving = |node: &str| self.present(lease, now).any(|ack| ack.node == node && ack.is_leaving);
-        // One of exactly three voters is never removed for lagging, because that would end the quorum.
-        let timeout = match voters.len() {
+        if let Some(gone) = self.voter_to_remove(voters, lease, now) {
+            return Some(voters.clone().without(gone));
+        }
+        let records_leader = voters.records(&self.own, Some(self.instance));
+        if !records_leader {
+            return Some(voters.clone().with(&self.own, Some(self.instance)));
+        }
+        let mut candidates = self.present(lease, now).filter(|ack| self.is_candidate(voters, ack, recent));
+        candidates.find_map(|ack| self.admit(voters, ack, lease, now))
+    }
+
+    /// Returns the first voter that is leaving, or has lagged for too long.
+    fn voter_to_remove<'a>(&self, voters: &'a Roster, lease: Duration, now: Instant) -> Option<&'a str> {
+        let max_lag = match voters.len() {
             ..MIN_QUORUM_VOTERS => Some(lease),
+            // One of exactly three voters is never removed for lagging, because that would end the quorum.
             MIN_QUORUM_VOTERS => None,
             _ => Some(lease * SURPLUS_LEASES),
         };
-        let is_gone = |node: &&String| {
-            is_leaving(node) || timeout.is_some_and(|timeout| self.has_lapsed(voters, node, timeout, now))
-        };
-        if let Some(gone) = voters.names.iter().find(is_gone) {
-            return Some(voters.clone().without(gone));
-        }
-        if !voters.records(&self.own, Some(self.instance)) {
-            return Some(voters.clone().with(&self.own, Some(self.instance)));
-        }
-        let is_new = |ack: &&Ack| {
-            ack.term == self.term
-                && ack.next >= Some(recent)
-                && !ack.is_leaving
-                && !voters.records(&ack.node, ack.instance)
-        };
-        self.present(lease, now).filter(is_new).find_map(|ack| self.admit(voters, ack, lease, now))
+        let is_leaving = |node: &str| self.present(lease, now).any(|ack| ack.node == node && ack.is_leaving);
+        let lags = |node: &str| max_lag.is_some_and(|max_lag| self.has_lapsed(voters, node, max_lag, now));
+        voters.names.iter().map(String::as_str).find(|&node| is_leaving(node) || lags(node))
+    }
+
+    /// Whether the sender of `ack` has the events below `recent` in this term, isn't leaving, and isn't
+    /// recorded as a voter yet.
+    fn is_candidate(&self, voters: &Roster, ack: &Ack, recent: Sequence) -> bool {
+        let has_caught_up = ack.term == self.term && ack.next.is_some_and(|next| next >= recent);
+        has_caught_up && !ack.is_leaving && !voters.records(&ack.node, ack.instance)
     }
 
     /// Returns the voters after adding the replica that sent `ack`, which has caught up, or `None` if that
-    /// replica must wait. It replaces a voter with the same name, or a voter with the same disk that no
-    /// longer runs.
+    /// replica must wait.
     fn admit(&self, voters: &Roster, ack: &Ack, lease: Duration, now: Instant) -> Option<Roster> {
         let node = ack.node.as_str();
-        let Peer { appeared, heard, .. } = self.peers[node];
-        let with_node = || voters.clone().with(node, ack.instance);
+        let peer = &self.peers[node];
         // The replica already votes by its name, and only its instance has yet to be recorded.
         if voters.has(node, ack.instance) {
-            return Some(with_node());
+            return Some(voters.clone().with(node, ack.instance));
         }
         if ack.is_incomplete {
             return None;
         }
-        // A replica that takes over another's vote must have every record that the other may have confirmed,
-        // which is the whole log as it was when the new replica appeared. The delay keeps two running nodes
-        // with one name from taking turns.
-        let may_inherit = ack.log >= appeared.log && now - appeared.at >= lease / 2;
-        // A replica with another voter's name inherits that vote, so that only one vote changes.
-        if voters.has_name(node) {
-            return may_inherit.then(with_node);
+        let may_inherit = peer.may_inherit(lease, now);
+        match self.identify(voters, peer) {
+            // These get a vote of their own.
+            Newcomer::Unrelated | Newcomer::Cloned => Some(voters.clone().with(node, ack.instance)),
+            // These take over an existing vote, so that only one vote changes.
+            Newcomer::SameName if may_inherit => Some(voters.clone().with(node, ack.instance)),
+            Newcomer::RenamedFrom(former) if may_inherit => {
+                Some(voters.clone().without(former).with(node, ack.instance))
+            }
+            Newcomer::SameName | Newcomer::RenamedFrom(_) | Newcomer::OldAck => None,
         }
-        let Some(same_disk) = voters.former_name(node, ack.instance) else { return Some(with_node()) };
-        // The voter was renamed, and this is an old ack that it sent under its former name.
-        if self.peers.get(same_disk).is_some_and(|voter| voter.appeared.at >= heard) {
-            return None;
+    }
+
+    /// Finds out how `peer`, which has no vote, is related to the voters.
+    fn identify<'a>(&self, voters: &'a Roster, peer: &Peer) -> Newcomer<'a> {
+        if voters.has_name(&peer.ack.node) {
+            return Newcomer::SameName;
         }
-        // If the voter runs beside this replica, this is a clone, and gets a vote of its own.
-        let is_clone = same_disk == self.own
-            || self.holder(voters, same_disk).is_some_and(|voter| voter.heard > appeared.at);
-        if is_clone {
-            return Some(with_node());
+        // The name of the voter with the same disk.
+        let Some(name) = voters.former_name(&peer.ack.node, peer.ack.instance) else {
+            return Newcomer::Unrelated;
+        };
+        let voter_came_later = self.peers.get(name).is_some_and(|voter| voter.appeared.at >= peer.heard);
+        if voter_came_later {
+            return Newcomer::OldAck;
         }
-        may_inherit.then(|| voters.clone().without(same_disk).with(node, ack.instance))
+        let voter_still_runs =
+            name == self.own || self.holder(voters, name).is_some_and(|voter| voter.heard > peer.appeared.at);
+        if voter_still_runs { Newcomer::Cloned } else { Newcomer::RenamedFrom(name) }
     }
 }
 

@@ -230,17 +230,10 @@ impl Source {
     /// Returns [`Error::Io`] if the position can't be stored. The position is stored once a second.
     pub fn confirm(&mut self, next: Sequence) -> Result<(), Error> {
         let named = self.consumer.named.as_ref().expect("a source has a name");
-        // If this source is the stream's confirmer, `has_moved` commits the events below `next`.
-        let is_confirmer = self.consumer.core.is_confirmer(named);
-        // That may be needed even if the position is already `next`: a new source begins at the oldest
-        // retained event, without having committed the events before it.
-        let is_commit_behind = is_confirmer && self.consumer.core.signal.committed() < next;
-        if is_commit_behind || named.position() != Some(next) {
-            if is_confirmer {
-                // Write the position before any event is acknowledged. After a crash, it shows which events
-                // were acknowledged, and which later events may be truncated.
-                named.write_unsynced(next)?;
-            }
+        if self.consumer.core.is_confirmer(named) {
+            // The stream commits only the events that this source has confirmed.
+            self.commit_below(named, next)?;
+        } else if named.position() != Some(next) {
             named.move_to(next);
             self.consumer.core.has_moved(named, next);
         }
@@ -248,6 +241,22 @@ impl Source {
             self.stored = Instant::now();
             self.consumer.store()?;
         }
+        Ok(())
+    }
+
+    /// Moves `confirmer`, the consumer that commits wait for, to `next`. That commits the events below it.
+    fn commit_below(&self, confirmer: &Arc<Named>, next: Sequence) -> Result<(), Error> {
+        let core = &self.consumer.core;
+        // The position alone doesn't show that nothing is left to do: a new source begins at the oldest
+        // retained event, without having committed the events before it.
+        if core.signal.committed() >= next && confirmer.position() == Some(next) {
+            return Ok(());
+        }
+        // Write the position before any event is acknowledged. After a crash, it shows which events were
+        // acknowledged, and which later events may be truncated.
+        confirmer.write_unsynced(next)?;
+        confirmer.move_to(next);
+        core.has_moved(confirmer, next);
         Ok(())
     }
 
@@ -273,21 +282,30 @@ impl Source {
             if named.name == own.name {
                 continue;
             }
-            let Some(position) = named.position() else { continue };
-            let reportable = position.min(limit);
-            let last_reported = self.told.get(&named.name).copied();
-            let is_rewound = last_reported.is_some_and(|last| position < last);
-            let has_advanced = last_reported.is_none_or(|last| reportable > last);
-            if !is_rewound && !has_advanced {
-                continue;
-            }
-            let from = last_reported.unwrap_or(0).min(reportable);
+            let Some(from) = self.start_of_new_progress(&named, limit) else { continue };
+            // The replicas now learn of this consumer, so `removed_consumers` must report its removal.
             self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
             let Some((outcomes, end)) = named.export(from, limit, most) else { continue };
             self.told.insert(named.name.clone(), end);
             changes.push(Progress { consumer: named.name.clone(), from, position: end, outcomes });
         }
         changes
+    }
+
+    /// Returns the sequence at which the next report of a consumer's progress begins, or `None` if there is
+    /// nothing new to report up to `limit`.
+    fn start_of_new_progress(&self, named: &Named, limit: Sequence) -> Option<Sequence> {
+        let position = named.position()?;
+        let end = position.min(limit);
+        match self.told.get(&named.name).copied() {
+            // The first report begins at the first event, though never after its own end.
+            None => Some(end.min(0)),
+            // The consumer has advanced.
+            Some(told) if end > told => Some(told),
+            // The consumer was rewound.
+            Some(told) if position < told => Some(end),
+            Some(_) => None,
+        }
     }
 
     /// Makes [`progress`](Self::progress) start at the current positions. Call this when the stream becomes
@@ -314,23 +332,30 @@ impl Source {
     #[must_use]
     pub fn removed_consumers(&mut self) -> Vec<String> {
         let consumers = &self.consumer.core.consumers;
-        let is_removed = |name: &String, known: &mut Weak<Named>| {
-            consumers.get(name).is_none_or(|named| Arc::as_ptr(&named) != known.as_ptr())
+        let is_removed = |name: &String, known: &mut Weak<Named>| match consumers.get(name) {
+            // The name may belong to a new consumer by now.
+            Some(current) => Arc::as_ptr(&current) != known.as_ptr(),
+            None => true,
         };
         let removed: Vec<_> = self.known.extract_if(is_removed).map(|(name, _)| name).collect();
         for name in &removed {
-            self.told.remove(name);
-            self.told_states.remove(name);
-            // When a replica removes a group, it also removes the note with the group's changes. If the group
-            // has been recreated, that note must therefore be sent again.
-            if let Some(changes) = consumers.get(name).and_then(|recreated| consumers.changes_of(&recreated))
-            {
-                self.told_states.remove(&changes.name);
-            }
+            self.forget_told(name);
         }
-        // Forget the removed notes too. The loop above misses them, because `known` has no notes.
+        // `known` has no notes, so the removed ones are still in `told_states`.
         self.told_states.retain(|_, save| save.named.strong_count() > 0);
         removed
+    }
+
+    /// Forgets what was returned about a removed consumer, so that a new one with its name is told in full.
+    fn forget_told(&mut self, name: &str) {
+        self.told.remove(name);
+        self.told_states.remove(name);
+        // When a replica removes a group, it also removes the note with the group's changes. If the group has
+        // been recreated, that note must therefore be sent again.
+        let consumers = &self.consumer.core.consumers;
+        if let Some(changes) = consumers.get(name).and_then(|recreated| consumers.changes_of(&recreated)) {
+            self.told_states.remove(&changes.name);
+        }
     }
 
     /// Returns the names of all consumers, including those that hold notes and groups.
@@ -362,28 +387,41 @@ impl Source {
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`].
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
-        let mut states = Vec::new();
-        let mut told = Vec::new();
         // A group saves a full state, and its later changes in a note whose name sorts after the group's. A
-        // replica must never get changes without the state that they build on. So read backwards (changes
-        // first), and reverse the result (state first).
-        for named in self.consumer.core.consumers.all().into_iter().rev() {
-            let save = SaveId::latest(&named);
-            let has_new_state =
-                named.snapshot().is_some() && self.told_states.get(&named.name) != Some(&save);
-            if !has_new_state {
-                continue;
-            }
+        // replica must never get changes without the state that they build on. So read the changes first, in
+        // case the group saves meanwhile, but return the state first.
+        let backwards = self.consumer.core.consumers.all().into_iter().rev();
+        let mut states = self.read_new_states(backwards)?;
+        states.reverse();
+        Ok(states)
+    }
+
+    /// Reads the states of these consumers that the replicas haven't been told yet, and marks them as told.
+    fn read_new_states(
+        &mut self,
+        consumers: impl Iterator<Item = Arc<Named>>,
+    ) -> Result<Vec<SavedState>, Error> {
+        let mut states = Vec::new();
+        let mut saves = Vec::new();
+        for named in consumers {
+            let Some(save) = self.untold_save(&named) else { continue };
             states.extend(saved_state(&named)?);
-            told.push((named.name.clone(), save));
+            saves.push((named.name.clone(), save));
             // The replicas now learn of this consumer, so `removed_consumers` must report its removal.
             if !named.is_note() {
                 self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
             }
         }
-        self.told_states.extend(told);
-        states.reverse();
+        // Mark them only now, because after an error the caller gets none of them.
+        self.told_states.extend(saves);
         Ok(states)
+    }
+
+    /// Returns a consumer's latest save, if it has a state that the replicas haven't been told yet.
+    fn untold_save(&self, named: &Arc<Named>) -> Option<SaveId> {
+        let save = SaveId::latest(named);
+        let is_untold = named.snapshot().is_some() && self.told_states.get(&named.name) != Some(&save);
+        is_untold.then_some(save)
     }
 
     /// Returns the pending timers whose events were removed by retention, with their sequences. A new replica
@@ -421,9 +459,8 @@ pub(super) fn read(
     read_units(consumer, end, into, most, never_joined)
 }
 
-/// Reads the available events below `end` into `into`, up to `most` bytes. `is_joined` says whether an event
-/// must stay together with the next one. Such events form a unit, which `most` never splits. The first unit
-/// is read even if it is larger than `most`.
+/// Reads the available events below `end` into `into`, up to `most` bytes, without splitting a unit. A unit
+/// is a run of events that must stay together: `is_joined` says whether an event belongs with the next one.
 fn read_units(
     consumer: &mut Consumer,
     end: Sequence,
@@ -432,24 +469,27 @@ fn read_units(
     is_joined: impl Fn(&Batch, Sequence) -> bool,
 ) -> Result<(), ConsumeError> {
     let limit = consumer.limit().min(end);
+    // The first event of the unit that is being read.
     let mut unit_start = consumer.next;
     into.begin(consumer.next);
     while consumer.next < limit {
-        consumer.load()?;
-        while consumer.next < limit
-            && let Some(event) = consumer.batch.get(consumer.next)
-        {
-            let has_whole_unit = unit_start > into.first();
-            if has_whole_unit && into.size() + event.len() > most {
-                into.truncate(unit_start);
-                consumer.next = unit_start;
-                return Ok(());
-            }
-            into.push(event);
-            if !is_joined(&consumer.batch, consumer.next) {
-                unit_start = consumer.next + 1;
-            }
-            consumer.next += 1;
+        let Some(event) = consumer.batch.get(consumer.next) else {
+            consumer.load()?;
+            continue;
+        };
+        // The first unit is read even if it is larger than `most`.
+        let is_after_first_unit = unit_start > into.first();
+        if is_after_first_unit && into.size() + event.len() > most {
+            // Leave this whole unit to the next read.
+            into.truncate(unit_start);
+            consumer.next = unit_start;
+            return Ok(());
+        }
+        into.push(event);
+        let ends_unit = !is_joined(&consumer.batch, consumer.next);
+        consumer.next += 1;
+        if ends_unit {
+            unit_start = consumer.next;
         }
     }
     assert_eq!(into.end(), consumer.next, "the next read continues where this batch ends");

@@ -35,6 +35,7 @@ impl Flow {
             .map_err(|problems| problems.into_iter().map(|problem| problem.code(Code::InvalidFlow)).collect())
     }
 
+    /// Parses and checks the flow, and adds the built-in stages that it omits.
     fn parse(
         definition: &Definition,
         custom: &Registry,
@@ -46,18 +47,10 @@ impl Flow {
         })?;
         let mut problems = name_problems(&graph, &text, definition, custom);
         let mut graph = with_journal(graph, &text, &mut problems);
-        if definition.is_replicated() && graph.stage_named(REPLICATE).is_none() {
-            let replicate = graph.add_stage(REPLICATE);
-            let journal = graph.stage_named(JOURNAL).expect("it was added");
-            graph.add_edge(journal, replicate);
+        if definition.is_replicated() {
+            add_replicate(&mut graph);
         }
-        for stage in graph.stages() {
-            // A map replaces the event's data. Declaring that as a write lets the check report conflicts
-            // between stages that have no order.
-            if pure.get(graph.name(stage)).is_some_and(|stage| stage.is_map) {
-                graph.add_access(stage, Access::write(Target::Event));
-            }
-        }
+        declare_maps_as_writers(&mut graph, pure);
         match check(&graph) {
             Ok(plan) if problems.is_empty() => Ok(Self { graph, plan }),
             Ok(_) => Err(problems),
@@ -129,37 +122,51 @@ fn offset_of(text: &str, name: &str) -> usize {
 /// Finds the names in the flow that a server can't run, and then the defined stages that don't fit the flow.
 fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Registry) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut suggested = Vec::new();
-    let in_flow = |name, message| Problem::new(message).at("/flow").offset(offset_of(text, name));
+    let mut suggested: Vec<&str> = Vec::new();
     for stage in graph.stages() {
         let name = graph.name(stage);
-        let is_defined = definition.stages.contains_key(name);
-        let is_known = is_defined || name == JOURNAL || name == REPLICATE || custom.has(name);
-        if !name.is_ascii() || name.contains('#') {
-            let problem = in_flow(name, format!("`{name}` can't be a stage's name here"));
-            problems.push(problem.help("use ASCII letters, digits and `_`"));
-        } else if graph.workers(stage) > 1 {
-            let problem = in_flow(name, format!("`{name}` can't have several workers here"));
-            problems.push(problem.help(format!("write `{name}`: on a server, each stage has one thread")));
-        } else if name == REPLICATE && !definition.is_replicated() && !is_defined {
-            let problem = in_flow(name, format!("`{REPLICATE}` has no effect in a local pipeline"));
-            problems.push(problem.help("add `consistency: quorum`, or remove the stage from the flow"));
+        let in_flow = |problem: Problem| problem.at("/flow").offset(offset_of(text, name));
+        let is_built_in = name == JOURNAL || name == REPLICATE;
+        let is_known = definition.stages.contains_key(name) || is_built_in || custom.has(name);
+        if let Some(problem) = unsupported_stage(graph, stage, definition) {
+            problems.push(in_flow(problem));
         } else if !is_known {
             let known = definition.stages.keys().map(String::as_str).chain(custom.names()).chain([JOURNAL]);
-            let help = match closest(name, known) {
-                Some(closest) => {
-                    suggested.push(closest);
-                    format!("write `{closest}`")
-                }
-                None => {
-                    format!("define it under `stages`, as in `{name}: {{filter: \".amount > 0\"}}`")
-                }
-            };
-            problems.push(in_flow(name, format!("there is no stage `{name}`")).help(help));
+            let suggestion = closest(name, known);
+            suggested.extend(suggestion);
+            problems.push(in_flow(unknown_stage(name, suggestion)));
         }
     }
     problems.extend(defined_stage_problems(graph, definition, &suggested));
     problems
+}
+
+/// Returns a problem if the flow's syntax allows this stage, but this pipeline on a server can't have it.
+fn unsupported_stage(graph: &Graph, stage: StageId, definition: &Definition) -> Option<Problem> {
+    let name = graph.name(stage);
+    if !name.is_ascii() || name.contains('#') {
+        let problem = Problem::new(format!("`{name}` can't be a stage's name here"));
+        return Some(problem.help("use ASCII letters, digits and `_`"));
+    }
+    if graph.workers(stage) > 1 {
+        let problem = Problem::new(format!("`{name}` can't have several workers here"));
+        return Some(problem.help(format!("write `{name}`: on a server, each stage has one thread")));
+    }
+    // A local pipeline may define a stage of its own with this name.
+    if name == REPLICATE && !definition.is_replicated() && !definition.stages.contains_key(name) {
+        let problem = Problem::new(format!("`{REPLICATE}` has no effect in a local pipeline"));
+        return Some(problem.help("add `consistency: quorum`, or remove the stage from the flow"));
+    }
+    None
+}
+
+/// Returns the problem that no stage has this name. `suggestion` is a similar name that exists.
+fn unknown_stage(name: &str, suggestion: Option<&str>) -> Problem {
+    let help = match suggestion {
+        Some(similar) => format!("write `{similar}`"),
+        None => format!("define it under `stages`, as in `{name}: {{filter: \".amount > 0\"}}`"),
+    };
+    Problem::new(format!("there is no stage `{name}`")).help(help)
 }
 
 /// Finds defined stages that have a built-in name, or are missing from the flow. A stage that was `suggested`
@@ -236,26 +243,53 @@ fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph 
         problems.push(Problem::new(message).at("/flow").offset(offset_of(text, JOURNAL)).help(help));
         return graph;
     }
-    let mut rebuilt = Graph::new();
-    let journal = rebuilt.add_stage(JOURNAL);
+    copy_behind_journal(&graph)
+}
+
+/// Copies the stages and edges into a new graph that begins with the journal.
+fn copy_behind_journal(graph: &Graph) -> Graph {
+    let mut copy = Graph::new();
+    let journal = copy.add_stage(JOURNAL);
     // Count the journal as part of a chain, even if it gets no edge.
-    rebuilt.place(journal);
-    // Maps the index of each stage in `graph` to its id in `rebuilt`.
-    let mut ids = Vec::new();
+    copy.place(journal);
+
+    let mut copied_ids = Vec::new();
     for stage in graph.stages() {
         let name = graph.name(stage);
-        ids.push(if name == JOURNAL { journal } else { rebuilt.add_stage(name) });
+        copied_ids.push(if name == JOURNAL { journal } else { copy.add_stage(name) });
     }
+    let copy_of = |stage: StageId| copied_ids[stage.index()];
     for (_, from, to) in graph.edges() {
-        rebuilt.add_edge(ids[from.index()], ids[to.index()]);
+        copy.add_edge(copy_of(from), copy_of(to));
     }
+
+    // A stage that waited for nothing now waits for the journal.
     for stage in graph.stages() {
-        let is_first = !graph.edges().any(|(_, _, to)| to == stage);
-        if is_first && ids[stage.index()] != journal {
-            rebuilt.add_edge(journal, ids[stage.index()]);
+        let has_upstream = graph.edges().any(|(_, _, to)| to == stage);
+        if !has_upstream && copy_of(stage) != journal {
+            copy.add_edge(journal, copy_of(stage));
         }
     }
-    rebuilt
+    copy
+}
+
+/// Adds the stage `replicate` after the journal, unless the flow has it already.
+fn add_replicate(graph: &mut Graph) {
+    if graph.stage_named(REPLICATE).is_none() {
+        let replicate = graph.add_stage(REPLICATE);
+        let journal = graph.stage_named(JOURNAL).expect("it was added");
+        graph.add_edge(journal, replicate);
+    }
+}
+
+/// Declares that each map writes the event, because it replaces the event's data. That lets the check report
+/// conflicts between stages that have no order.
+fn declare_maps_as_writers(graph: &mut Graph, pure: &BTreeMap<String, PureStage>) {
+    for stage in graph.stages() {
+        if pure.get(graph.name(stage)).is_some_and(|stage| stage.is_map) {
+            graph.add_access(stage, Access::write(Target::Event));
+        }
+    }
 }
 
 /// Returns the stage that a finding's concern points to. For an edge, that is the later stage.

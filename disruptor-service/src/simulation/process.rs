@@ -55,29 +55,34 @@ fn test_name() -> Option<String> {
 
 impl SecondProcess {
     /// Counts the simulation that begins now, and returns its second process, or `None` if it gets none.
-    /// `runs` is the user's setting, if any. If this process is itself the second process of that simulation,
-    /// the function doesn't return: it repeats the log, and exits.
+    /// `setting` is the user's choice, if any. In that second process itself, this call never returns.
     pub(super) fn for_next_simulation<D: Declaration>(
         checks: &Checks<D>,
-        runs: Option<bool>,
+        setting: Option<bool>,
     ) -> Option<Self> {
-        let number = BEGUN.replace(BEGUN.get() + 1);
-        let runs = runs.unwrap_or_else(|| number < MAX_SIMULATIONS && test_name().is_some());
-        let repeated_simulation = env::var(VARIABLE).ok();
-        if repeated_simulation == Some(number.to_string()) {
-            let exit_code = if repeat(checks).is_some() { 0 } else { 1 };
-            std::process::exit(exit_code);
+        let number = BEGUN.get();
+        BEGUN.set(number + 1);
+        let is_wanted = setting.unwrap_or_else(|| number < MAX_SIMULATIONS && test_name().is_some());
+        let Ok(to_repeat) = env::var(VARIABLE) else {
+            // This is the first process.
+            return is_wanted.then_some(Self::Of(number));
+        };
+        if to_repeat != number.to_string() {
+            // This is a second process, on its way to a later simulation.
+            return is_wanted.then_some(Self::Done);
         }
-        if !runs {
-            return None;
-        }
-        Some(if repeated_simulation.is_some() { Self::Done } else { Self::Of(number) })
+        // This is the second process of this very simulation. It repeats the log, and exits.
+        let exit_code = if repeat(checks).is_some() { 0 } else { 1 };
+        std::process::exit(exit_code)
     }
 
     /// Lets a second process recover from a snapshot in the middle of the log, and fails if its results
     /// differ. Returns false, after a warning, if that process didn't reach the simulation.
     pub(super) fn check<D: Declaration>(self, checks: &Checks<D>, disk: &Disk) -> Result<bool, Found> {
-        let Self::Of(number) = self else { return Ok(true) };
+        let number = match self {
+            Self::Of(number) => number,
+            Self::Done => return Ok(true),
+        };
         let middle = disk.log.len() / 2;
         let mut replica = checks.start(disk, None)?;
         replica.follow(&disk.log, middle as Sequence)?;
@@ -91,19 +96,7 @@ impl SecondProcess {
                 return Ok(false);
             }
         };
-        for (index, logged) in disk.log[middle..].iter().enumerate() {
-            let own = logged.results.show();
-            let other = lines.get(index).map_or("it crashed", |line| line);
-            if own != other {
-                let text = format!(
-                    "A restarted process disagrees at sequence {}.\n  a process that never stopped: {own}\n  \
-                     a new process that loaded a snapshot of the entries before sequence {middle}: {other}\n\
-                     A stage probably keeps state in a `static` or a thread-local. Move it into its state.",
-                    middle + index
-                );
-                return Err(Found(Fault::LostState, text));
-            }
-        }
+        compare_results(&disk.log, middle, &lines)?;
         Ok(true)
     }
 
@@ -124,6 +117,24 @@ impl SecondProcess {
         });
         Ok(String::from_utf8_lossy(&output?.stdout).into_owned())
     }
+}
+
+/// Fails unless the second process has printed, as `lines`, the results that `log` has from `middle` on.
+fn compare_results(log: &[Logged], middle: usize, lines: &[String]) -> Result<(), Found> {
+    for (index, logged) in log[middle..].iter().enumerate() {
+        let own = logged.results.show();
+        let other = lines.get(index).map_or("it crashed", |line| line);
+        if own != other {
+            let text = format!(
+                "A restarted process disagrees at sequence {}.\n  a process that never stopped: {own}\n  \
+                 a new process that loaded a snapshot of the entries before sequence {middle}: {other}\n\
+                 A stage probably keeps state in a `static` or a thread-local. Move it into its state.",
+                middle + index
+            );
+            return Err(Found(Fault::LostState, text));
+        }
+    }
+    Ok(())
 }
 
 /// Picks the lines of results out of what the second process has printed, or says why it hasn't reached the
@@ -178,26 +189,36 @@ fn encode(disk: &Disk, snapshot: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Decodes what `encode` has written: returns a disk with the log, and the snapshot.
 fn decode(bytes: &[u8]) -> Option<(Disk, &[u8])> {
     let mut fields = Fields(bytes);
     let mut disk = Disk::default();
     let snapshot = fields.bytes()?;
     while !fields.0.is_empty() {
         let time = fields.u64()?;
-        let kind = str::from_utf8(fields.bytes()?).ok()?;
-        let causation = str::from_utf8(fields.bytes()?).ok()?;
-        let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
-        let payload = fields.bytes()?;
-        let written = if let Some(end) = Position::from_causation(causation) {
-            Written::Call(Origin::Message(end), caller, payload.to_vec())
-        } else if kind.is_empty() {
-            Written::Call(Origin::decode(causation).unwrap_or(Origin::Client), caller, payload.to_vec())
-        } else {
-            to_written(Entry::decode_internal(kind, payload, None)?, caller)
-        };
+        let written = decode_written(&mut fields)?;
         disk.log.push(Logged { time, written, results: Results::default() });
     }
     Some((disk, snapshot))
+}
+
+/// Decodes the fields of one entry that follow its time.
+fn decode_written(fields: &mut Fields<'_>) -> Option<Written> {
+    let kind = str::from_utf8(fields.bytes()?).ok()?;
+    let causation = str::from_utf8(fields.bytes()?).ok()?;
+    let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
+    let payload = fields.bytes()?;
+    // A channel's message is a call whose causation has its position in the channel.
+    if let Some(end) = Position::from_causation(causation) {
+        return Some(Written::Call(Origin::Message(end), caller, payload.to_vec()));
+    }
+    // Any other call has no kind.
+    if kind.is_empty() {
+        let origin = Origin::decode(causation).unwrap_or(Origin::Client);
+        return Some(Written::Call(origin, caller, payload.to_vec()));
+    }
+    let entry = Entry::decode_internal(kind, payload, None)?;
+    Some(to_written(entry, caller))
 }
 
 /// Copies an entry that isn't a call into the form that the simulated log keeps.

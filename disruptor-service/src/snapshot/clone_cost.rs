@@ -102,20 +102,28 @@ impl CloneCost {
         // the process has more memory.
         let had_time_to_grow = now.busy > self.usage.busy + MAX_PAUSE;
         let has_more_memory = now.resident_bytes > self.usage.resident_bytes + MAX_GROWTH_BYTES;
-        self.was_slow() || had_time_to_grow && has_more_memory
+        let may_have_grown = had_time_to_grow && has_more_memory;
+        self.is_last_size_too_slow() || may_have_grown
     }
 
-    /// Returns true if cloning states of the last snapshot's size would pause the calls for too long. The
-    /// estimate scales the time of the last measured clone to that size. If no clone was measured, or the
-    /// states are too small to trust the measurement, only a large size or a slow clone of the initial state
-    /// counts.
-    fn was_slow(&self) -> bool {
-        let clone = match self.last_clone {
-            Some(clone) if self.bytes >= MIN_SLOW_BYTES => clone,
-            _ => return self.is_initial_clone_slow || self.bytes > MAX_LOADED_BYTES,
-        };
-        let growth = self.bytes.max(1) as f64 / clone.bytes.max(1) as f64;
-        clone.time.as_secs_f64() * growth > MAX_PAUSE.as_secs_f64()
+    /// Whether cloning states of the last snapshot's size would pause the calls for too long.
+    fn is_last_size_too_slow(&self) -> bool {
+        match self.estimated_clone_seconds() {
+            Some(seconds) => seconds > MAX_PAUSE.as_secs_f64(),
+            // Without an estimate, go by the clone of the initial state, and by the size alone.
+            None => self.is_initial_clone_slow || self.bytes > MAX_LOADED_BYTES,
+        }
+    }
+
+    /// Scales the time of the last measured clone to the last snapshot's size. Returns `None` if no clone was
+    /// measured, or the states are too small to trust the measurement.
+    fn estimated_clone_seconds(&self) -> Option<f64> {
+        let measured = self.last_clone?;
+        if self.bytes < MIN_SLOW_BYTES {
+            return None;
+        }
+        let growth = self.bytes.max(1) as f64 / measured.bytes.max(1) as f64;
+        Some(measured.time.as_secs_f64() * growth)
     }
 }
 

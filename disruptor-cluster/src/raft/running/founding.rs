@@ -52,7 +52,7 @@ impl Replica {
         }
     }
 
-    /// Founds the list of pipelines. An empty list needs all of the expected nodes.
+    /// Founds the list of pipelines, if that is up to this replica.
     async fn found_list(
         &self,
         node: &Node,
@@ -60,22 +60,31 @@ impl Replica {
         others: &[Standing],
         waited: Duration,
     ) -> io::Result<()> {
-        let settings = &self.endpoint.settings;
         // Count only the peers that the settings name. Otherwise two nodes that are joining a cluster could
         // found a second cluster together.
-        let named: Vec<_> =
+        let settings = &self.endpoint.settings;
+        let peers: Vec<_> =
             others.iter().filter(|it| settings.peers.contains_key(&it.member.name)).cloned().collect();
         let expected = settings.bootstrap_expect.unwrap_or(settings.peers.len());
+
+        // A node that could found a cluster alone first gives an existing cluster time to dial it.
         if expected == 1 && self.turns.started.elapsed() < DIAL_TIME {
-            tokio::time::sleep_until(self.turns.started + DIAL_TIME).await;
-            // Make the search for a leader repeat its survey at once.
-            self.has_company.notify_one();
+            self.survey_again_after_dial_time().await;
             return Ok(());
         }
-        let census = self.census(expected, expected, waited);
-        let Some(voters) = self.choose_founders(own, &named, census)? else { return Ok(()) };
+
+        // An empty list needs all of the expected nodes as founders.
+        let needed = expected;
+        let census = self.census(expected, needed, waited);
+        let Some(voters) = self.choose_founders(own, &peers, census)? else { return Ok(()) };
         let history = history_of_list(node, own).await?;
-        self.begin(&Founding { history, voters }, own, &named).await
+        self.begin(&Founding { history, voters }, own, &peers).await
+    }
+
+    /// Waits until `DIAL_TIME` is over, and then makes the search for a leader repeat its survey at once.
+    async fn survey_again_after_dial_time(&self) {
+        tokio::time::sleep_until(self.turns.started + DIAL_TIME).await;
+        self.has_company.notify_one();
     }
 
     /// Founds a pipeline's group, with the founders that the list of pipelines names. If the list names none
@@ -132,58 +141,79 @@ impl Replica {
         Ok(Some(founders.iter().map(|it| (it.replica, it.member.clone())).collect()))
     }
 
-    /// Returns why the group can't begin, given that `count` more nodes must respond. A `count` of 0 means
-    /// that all have responded, and none has the events that the pipeline is known to have had.
+    /// Returns why the group can't begin, given that `count` more nodes must respond.
     fn describe_lack(&self, count: usize, census: Census, own: &Standing, others: &[Standing]) -> String {
-        let Census { needed, named, .. } = census;
         if count == 0 {
+            // All have responded, and none has the events that the pipeline is known to have had.
             return "no server has the pipeline's events; run `disruptor cluster recover`".to_owned();
         }
+        let Census { needed, named, .. } = census;
         if self.key == Key::REGISTRY && needed > named {
             return format!(
                 "`bootstrap_expect` is {needed}, but `peers` names only {named} servers; lower it, or add \
-             the others"
+                 the others"
             );
         }
-        let is_silent = |name: &&String| others.iter().chain([own]).all(|it| it.member.name != **name);
-        let silent: Vec<_> =
-            self.endpoint.settings.peers.keys().filter(is_silent).map(String::as_str).collect();
+        let silent = self.names_without_response(own, others).join(", ");
         self.endpoint.with_causes(format!(
-            "it begins once {count} more of the servers {} respond, because one of them may have its data",
-            silent.join(", ")
+            "it begins once {count} more of the servers {silent} respond, because one of them may have its \
+             data"
         ))
     }
 
-    /// Begins the log, if this replica has the highest rank among the founders that respond. If its stream
-    /// already has contents, it reopens as the only voter instead, and this call never returns. Fails if this
-    /// replica isn't a founder, and no founder responds.
+    /// Returns the peers that the settings name, except for this node and `others`, which have responded.
+    fn names_without_response(&self, own: &Standing, others: &[Standing]) -> Vec<&str> {
+        let has_responded = |name: &str| others.iter().chain([own]).any(|it| it.member.name == name);
+        let names = self.endpoint.settings.peers.keys().map(String::as_str);
+        names.filter(|&name| !has_responded(name)).collect()
+    }
+
+    /// Begins the log, if this replica has the highest rank among the founders that respond. Fails if neither
+    /// this replica nor any of `others` is a founder.
     async fn begin(&self, founding: &Founding, own: &Standing, others: &[Standing]) -> io::Result<()> {
-        if !founding.voters.contains_key(&self.id) {
-            let has_founder = others.iter().any(|it| founding.voters.contains_key(&it.replica));
-            return if has_founder {
-                Ok(())
-            } else {
-                Err(io::Error::other(self.describe_absence(&self.members(), others)))
-            };
+        let is_founder = founding.voters.contains_key(&self.id);
+        let best_other_rank = self.best_founder_rank(founding, others);
+        if !is_founder && best_other_rank.is_none() {
+            return Err(io::Error::other(self.describe_absence(&self.members(), others)));
         }
         // Leave it to one founder, so that they don't split their votes.
-        let mut founders = others.iter().filter(|it| founding.voters.contains_key(&it.replica));
-        if founders.any(|it| self.key.rank(it.member.disk) > self.key.rank(own.member.disk)) {
+        let is_outranked = best_other_rank.is_some_and(|rank| rank > self.key.rank(own.member.disk));
+        if !is_founder || is_outranked {
             return Ok(());
         }
         tracing::info!(node = own.member.name, group = self.key.name, ?founding, "founding");
         if own.has_past() {
-            let seed = Seed { history: founding.history, term: own.past.nats_epoch(), deadline: None };
-            self.order(Order::Reopen(Repair::Seed(seed)));
-            return std::future::pending().await;
-        }
-        // A log that already has another history keeps it.
-        let log_history = self.machine.log.adopt_with_first_entry(founding.history);
-        if log_history == founding.history {
-            // `initialize` fails if another founder's vote has arrived first.
-            let _ = self.raft.initialize(founding.voters.clone()).await;
-            let _ = tokio::time::timeout(PATIENCE, self.wait_until(|| self.vote().is_won)).await;
+            // This call never returns.
+            self.reopen_as_only_voter(founding.history, own).await;
+        } else {
+            self.begin_empty_log(founding).await;
         }
         Ok(())
+    }
+
+    /// Returns the highest rank of the founders among `replicas`, or `None` if none of them is a founder.
+    fn best_founder_rank(&self, founding: &Founding, replicas: &[Standing]) -> Option<u64> {
+        let founders = replicas.iter().filter(|it| founding.voters.contains_key(&it.replica));
+        founders.map(|founder| self.key.rank(founder.member.disk)).max()
+    }
+
+    /// Orders this replica to reopen as the only voter of `history`, which then begins with the contents
+    /// of its stream. This never returns.
+    async fn reopen_as_only_voter(&self, history: History, own: &Standing) {
+        let seed = Seed { history, term: own.past.nats_epoch(), deadline: None };
+        self.order(Order::Reopen(Repair::Seed(seed)));
+        std::future::pending::<()>().await;
+    }
+
+    /// Begins the log with the founders as its voters, and waits up to `PATIENCE` for a leader's election.
+    async fn begin_empty_log(&self, founding: &Founding) {
+        let log_history = self.machine.log.adopt_with_first_entry(founding.history);
+        if log_history != founding.history {
+            // The log already has another history, and keeps it.
+            return;
+        }
+        // `initialize` fails if another founder's vote has arrived first.
+        let _ = self.raft.initialize(founding.voters.clone()).await;
+        let _ = tokio::time::timeout(PATIENCE, self.wait_until(|| self.vote().is_won)).await;
     }
 }

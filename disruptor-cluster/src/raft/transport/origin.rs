@@ -97,24 +97,35 @@ impl Origin {
         self.fetch(machine, Fetch::Events(0, FEWEST_BYTES), first).await
     }
 
-    /// Whether the leader's stream continues this replica's, so that the replica can keep its events. Each
-    /// event includes its time, so streams that have diverged never match again, and comparing the last event
-    /// is enough. Also returns false if this replica lacks old events that the leader still has.
+    /// Whether the leader's stream continues this replica's, so that the replica can keep its events.
     pub(crate) async fn continues(&self, machine: &Machine) -> io::Result<bool> {
         let last = machine.stream.committed() - 1;
-        // A new leader may not have applied all committed events yet.
+        // Wait until the leader has applied all committed events, which a new leader may not have done yet.
         decode_reply(&self.call(Call::ReadIndex).await?)?;
-        // While the two were apart, this replica's retention may have removed more than the leader's.
-        let own_first = machine.unblock(|machine| machine.read(|source| source.first_stored())).await?;
-        if own_first > self.first_sequence(machine).await? {
+        if self.has_older_events(machine).await? {
             return Ok(false);
         }
-        let has_same_last_event = move |machine: &Shared, reply| {
+        // Each event includes its time, so streams that have diverged never match again. Comparing the last
+        // event is therefore enough.
+        self.has_same_event(machine, last).await
+    }
+
+    /// Whether the leader still has old events that this replica lacks. While the two were apart, this
+    /// replica's retention may have removed more than the leader's.
+    async fn has_older_events(&self, machine: &Machine) -> io::Result<bool> {
+        let own_first = machine.unblock(|machine| machine.read(|source| source.first_stored())).await?;
+        let leader_first = self.first_sequence(machine).await?;
+        Ok(leader_first < own_first)
+    }
+
+    /// Whether the leader and this replica both have the event with this sequence, with the same bytes.
+    async fn has_same_event(&self, machine: &Machine, sequence: Sequence) -> io::Result<bool> {
+        let compare = move |machine: &Shared, reply| {
             let Reply::Events(Events(theirs), _) = reply else { return Err(unexpected()) };
-            let own = machine.read_events(last, FEWEST_BYTES)?;
-            Ok(own.get(last).is_some_and(|event| Some(event) == theirs.get(last)))
+            let own = machine.read_events(sequence, FEWEST_BYTES)?;
+            Ok(own.get(sequence).is_some_and(|event| Some(event) == theirs.get(sequence)))
         };
-        self.fetch(machine, Fetch::Events(last, FEWEST_BYTES), has_same_last_event).await
+        self.fetch(machine, Fetch::Events(sequence, FEWEST_BYTES), compare).await
     }
 
     /// Returns a function that copies the leader's stream into a state machine. A snapshot carries that
@@ -123,23 +134,32 @@ impl Origin {
         Box::new(move |machine| Box::pin(async move { self.copy_to(&machine).await }))
     }
 
-    /// Copies what the stream lacks. The stream stays partial until the caller ends the catch-up.
+    /// Copies the timers, events, dead letters and consumers that this replica lacks. Its stream stays marked
+    /// as partial until the caller ends the catch-up.
     pub(crate) async fn copy_to(&self, machine: &Machine) -> io::Result<()> {
         let oldest = self.first_sequence(machine).await?;
         tracing::debug!(group = self.key.name, oldest, "copying the leader's stream");
         machine.unblock(Shared::begin_catch_up).await?;
-        // A stream with events has its timers already.
-        let is_empty =
-            machine.unblock(|machine| machine.read_events(0, FEWEST_BYTES)).await?.ends().is_empty();
-        if is_empty && oldest > 0 {
+        if Self::needs_old_timers(machine, oldest).await? {
             self.copy_timers(machine).await?;
         }
         self.copy_events(machine, oldest).await?;
+        // No position may pass an event or a dead letter that this replica lacks. So fetch the consumers,
+        // then copy what the leader has added meanwhile, and write the consumers last.
         let consumers = self.fetch_consumers(machine).await?;
-        // No position may pass an event or a dead letter that this replica lacks.
         self.copy_events(machine, oldest).await?;
         self.copy_dead_letters(machine).await?;
         machine.unblock(|machine| machine.replace_consumers(consumers)).await
+    }
+
+    /// Whether this replica needs the timers whose events the leader's retention has removed. `oldest` is the
+    /// first event that the leader still has.
+    async fn needs_old_timers(machine: &Machine, oldest: Sequence) -> io::Result<bool> {
+        let own_events = machine.unblock(|machine| machine.read_events(0, FEWEST_BYTES)).await?;
+        // A stream with events has its timers already.
+        let is_empty = own_events.ends().is_empty();
+        let leader_has_removed_events = oldest > 0;
+        Ok(is_empty && leader_has_removed_events)
     }
 
     async fn copy_timers(&self, machine: &Machine) -> io::Result<()> {

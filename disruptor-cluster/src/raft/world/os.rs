@@ -43,9 +43,28 @@ impl Os {
     }
 }
 
+/// Connects to whichever of `addresses` accepts first, with TLS if there is any. If the addresses are old
+/// ones, because of a `lookup_error`, a failure to reach them reports that error.
+async fn connect_to_any(
+    addresses: Vec<SocketAddr>,
+    lookup_error: Option<io::Error>,
+    tls: Option<Arc<Tls>>,
+) -> io::Result<Socket> {
+    // Try all addresses at once. One by one, an address that drops packets would use up the time of the
+    // others.
+    let attempts = addresses.into_iter().map(|address| TcpStream::connect(address).boxed());
+    let (socket, _) = select_ok(attempts).await.map_err(|error| lookup_error.unwrap_or(error))?;
+    socket.set_nodelay(true)?;
+    match tls {
+        Some(tls) => tls.connect(socket).await,
+        None => Ok(Box::new(socket) as Socket),
+    }
+}
+
 impl World for Os {
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Opening>> {
         Box::pin(async move {
+            // If the lookup fails, the addresses from an earlier one are used.
             let lookup_error = self.look_up(address).await.err();
             let found = lock(&self.resolved).get(address).cloned().unwrap_or_default();
             if found.is_empty() {
@@ -58,18 +77,7 @@ impl World for Os {
                     "it isn't on loopback, so set `secrets`",
                 ));
             }
-            let open = async move {
-                // Try all addresses at once. One by one, an address that drops packets would use up the time
-                // of the others.
-                let attempts = found.into_iter().map(|address| TcpStream::connect(address).boxed());
-                let (socket, _) = select_ok(attempts).await.map_err(|error| lookup_error.unwrap_or(error))?;
-                socket.set_nodelay(true)?;
-                match tls {
-                    Some(tls) => tls.connect(socket).await,
-                    None => Ok(Box::new(socket) as Socket),
-                }
-            };
-            Ok(open.boxed())
+            Ok(connect_to_any(found, lookup_error, tls).boxed())
         })
     }
 

@@ -61,18 +61,10 @@ impl Roster {
         if self.has(node, instance) { None } else { Some(voter.as_str()) }
     }
 
-    /// Returns the roster with the voters renamed. `current` maps a name in the roster to the name that this
-    /// voter's node has now, or to `None` if it knows none. If another voter has the new name, the two swap
-    /// names, so every vote stays with its replica.
+    /// Returns the roster with the voters renamed. Every vote stays with its replica. `current` maps a name
+    /// in the roster to the name that this voter's node has now, or to `None` if it knows none.
     pub(crate) fn renamed<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Self {
-        let mut names = self.names.clone();
-        for (index, old_name) in self.names.iter().enumerate() {
-            let Some(new_name) = current(old_name) else { continue };
-            match names.iter().position(|name| name == new_name) {
-                Some(other) => names.swap(index, other),
-                None => new_name.clone_into(&mut names[index]),
-            }
-        }
+        let names = self.new_names(current);
         let mut instances = BTreeMap::new();
         for (old_name, new_name) in self.names.iter().zip(&names) {
             if let Some(instance) = self.instances.get(old_name) {
@@ -80,6 +72,20 @@ impl Roster {
             }
         }
         Self { names, instances }
+    }
+
+    /// Returns each voter's name after `renamed`, in the order of `self.names`.
+    fn new_names<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Vec<String> {
+        let mut names = self.names.clone();
+        for (voter, old_name) in self.names.iter().enumerate() {
+            let Some(new_name) = current(old_name) else { continue };
+            match names.iter().position(|name| name == new_name) {
+                // The name is taken, so swap with its owner. No two voters may share a name.
+                Some(owner) => names.swap(voter, owner),
+                None => new_name.clone_into(&mut names[voter]),
+            }
+        }
+        names
     }
 
     /// Adds `node` to the voters, unless it is one already. If `instance` is given, the node's vote belongs

@@ -68,24 +68,27 @@ pub(super) async fn committed(
     } else {
         receipt.committed_unless_broken().await
     };
-    let error = match result {
-        Ok(sequence) => return Ok(sequence),
-        Err(error) => error,
-    };
+    result.map_err(|error| {
+        let failure = explain_failed_commit(error, is_replicated, is_idempotent);
+        failure.stored_before(receipt.committed_events() as u64)
+    })
+}
+
+/// Returns the failure that tells a client whether it may send the events again.
+fn explain_failed_commit(error: CommitError, is_replicated: bool, is_idempotent: bool) -> ApiError {
     // Only a loss is final. After the stream has closed, the next leader may still commit the events.
-    let may_still_commit = error != CommitError::Lost;
-    let mut failure = if is_replicated && error == CommitError::Timeout {
+    let is_final = error == CommitError::Lost;
+    let failure = if is_replicated && error == CommitError::Timeout {
         ApiError::later("replication timed out; the event may still be committed")
             .help("send it again with the same Idempotency-Key")
     } else {
         ApiError::from(error)
     };
-    if may_still_commit && !is_idempotent {
-        // A retry could store the events twice. Clients don't retry an unknown outcome.
-        let help = "the events may be stored: look for them before you send them again";
-        failure = failure.into_unknown_outcome().help(help);
+    if is_final || is_idempotent {
+        return failure;
     }
-    Err(failure.stored_before(receipt.committed_events() as u64))
+    // A retry could store the events twice. Clients don't retry an unknown outcome.
+    failure.into_unknown_outcome().help("the events may be stored: look for them before you send them again")
 }
 
 /// Returns the response to a request whose events are committed.

@@ -42,22 +42,43 @@ struct Lost<'a> {
 }
 
 impl Lost<'_> {
-    /// Whether `entry`, which is in `directory`, has this file's content. Once the content was found, no
-    /// other directory counts. `input_start` is when the input first started.
+    /// Whether `entry`, which is in `directory`, is this file or a rotated copy of it. `input_start` is when
+    /// the input first started.
     fn is_in(&self, entry: &Entry, directory: &Path, input_start: Time) -> bool {
-        let known = self.known;
-        if self.directory.as_deref().is_some_and(|first| first != directory) {
+        // Once the content was found, no other directory counts.
+        let is_found_elsewhere = self.directory.as_deref().is_some_and(|found| found != directory);
+        if is_found_elsewhere {
             return false;
         }
-        // Another program's file may start with the same bytes. So if the inode differs, also require a
-        // rotated name, and that the file was created after the last write to the missing file.
-        let created = entry.id.created.unwrap_or(entry.version.modified);
-        let is_later_rotation = created >= known.version.modified
-            && created > input_start
-            && naming(&entry.name, &|it| it == without_suffix(&known.origin)).is_some();
-        let may_be_own = entry.id.is_same(&known.id) || is_later_rotation;
-        may_be_own && known.is_continued_by(entry).unwrap_or(false)
+        // Equal bytes aren't enough, because another program's file may start with the same bytes.
+        let may_be_copy = self.may_be_rotated_copy(entry, input_start);
+        if !entry.id.is_same(&self.known.id) && !may_be_copy {
+            return false;
+        }
+        self.known.is_continued_by(entry).unwrap_or(false)
     }
+
+    /// Whether `entry` has a rotated form of this file's name, and is new enough to be a copy of it.
+    fn may_be_rotated_copy(&self, entry: &Entry, input_start: Time) -> bool {
+        let created = entry.id.created.unwrap_or(entry.version.modified);
+        let last_write = self.known.version.modified;
+        let is_new_enough = created >= last_write && created > input_start;
+        let is_own_name = |name: &str| name == without_suffix(&self.known.origin);
+        is_new_enough && naming(&entry.name, &is_own_name).is_some()
+    }
+}
+
+/// Records `directory` as the place of each lost file whose content is in `entry`. Returns how many those
+/// are.
+fn mark_found(lost_files: &mut [Lost<'_>], entry: &Entry, directory: &Path, input_start: Time) -> usize {
+    let mut count = 0;
+    for lost in lost_files {
+        if lost.is_in(entry, directory, input_start) {
+            lost.directory = Some(directory.to_owned());
+            count += 1;
+        }
+    }
+    count
 }
 
 /// A consistent view of the files.
@@ -73,74 +94,118 @@ pub(super) struct Scan {
 
 impl Scanner {
     /// Finds the input's files, and matches them to those that were known `before`. `held` has the open
-    /// files. The scan is repeated if it finds a new directory with rotated files, or a file that was moved.
-    /// Returns `None` if files were renamed or truncated meanwhile, so that the caller must scan again.
+    /// files. Returns `None` if files were renamed or truncated meanwhile, so that the caller must scan
+    /// again.
     pub(super) fn scan(
         &mut self,
         before: &AllKnown,
         held: &[Entry],
         rules: &Rules<'_>,
     ) -> Result<Option<Scan>, String> {
-        let Some(mut scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
+        let Some(scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
         let mut known = before.clone();
-        if self.find_archives(&mut known, &scan, rules.selector) {
-            let notes = announce(&known.archives[before.archives.len()..], rules.selector);
-            let Some(again) = self.scan_once(known.clone(), held, rules)? else {
-                // The new archives are lost with this scan, so the next scan must search at once.
-                self.searched = None;
-                return Ok(None);
-            };
-            scan = Scan { notes, ..again };
-        }
-        // If a file was renamed to something that isn't a rotated name, it is read to the end one last time.
-        let moved = scan.find_moved(before, rules.selector);
-        if !moved.is_empty() {
-            let Some(again) = self.scan_once(known.clone(), &[held, &moved].concat(), rules)? else {
-                return Ok(None);
-            };
-            scan = Scan { notes: scan.notes, ..again };
-        }
+        let Some(scan) = self.include_new_archives(scan, &mut known, held, rules)? else { return Ok(None) };
+        let Some(mut scan) = self.include_moved_files(scan, &known, held, rules)? else { return Ok(None) };
+        // What the search for archives has learned about directories must be stored too.
         scan.matches.has_changed |= known.foreign != before.foreign || known.archives != before.archives;
         scan.known.foreign = known.foreign;
         Ok(Some(scan))
     }
 
-    /// Lists the files, and matches them to `known`. Returns `None` if a file was renamed or truncated during
-    /// the matching. It also does if the matches have changed and a second listing has other files, but at
-    /// most `MAX_RETRIES` times in a row.
+    /// Adds new directories with rotated files to `known`, and repeats the scan if there are any. Returns the
+    /// latest scan, or `None` as `scan_once` does.
+    fn include_new_archives(
+        &mut self,
+        scan: Scan,
+        known: &mut AllKnown,
+        held: &[Entry],
+        rules: &Rules<'_>,
+    ) -> Result<Option<Scan>, String> {
+        let earlier_count = known.archives.len();
+        self.find_archives(known, &scan, rules.selector);
+        let new_archives = &known.archives[earlier_count..];
+        if new_archives.is_empty() {
+            return Ok(Some(scan));
+        }
+        let notes = announce(new_archives, rules.selector);
+        let Some(again) = self.scan_once(known.clone(), held, rules)? else {
+            // The new archives are lost with this scan, so the next scan must search at once.
+            self.searched = None;
+            return Ok(None);
+        };
+        Ok(Some(Scan { notes, ..again }))
+    }
+
+    /// Repeats the scan if files were renamed to something that isn't a rotated name, so that they are read
+    /// to the end one last time. Returns the latest scan, or `None` as `scan_once` does.
+    fn include_moved_files(
+        &mut self,
+        scan: Scan,
+        known: &AllKnown,
+        held: &[Entry],
+        rules: &Rules<'_>,
+    ) -> Result<Option<Scan>, String> {
+        let moved = scan.find_moved(known, rules.selector);
+        if moved.is_empty() {
+            return Ok(Some(scan));
+        }
+        let Some(again) = self.scan_once(known.clone(), &[held, &moved].concat(), rules)? else {
+            return Ok(None);
+        };
+        Ok(Some(Scan { notes: scan.notes, ..again }))
+    }
+
+    /// Lists the files, adds the open ones in `held`, and matches them all to `known`. Returns `None` if the
+    /// files have changed meanwhile in a way that requires another scan.
     fn scan_once(
         &mut self,
         mut known: AllKnown,
         held: &[Entry],
         rules: &Rules<'_>,
     ) -> Result<Option<Scan>, String> {
-        let paths_and_ids =
-            |entries: &[Entry]| entries.iter().map(|it| (it.path.clone(), it.id)).collect::<Vec<_>>();
-        let Listing { mut entries, mut unreadable } =
-            rules.selector.list(&known.archives, &known.origins())?;
+        let Listing { mut entries, unreadable } = rules.selector.list(&known.archives, &known.origins())?;
         let listed = paths_and_ids(&entries);
         let is_listed = |entry: &Entry| listed.iter().any(|(_, id)| *id == entry.id);
         entries.extend(held.iter().filter(|entry| !is_listed(entry)).cloned());
-        self.attach_caches(&mut entries);
-        let Ok(mut matches) = match_files(&mut known, &mut entries, rules) else { return Ok(None) };
-        if matches.has_changed {
-            let relisted = rules.selector.list(&known.archives, &known.origins())?.entries;
-            let must_list_again = || self.retries < MAX_RETRIES && paths_and_ids(&relisted) != listed;
-            if was_truncated(&mut known, &entries, &matches, &relisted) || must_list_again() {
-                self.retries += 1;
-                return Ok(None);
-            }
+        self.compare_with_last_scan(&mut entries);
+
+        // This fails only if a file was renamed or removed after it was listed.
+        let Ok(matches) = match_files(&mut known, &mut entries, rules) else { return Ok(None) };
+        let mut scan = Scan { known, entries, unreadable, matches, notes: Vec::new() };
+        if scan.matches.has_changed && self.is_outdated(&mut scan, &listed, rules.selector)? {
+            self.retries += 1;
+            return Ok(None);
         }
         self.retries = 0;
-        for (index, error) in matches.errors.drain(..) {
-            let entry = &entries[index];
+        self.report_read_errors(&mut scan, rules);
+        Ok(Some(scan))
+    }
+
+    /// Lists the files again, and returns whether `scan` must be discarded. `listed` is its own listing.
+    fn is_outdated(
+        &self,
+        scan: &mut Scan,
+        listed: &[(PathBuf, FileId)],
+        selector: &Selector,
+    ) -> Result<bool, String> {
+        let relisted = selector.list(&scan.known.archives, &scan.known.origins())?.entries;
+        if was_truncated(&mut scan.known, &scan.entries, &scan.matches, &relisted) {
+            return Ok(true);
+        }
+        // In a busy directory, files come and go during every scan, so that counts only a few times in a row.
+        Ok(self.retries < MAX_RETRIES && paths_and_ids(&relisted) != listed)
+    }
+
+    /// Moves the errors of the matching into the scan's list of unreadable files.
+    fn report_read_errors(&self, scan: &mut Scan, rules: &Rules<'_>) {
+        for (index, error) in scan.matches.errors.drain(..) {
+            let entry = &scan.entries[index];
             if rules.waits && self.may_be_unfinished_archive(entry) {
                 continue;
             }
             let reason = error.to_string();
-            unreadable.push(Unreadable { path: entry.path.clone(), reason, is_file: true });
+            scan.unreadable.push(Unreadable { path: entry.path.clone(), reason, is_file: true });
         }
-        Ok(Some(Scan { known, entries, unreadable, matches, notes: Vec::new() }))
     }
 
     /// Whether a damaged compressed file has only just appeared or changed. It may still be being written, so
@@ -150,53 +215,61 @@ impl Scanner {
         is_new && entry.cache.is_damaged()
     }
 
-    /// Gives each unchanged entry the first bytes and the fingerprint that an earlier scan has cached.
-    /// Removes from `entries` the compressed files that were incomplete in the last scan and have changed
-    /// since, so that they aren't decompressed again until they stop growing.
-    fn attach_caches(&mut self, entries: &mut Vec<Entry>) {
-        let mut all = HashMap::new();
-        entries.retain_mut(|entry| {
-            let earlier = self.seen.get(&entry.id);
-            let is_growing = earlier.is_some_and(|it| it.version != entry.version && it.cache.is_damaged());
-            let seen = match earlier {
+    /// Prepares `entries` with what the last scan has seen, and remembers them for the next scan.
+    fn compare_with_last_scan(&mut self, entries: &mut Vec<Entry>) {
+        let seen_now = self.attach_caches(entries);
+        // Leave these out, so that they aren't decompressed again until they stop growing.
+        entries.retain(|entry| !self.is_being_compressed(entry));
+        self.seen = seen_now;
+    }
+
+    /// Gives each entry a cache for its first bytes and its fingerprint: that of the last scan if the file is
+    /// unchanged, and otherwise an empty one. Returns what the next scan needs to do the same.
+    fn attach_caches(&self, entries: &mut [Entry]) -> HashMap<FileId, Seen> {
+        let mut seen_now = HashMap::new();
+        for entry in entries {
+            let seen = match self.seen.get(&entry.id) {
                 Some(earlier) if earlier.version == entry.version => earlier.clone(),
                 _ => Seen { version: entry.version, since: Instant::now(), cache: Arc::default() },
             };
             entry.cache = Arc::clone(&seen.cache);
-            all.insert(entry.id, seen);
-            !is_growing
-        });
-        self.seen = all;
+            seen_now.insert(entry.id, seen);
+        }
+        seen_now
+    }
+
+    /// Whether this is a compressed file that was incomplete in the last scan, and has changed since.
+    fn is_being_compressed(&self, entry: &Entry) -> bool {
+        let Some(earlier) = self.seen.get(&entry.id) else { return false };
+        earlier.version != entry.version && earlier.cache.is_damaged()
     }
 
     /// Searches for further directories to which files of the input were rotated, and adds them to
-    /// `before.archives`. A directory counts if it holds a missing file's content, or a file that obviously
-    /// belongs to the input and was modified after the input first started. Returns whether it has added any.
-    /// While no file is missing, it searches only once in each `SEARCH_INTERVAL`.
-    fn find_archives(&mut self, before: &mut AllKnown, scan: &Scan, selector: &Selector) -> bool {
-        let mut missing = scan.lost_files(&before.files);
-        if missing.is_empty() && self.searched.is_some_and(|it| it.elapsed() < SEARCH_INTERVAL) {
-            return false;
+    /// `known.archives`. While no file is lost, it searches only once in each `SEARCH_INTERVAL`.
+    fn find_archives(&mut self, known: &mut AllKnown, scan: &Scan, selector: &Selector) {
+        let mut lost_files = scan.lost_files(&known.files);
+        if lost_files.is_empty() && self.searched.is_some_and(|it| it.elapsed() < SEARCH_INTERVAL) {
+            return;
         }
         self.searched = Some(Instant::now());
-        let earlier_count = before.archives.len();
-        let origins = before.files.iter().map(|known| known.origin.as_str()).collect();
-        let finds = selector.search(&before.archives, &origins, &mut before.foreign);
-        for RotatedFile { entry, mut archive, is_obvious } in finds {
-            let mut is_proven = is_obvious && entry.version.modified > before.since;
-            for lost in &mut missing {
-                if lost.is_in(&entry, &archive.directory, before.since) {
-                    is_proven = true;
-                    lost.directory = Some(archive.directory.clone());
-                }
-            }
-            if is_proven {
-                archive.since = archive.since.max(before.since);
-                add_archive(&mut before.archives, archive);
+
+        let input_start = known.since;
+        let origins = known.files.iter().map(|file| file.origin.as_str()).collect();
+        let candidates = selector.search(&known.archives, &origins, &mut known.foreign);
+        for RotatedFile { entry, mut archive, is_obvious } in candidates {
+            // A directory counts if it has a recent file that obviously belongs to the input, or a lost file.
+            let is_recent = entry.version.modified > input_start;
+            let found_count = mark_found(&mut lost_files, &entry, &archive.directory, input_start);
+            if (is_obvious && is_recent) || found_count > 0 {
+                archive.since = archive.since.max(input_start);
+                add_archive(&mut known.archives, archive);
             }
         }
-        before.archives.len() > earlier_count
     }
+}
+
+fn paths_and_ids(entries: &[Entry]) -> Vec<(PathBuf, FileId)> {
+    entries.iter().map(|entry| (entry.path.clone(), entry.id)).collect()
 }
 
 /// Adds an archive. If there is one with its directory and naming already, that one gets the earlier `since`.
@@ -215,53 +288,91 @@ fn announce(archives: &[Archive], selector: &Selector) -> Vec<String> {
     archives.iter().map(|it| &it.directory).filter(|it| !selector.is_near(it)).map(note).collect()
 }
 
-/// Whether any file was truncated or overwritten during the matching. Such a file has another version in
-/// `now`, which is a later listing, and no longer begins with the bytes of a fingerprint that the matching
-/// has taken or relied on.
-fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, now: &[Entry]) -> bool {
-    let versions: HashMap<_, _> = now.iter().map(|entry| (entry.id, entry.version)).collect();
-    let taken = matches.numbers.iter().enumerate();
-    let taken = taken.filter_map(|(index, number)| Some((index, known.get((*number)?)?.fingerprint?)));
-    taken.chain(matches.evidence.iter().copied()).any(|(index, fingerprint)| {
+/// Whether any of `entries` was truncated or overwritten during the matching. `relisted` is a later listing.
+fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, relisted: &[Entry]) -> bool {
+    let versions_now: HashMap<_, _> = relisted.iter().map(|entry| (entry.id, entry.version)).collect();
+    let was_written = |entry: &Entry| versions_now.get(&entry.id).is_some_and(|now| *now != entry.version);
+
+    // Check each fingerprint that the matching has taken or relied on. It comes with its entry's index.
+    let taken = matches.numbers.iter().enumerate().filter_map(|(index, &number)| {
+        let file = known.get(number?)?;
+        Some((index, file.fingerprint?))
+    });
+    let relied_on = matches.evidence.iter().copied();
+    for (index, fingerprint) in taken.chain(relied_on) {
         let entry = &entries[index];
-        versions.get(&entry.id).is_some_and(|version| *version != entry.version)
-            && entry.open().and_then(|it| it.starts_with(&fingerprint)).is_ok_and(|is_intact| !is_intact)
-    })
+        if !was_written(entry) {
+            continue;
+        }
+        // A file that has only grown still begins with the same bytes. A read error proves nothing.
+        let is_intact = entry.open().and_then(|content| content.starts_with(&fingerprint)).unwrap_or(true);
+        if !is_intact {
+            return true;
+        }
+    }
+    false
+}
+
+/// Whether `known` has the file with this number, and that file is neither missing nor gone.
+fn is_present(known: &AllKnown, number: u64) -> bool {
+    let Ok(index) = known.files.binary_search_by_key(&number, |file| file.number) else { return false };
+    let file = &known.files[index];
+    file.missing_since.is_none() && !file.is_gone
 }
 
 impl Scan {
-    /// Returns those of `files` that this scan hasn't listed, except for the gone and the skipped ones.
+    /// Returns those of `files` that this scan hasn't found for certain, except for the gone and the skipped
+    /// ones.
     fn lost_files<'a>(&self, files: &'a [Known]) -> Vec<Lost<'a>> {
-        let listed = self.entries.iter().zip(&self.matches.numbers).filter(|(entry, _)| !entry.is_held());
-        let by_number: HashMap<_, _> =
-            listed.filter_map(|(entry, number)| Some(((*number)?, entry))).collect();
-        // A known file also counts as missing if it was matched to a file with the same name but a different
-        // inode. That file may be a new one that merely begins with the same bytes.
-        let has_left = |it: &&Known| {
-            by_number.get(&it.number).is_none_or(|entry| entry.name == it.name && !entry.id.is_same(&it.id))
-        };
-        let lost = files.iter().filter(|it| !it.is_gone && !it.is_left_out).filter(has_left);
-        lost.map(|known| Lost { known, directory: None }).collect()
+        let listed = self.listed_by_number();
+        let mut lost_files = Vec::new();
+        for known in files.iter().filter(|it| !it.is_gone && !it.is_left_out) {
+            let is_lost = match listed.get(&known.number) {
+                // With the same name but another inode, it may be a new file that merely begins with the same
+                // bytes.
+                Some(entry) => entry.name == known.name && !entry.id.is_same(&known.id),
+                None => true,
+            };
+            if is_lost {
+                lost_files.push(Lost { known, directory: None });
+            }
+        }
+        lost_files
     }
 
-    /// Finds by inode the files that were present in `before` and are missing in this scan, and returns them
-    /// opened. It omits skipped and invalid files, a file that the scan has listed anyway, and one that has
-    /// the name of a missing file that was read to its end.
+    /// Returns the matched entries by the numbers of their files. It omits files that are only held open.
+    fn listed_by_number(&self) -> HashMap<u64, &Entry> {
+        let mut listed = HashMap::new();
+        for (entry, number) in self.entries.iter().zip(&self.matches.numbers) {
+            if let Some(number) = number
+                && !entry.is_held()
+            {
+                listed.insert(*number, entry);
+            }
+        }
+        listed
+    }
+
+    /// Searches by inode for the files that have gone missing since `before`, and returns them opened.
     fn find_moved(&self, before: &AllKnown, selector: &Selector) -> Vec<Entry> {
-        let is_missing = |it: &&Known| it.missing_since.is_some() && !it.is_left_out && !it.is_invalid;
-        let was_present = |it: &&Known| {
-            let place = before.files.binary_search_by_key(&it.number, |earlier| earlier.number);
-            place.is_ok_and(|at| before.files[at].missing_since.is_none() && !before.files[at].is_gone)
-        };
-        let missing: Vec<_> = self.known.files.iter().filter(is_missing).filter(was_present).collect();
+        let missing = self.newly_missing(before);
+        if missing.is_empty() {
+            return Vec::new();
+        }
         let ids: Vec<_> = missing.iter().map(|known| known.id).collect();
-        let mut moved = if ids.is_empty() { Vec::new() } else { selector.find_moved(&ids) };
-        moved.retain(|entry| {
-            let has_name_of_read_file = missing.iter().any(|it| it.name == entry.name && it.is_read());
-            let is_listed = || self.entries.iter().any(|it| it.id == entry.id);
-            !has_name_of_read_file && !is_listed()
-        });
+        let mut moved = selector.find_moved(&ids);
+        // Omit a file with the name of a missing one that was read to its end, and one that this scan has.
+        let is_finished = |entry: &Entry| missing.iter().any(|it| it.name == entry.name && it.is_read());
+        let is_in_scan = |entry: &Entry| self.entries.iter().any(|it| it.id == entry.id);
+        moved.retain(|entry| !is_finished(entry) && !is_in_scan(entry));
         moved
+    }
+
+    /// Returns the files that are missing in this scan and were present in `before`, except for the skipped
+    /// and the invalid ones.
+    fn newly_missing(&self, before: &AllKnown) -> Vec<&Known> {
+        let wanted = self.known.files.iter().filter(|file| !file.is_left_out && !file.is_invalid);
+        wanted.filter(|file| file.missing_since.is_some() && is_present(before, file.number)).collect()
     }
 
     /// Returns the files with their numbers, in the order in which they were written.
