@@ -130,11 +130,12 @@ impl Shared {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Withholds this message from downstream agents in an in-memory engine. Those agents are at most `ring`
-    /// messages behind.
+    /// Records a dead letter of an in-memory agent, so that downstream agents don't get the message.
     pub(super) fn give_up(&self, message: Sequence, ring: usize) {
         let mut last_dead = lock(&self.last_dead);
-        *last_dead = last_dead.split_off(&(message - ring as Sequence));
+        // Downstream agents are at most `ring` messages behind, so forget all older dead letters.
+        let oldest_needed = message - ring as Sequence;
+        *last_dead = last_dead.split_off(&oldest_needed);
         last_dead.insert(message);
         drop(last_dead);
         self.progress.count_dead();
@@ -180,16 +181,17 @@ impl Shared {
         }
     }
 
-    /// Estimates how long the agent has been handling the current message. If an earlier status check saw the
-    /// same message, returns the time since the first such check. Otherwise returns the time since a check
-    /// last saw a different message. The agent doesn't record a start time, because reading the clock can
-    /// take longer than handling a message.
+    /// Estimates how long the agent has been handling `message`, from what the status checks have seen, and
+    /// records this check. The agent doesn't record a start time, because reading the clock can take longer
+    /// than handling a message.
     fn time_of_message(&self, message: Option<Sequence>) -> Duration {
         let mut last_look = lock(&self.last_look);
-        let since = last_look.since;
-        if message != Some(last_look.message) {
-            *last_look = Look { message: message.unwrap_or(-1), since: Instant::now() };
+        if message == Some(last_look.message) {
+            return last_look.since.elapsed();
         }
-        since.elapsed()
+        let this_look = Look { message: message.unwrap_or(-1), since: Instant::now() };
+        let earlier_look = std::mem::replace(&mut *last_look, this_look);
+        // The agent hadn't begun this message at the earlier look, so this is an upper bound.
+        earlier_look.since.elapsed()
     }
 }

@@ -66,15 +66,7 @@ impl Named {
     ) -> Result<Self, Error> {
         let is_new = !directory.is_dir();
         files::create_directories(&directory).map_err(Error::io("create", &directory))?;
-        let flaw = inspect::inspect(&directory)?;
-        if let Some(damage) = flaw.as_ref().and_then(Flaw::damage) {
-            findings.report(damage);
-        }
-        let torn = match flaw {
-            Some(Flaw::Lost(error)) => return Err(error),
-            Some(Flaw::Torn(path)) => Some(path),
-            Some(Flaw::State(_)) | None => None,
-        };
+        let torn = check_files(&directory, findings)?;
         let stored = Record::open(&directory.join(POSITION))?;
         let position = stored.stored().map(|it| it.sequence);
         let counts = stored.stored().map(|it| it.counts).unwrap_or_default();
@@ -140,10 +132,8 @@ impl Named {
         self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
     }
 
-    /// Encodes about `max_bytes` of outcomes for a replica, starting at `from` and ending no later than the
-    /// position or `limit`. Returns the records and the sequence at which they end, or `None` if the consumer
-    /// has never started. If the records end at the position, the consumer's counts are appended, if it keeps
-    /// any.
+    /// Encodes about `max_bytes` of the outcomes in `from..limit` for a replica. Returns the records and the
+    /// sequence at which they end, or `None` if the consumer has never started.
     pub(crate) fn export(
         &self,
         from: Sequence,
@@ -151,7 +141,10 @@ impl Named {
         max_bytes: usize,
     ) -> Option<(Vec<u8>, Sequence)> {
         let (position, counts) = self.counts()?;
-        let (mut records, end) = lock(&self.exceptions).records(from, position.min(limit), max_bytes);
+        let handled_end = position.min(limit);
+        let (mut records, end) = lock(&self.exceptions).records(from, handled_end, max_bytes);
+        // The counts belong to the position, so they follow only the records that end there. A consumer that
+        // keeps no counts sends none.
         let has_counted_events = counts.uncounted < counts.total();
         if end == position && has_counted_events {
             records.extend(outcome::encode_counts(position, &counts));
@@ -190,8 +183,8 @@ impl Named {
         if self.is_group() {
             stored.file.close();
         }
-        // Release: pairs with the Acquire in `needed`, which then also sees every snapshot below the
-        // position.
+        // Release: pairs with the Acquire in `lowest_position`, so that `needed` also sees every snapshot
+        // below the position.
         self.stored_position.store(position, Ordering::Release);
         Ok(())
     }
@@ -226,26 +219,40 @@ impl Named {
         Some(self.snapshot.load(Ordering::Relaxed)).filter(|next| *next < Sequence::MAX)
     }
 
-    /// Whether the saved state includes events from `end` on. If that state turns out to be damaged, this
-    /// reports the damage, makes retention keep all events, and returns false.
+    /// Whether the saved state includes events from `end` on. A state that turns out to be damaged doesn't
+    /// count, and is reported.
     pub(crate) fn has_state_beyond(&self, end: Sequence) -> bool {
-        if self.snapshot().is_none_or(|next| next <= end) {
+        let seems_beyond = self.snapshot().is_some_and(|next| next > end);
+        if !seems_beyond {
             return false;
         }
         // Opening the consumer may have read only the state's sequence, because a state may be large. So
         // verify the checksum before relying on that sequence.
-        let verified = if self.is_part_of_group() {
+        match self.verify_state() {
+            Ok(()) => true,
+            Err(damage @ Error::Damaged { .. }) => {
+                self.distrust_state(&damage);
+                false
+            }
+            // The state may still be loaded later, and then its sequence counts.
+            Err(_) => true,
+        }
+    }
+
+    /// Reads the whole saved state, to verify its checksum.
+    fn verify_state(&self) -> Result<(), Error> {
+        if self.is_part_of_group() {
             self.load_snapshot().map(drop)
         } else {
             files::verify(&self.snapshot_path()).map(drop)
-        };
-        // After any other error, the state may still be loaded later, and then its sequence counts.
-        let Err(damage @ Error::Damaged { .. }) = verified else { return true };
-        self.findings.notice(&damage);
-        // The true sequence is unknown, so retention keeps all events for a replay.
+        }
+    }
+
+    /// Reports a damaged state. Its true sequence is unknown, so retention keeps all events for a replay.
+    fn distrust_state(&self, damage: &Error) {
+        self.findings.notice(damage);
         // Relaxed: as in `snapshot`.
         self.snapshot.store(0, Ordering::Relaxed);
-        false
     }
 
     pub(crate) fn snapshot_path(&self) -> PathBuf {
@@ -291,16 +298,21 @@ impl Named {
         loaded
     }
 
-    /// Reads the saved state from the slots, or else from the file `snapshot`.
+    /// Reads the saved state, from the two alternating files of a group (`Slots`) or from the file
+    /// `snapshot`.
     fn read_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
-        if self.is_part_of_group() {
-            let in_slots = lock(&self.saving).as_ref().map_or(Ok(None), Slots::read)?;
-            if let Some(contents) = in_slots {
-                return split_snapshot(self.snapshot_path(), contents);
-            }
+        if self.is_part_of_group()
+            && let Some(contents) = self.read_slots()?
+        {
+            return split_snapshot(self.snapshot_path(), contents);
         }
         // A replica that ran an earlier version has stored even a group's state in this file.
         load_snapshot(self.snapshot_path())
+    }
+
+    /// Returns what was last saved to the slots, or `None` if they are empty or were removed.
+    fn read_slots(&self) -> Result<Option<Vec<u8>>, Error> {
+        lock(&self.saving).as_ref().map_or(Ok(None), Slots::read)
     }
 
     pub(crate) fn is_group(&self) -> bool {
@@ -328,23 +340,34 @@ impl Named {
         self.name.starts_with(NOTE_PREFIX) && self.position().is_none()
     }
 
-    /// Returns the first event that the consumer may need after a restart. For `released`, see
+    /// Returns the first event that the consumer may need after a restart, or `None` if it has never started.
+    /// The leader has removed the events below `released`, as in
     /// [`Options::release_before`](crate::Options::release_before).
     pub(super) fn needed(&self, released: Sequence) -> Option<Sequence> {
+        let position = self.lowest_position()?;
+        let snapshot = self.snapshot();
+        let resumes_at = snapshot.map_or(position, |next| next.min(position));
+        let skips_to = if self.can_skip_events(snapshot.is_some()) { released } else { 0 };
+        Some(resumes_at.max(skips_to))
+    }
+
+    /// Returns the lower of the stored position and the current one, or `None` if there is neither. A replica
+    /// stores a new or rewound position only with its next checkpoint, and may lead before that.
+    fn lowest_position(&self) -> Option<Sequence> {
         // Acquire: pairs with the Release in `store`.
         let stored = Some(self.stored_position.load(Ordering::Acquire)).filter(|position| *position >= 0);
-        // A replica stores a new or rewound position only with its next checkpoint, and may lead before that.
-        let position = stored.into_iter().chain(self.position()).min()?;
-        let snapshot = self.snapshot.load(Ordering::Relaxed);
-        let first_needed = position.min(snapshot);
-        // A position with the hold prefix keeps events for a state that is stored elsewhere, so it doesn't
-        // count as stateless.
-        let is_stateless = snapshot == Sequence::MAX && !self.name.starts_with(HOLD_PREFIX);
-        // A consumer with a state needs every event to bring that state up to date. Only a group can skip
-        // events despite its state.
-        let can_skip = self.is_group() || is_stateless;
-        let skipped_to = if can_skip { released } else { 0 };
-        Some(first_needed.max(skipped_to))
+        [stored, self.position()].into_iter().flatten().min()
+    }
+
+    /// Whether the consumer can go on without events that were removed before it has handled them.
+    fn can_skip_events(&self, has_saved_state: bool) -> bool {
+        // Only a group can skip events despite its state.
+        if self.is_group() {
+            return true;
+        }
+        // Any other state needs every event to get up to date. A position with the hold prefix keeps events
+        // for a state that is stored elsewhere.
+        !has_saved_state && !self.name.starts_with(HOLD_PREFIX)
     }
 
     /// Returns the upstream consumer, direct or indirect, that withholds this event.
@@ -357,36 +380,50 @@ impl Named {
         lock(&self.exceptions).get(sequence).is_some()
     }
 
-    /// Rolls the consumer back after a truncation that has left only these `events`. If the saved state
-    /// includes a truncated event, the state is moved aside and the consumer starts over. A group must be
-    /// sealed first.
+    /// Rolls the consumer back after a truncation that has left only these `events`. For a group, the caller
+    /// must first remove the truncated events from the saved state, with `saved::seal`.
     pub(crate) fn cut(&self, events: Range<Sequence>) -> Result<(), Error> {
-        let has_lost_state = !self.is_group() && self.has_state_beyond(events.end);
-        let has_moved = self.move_back(&events, has_lost_state);
+        // A state that includes a truncated event is useless, and only a group's can be repaired.
+        let must_start_over = !self.is_group() && self.has_state_beyond(events.end);
+        let has_moved =
+            if must_start_over { self.move_back_for_replay(&events) } else { self.move_back_to(events.end) };
         lock(&self.exceptions).forget_from(events.end)?;
-        // The position is stored first. After a crash, the state then still shows that the cut is incomplete.
         if has_moved {
             self.store()?;
         }
-        if has_lost_state {
+        // This comes last, so that after a crash the state still shows that the rollback is incomplete.
+        if must_start_over {
             self.move_state_aside()?;
         }
         Ok(())
     }
 
-    /// Moves the position back to the end of the remaining `events`, or to their start if the state is lost.
-    /// Returns whether the position has changed.
-    fn move_back(&self, events: &Range<Sequence>, has_lost_state: bool) -> bool {
+    /// Moves the position back to the oldest of these `events` that hasn't expired for the consumer. Returns
+    /// whether the position has changed.
+    fn move_back_for_replay(&self, events: &Range<Sequence>) -> bool {
         let Some((position, Counts { expired, .. })) = self.counts() else { return false };
-        // A consumer that has lost its state replays from the oldest event that hasn't expired for it.
-        let replay_start = events.start.max(expired.cast_signed()).min(events.end);
-        let to = if has_lost_state { replay_start } else { events.end };
-        if position <= to {
-            return false;
+        let to = events.start.max(expired.cast_signed()).min(events.end);
+        let is_ahead = position > to;
+        if is_ahead {
+            self.restart_at(to, expired);
         }
-        // The counts can't be rolled back. Only `expired` stays, because a replay begins there.
-        self.advance(to, Counts { expired: expired.min(to.unsigned_abs()), ..Counts::default() });
-        true
+        is_ahead
+    }
+
+    /// Moves the position back to `to`, if it is beyond that. Returns whether the position has changed.
+    fn move_back_to(&self, to: Sequence) -> bool {
+        let Some((position, Counts { expired, .. })) = self.counts() else { return false };
+        let is_ahead = position > to;
+        if is_ahead {
+            self.restart_at(to, expired);
+        }
+        is_ahead
+    }
+
+    /// Sets an earlier position, and resets the counts, which can't be rolled back. Only the count of
+    /// `expired` events stays, because a replay begins there.
+    fn restart_at(&self, position: Sequence, expired: u64) {
+        self.advance(position, Counts { expired: expired.min(position.unsigned_abs()), ..Counts::default() });
     }
 
     /// Renames the file of the saved state, so that the consumer has no state.
@@ -408,6 +445,20 @@ impl Named {
             return Some(outcome.clone());
         }
         Some(self.withheld_by(sequence).map_or(Outcome::Handled, |by| Outcome::Withheld { by }))
+    }
+}
+
+/// Reports any damage to a consumer's files, and fails if its position or its outcomes can't be trusted.
+/// Returns the file of which one of the two copies is unreadable, if there is such a file.
+fn check_files(directory: &Path, findings: &Findings) -> Result<Option<PathBuf>, Error> {
+    let Some(flaw) = inspect::inspect(directory)? else { return Ok(None) };
+    if let Some(damage) = flaw.damage() {
+        findings.report(damage);
+    }
+    match flaw {
+        Flaw::Lost(error) => Err(error),
+        Flaw::Torn(path) => Ok(Some(path)),
+        Flaw::State(_) => Ok(None),
     }
 }
 

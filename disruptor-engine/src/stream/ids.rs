@@ -74,7 +74,34 @@ pub(crate) struct StoredPrefix {
     pub(crate) last: Option<Sequence>,
 }
 
+/// What earlier attempts of a request have stored.
+struct EarlierAttempts<'a> {
+    /// The events under the request's key.
+    entry: Option<&'a Entry>,
+    /// The events of the request's current part, if an earlier release has stored them as the key `KEY-PART`.
+    plain_part: Option<&'a Entry>,
+}
+
+impl EarlierAttempts<'_> {
+    /// Returns the stored event at the position of `event`.
+    #[inline]
+    fn find(&self, event: IdempotencyKey<'_>) -> Option<&Known> {
+        // A plain part is a key of its own, so its events count as that key's first part.
+        let in_plain_part = self.plain_part.and_then(|part| part.at(Position::in_first_part(event.first)));
+        in_plain_part.or_else(|| self.entry?.at(event.position()))
+    }
+}
+
 impl Known {
+    /// Returns the events of one publish call, whose sequences begin at `first`.
+    #[inline]
+    fn of_call(key: IdempotencyKey<'_>, first: Sequence, digests: &[u64]) -> impl Iterator<Item = Self> {
+        digests.iter().enumerate().map(move |(index, &digest)| {
+            let event = key.of_event(index, digests.len());
+            Self { position: event.position(), sequence: first + index as Sequence, digest, next: event.next }
+        })
+    }
+
     /// Returns `KeyReused` unless a retried event has the same digest, and agrees about what follows it.
     fn check_same(&self, digest: u64, next: Next) -> Result<(), PublishError> {
         let ends_alike = self.next == next || [self.next, next].contains(&Next::Unknown);
@@ -96,6 +123,16 @@ impl Entry {
 
     fn at(&self, position: Position) -> Option<&Known> {
         self.events.get(self.events.binary_search_by_key(&position, |known| known.position).ok()?)
+    }
+
+    /// Forgets the oldest events until `max_events` are left, but keeps those within `window` sequences of
+    /// the last event.
+    #[inline]
+    fn trim(&mut self, max_events: usize, window: Sequence) {
+        let last = self.last().sequence;
+        while self.events.len() > max_events && last - self.first().sequence >= window {
+            self.events.pop_front();
+        }
     }
 
     /// Checks that an event that isn't stored may be added to this key at `position`. Returns `KeyExpired` if
@@ -145,19 +182,20 @@ impl Ids {
         self.key_bytes + self.order.len() * KEY_OVERHEAD_BYTES + self.events * size_of::<Known>()
     }
 
-    /// Reserves memory for more ids. If the budget has no room, new ids are rejected, because evicting old
-    /// ids early would let duplicates through. `next` returns the sequence at which the id window ends, so
-    /// that the expired ids can be evicted first.
-    pub(crate) fn make_room(&mut self, next: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
-        let before = self.held_bytes();
+    /// Makes sure that there is memory for more ids, or returns `TooManyIds`. `window_end` returns the
+    /// sequence at which the id window ends now.
+    pub(crate) fn make_room(&mut self, window_end: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
+        let held = self.held_bytes();
         // Every stream may store a few ids, no matter how much memory other streams use.
         let allowed = self.reservation.bytes().max(RESERVATION_STEP_BYTES);
-        if before < allowed || self.reservation.try_resize(before + RESERVATION_STEP_BYTES) {
+        if held < allowed || self.reservation.try_resize(held + RESERVATION_STEP_BYTES) {
             return Ok(());
         }
-        self.evict(next());
-        // Accept the new id if old ids have just expired, because it then reuses their memory.
-        if self.held_bytes() < before { Ok(()) } else { Err(PublishError::TooManyIds) }
+        // The budget has no room, so new ids can only reuse the memory of expired ones. Evicting any others
+        // would let duplicates through.
+        self.evict(window_end());
+        let has_freed_memory = self.held_bytes() < held;
+        if has_freed_memory { Ok(()) } else { Err(PublishError::TooManyIds) }
     }
 
     pub(crate) fn window(&self) -> Sequence {
@@ -177,39 +215,73 @@ impl Ids {
         key: IdempotencyKey<'_>,
         digests: &[u64],
     ) -> Result<StoredPrefix, PublishError> {
-        let entry = self.keys.get(key.key).filter(|entry| entry.origin != Origin::PlainInBatch);
-        // An empty request can't be the retry of a request that had events.
-        if let Some(entry) = entry
-            && digests.is_empty()
-            && key.position() == Position::FIRST
-        {
-            return Err(PublishError::KeyReused { sequence: entry.first().sequence });
+        let Some(last_index) = digests.len().checked_sub(1) else {
+            self.check_empty_request(key)?;
+            return Ok(StoredPrefix { events: 0, last: None });
+        };
+        let prefix = self.stored_prefix(key, digests)?;
+        if prefix.events == digests.len() {
+            self.set_next(key.of_event(last_index, digests.len()));
         }
-        // Earlier releases stored a request in plain parts, so look for that format too.
-        let is_marked =
-            entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == Position::FIRST);
-        let plain_part = if is_marked { None } else { self.find_plain_part(key.key, key.part) };
+        Ok(prefix)
+    }
+
+    /// Returns `KeyReused` if a request without events begins under a key that has some. Such a request can't
+    /// be a retry.
+    fn check_empty_request(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
+        match self.find_request(key.key) {
+            Some(entry) if key.position() == Position::FIRST => {
+                Err(PublishError::KeyReused { sequence: entry.first().sequence })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns how many of a request's events are stored already. Fails if one of them differs from the
+    /// stored event, or if the first new event can't follow the stored ones.
+    #[inline]
+    fn stored_prefix(&self, key: IdempotencyKey<'_>, digests: &[u64]) -> Result<StoredPrefix, PublishError> {
+        let earlier = self.earlier_attempts(key);
         let mut last = None;
         for (index, digest) in digests.iter().enumerate() {
             let event = key.of_event(index, digests.len());
-            let in_plain_part = plain_part.and_then(|part| part.at(Position::in_first_part(event.first)));
-            let Some(known) = in_plain_part.or_else(|| entry?.at(event.position())) else {
-                // This event isn't stored, so it must fit after those that are.
-                if plain_part.is_some() {
-                    self.check_no_later_plain_part(key)?;
-                }
-                if let Some(entry) = entry {
-                    entry.check_new(event.position())?;
-                }
+            let Some(known) = earlier.find(event) else {
+                self.check_can_follow(&earlier, event)?;
                 return Ok(StoredPrefix { events: index, last });
             };
             known.check_same(*digest, event.next)?;
             last = Some(known.sequence);
         }
-        if let Some(index) = digests.len().checked_sub(1) {
-            self.set_next(key.of_event(index, digests.len()));
-        }
         Ok(StoredPrefix { events: digests.len(), last })
+    }
+
+    /// Returns what is stored of the request with this key, in this release's format or in the earlier one.
+    #[inline]
+    fn earlier_attempts(&self, key: IdempotencyKey<'_>) -> EarlierAttempts<'_> {
+        let entry = self.find_request(key.key);
+        let began_in_this_format =
+            entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == Position::FIRST);
+        let plain_part = if began_in_this_format { None } else { self.find_plain_part(key.key, key.part) };
+        EarlierAttempts { entry, plain_part }
+    }
+
+    /// Checks that an event that isn't stored fits after those that are.
+    #[inline]
+    fn check_can_follow(
+        &self,
+        earlier: &EarlierAttempts<'_>,
+        event: IdempotencyKey<'_>,
+    ) -> Result<(), PublishError> {
+        if earlier.plain_part.is_some() {
+            self.check_no_later_plain_part(event)?;
+        }
+        earlier.entry.map_or(Ok(()), |entry| entry.check_new(event.position()))
+    }
+
+    /// Returns the events of the request with this key. The id of an event inside a batch names no request.
+    #[inline]
+    fn find_request(&self, key: &str) -> Option<&Entry> {
+        self.keys.get(key).filter(|entry| entry.origin != Origin::PlainInBatch)
     }
 
     /// Returns a *plain part*: a part of a request that an earlier release has stored as a separate key,
@@ -249,63 +321,70 @@ impl Ids {
         );
     }
 
-    /// Adds events with consecutive sequences to their key. If they come after the key's last event, that
-    /// event learns what follows it. Otherwise, they replace the key's events.
+    /// Remembers the events of one publish call under their idempotency key. Their sequences begin at
+    /// `first`.
     pub(crate) fn add_to_key(&mut self, key: IdempotencyKey<'_>, first: Sequence, digests: &[u64]) {
-        let events = digests.iter().enumerate().map(|(index, &digest)| {
-            let event = key.of_event(index, digests.len());
-            Known {
-                position: event.position(),
-                sequence: first + index as Sequence,
-                digest,
-                next: event.next,
-            }
-        });
-        let entry = self.keys.get_mut(key.key).filter(|entry| entry.origin != Origin::PlainInBatch);
-        match entry.and_then(|entry| entry.events.back_mut()) {
-            Some(last) if last.position < key.position() => {
-                last.next = if last.position.part == key.position().part { Next::Event } else { Next::Part };
-                self.extend(key.key, events);
-            }
+        let events = Known::of_call(key, first, digests);
+        let start = key.position();
+        if let Some(previous) = self.last_of_request(key.key)
+            && previous.position < start
+        {
+            // The call continues a request, so it is now known what follows the previous event.
+            previous.next = if previous.position.part == start.part { Next::Event } else { Next::Part };
+            self.extend(key.key, events);
+        } else {
             // The key is new, or was used again after it had expired.
-            _ => self.insert(key.key, Origin::Key, events),
+            self.insert(key.key, Origin::Key, events);
         }
+    }
+
+    /// Returns the last event of what `find_request` finds.
+    #[inline]
+    fn last_of_request(&mut self, key: &str) -> Option<&mut Known> {
+        self.keys.get_mut(key).filter(|entry| entry.origin != Origin::PlainInBatch)?.events.back_mut()
     }
 
     /// Adds an event from the journal or from the leader, if it has an id.
     pub(crate) fn add_stored(&mut self, event: &Event<'_>) {
         let message = event.message();
         let Message { id: Some(id), time: Some(time), .. } = message else { return };
-        let sequence = event.sequence;
         let digest = message.digest();
-        if let Some(key) = event.idempotency_key() {
-            return self.add_to_key(key, sequence, &[digest]);
+        match event.idempotency_key() {
+            Some(key) => self.add_to_key(key, event.sequence, &[digest]),
+            None => self.add_stored_plain(id, event.sequence, time, digest),
         }
+    }
+
+    /// Adds a stored event that has a plain id, and no idempotency key.
+    ///
+    /// The id `KEY/N` is ambiguous: it may be independent, or an earlier release may have given it to event
+    /// `N` of the request `KEY`. If that request ends with event `N - 1`, the event is recorded as both.
+    #[inline]
+    fn add_stored_plain(&mut self, id: &str, sequence: Sequence, time: u64, digest: u64) {
         let known = Known { position: Position::FIRST, sequence, digest, next: Next::Unknown };
-        let is_same_call = self.last_plain.replace((sequence, time)) == Some((sequence - 1, time));
-        let origin = self.add_to_plain_key(id, known, is_same_call);
+        // All events of one publish call share their time, which is the only hint that they belong together.
+        let continues_call = self.last_plain == Some((sequence - 1, time));
+        self.last_plain = Some((sequence, time));
+
+        let mut origin = Origin::Plain;
+        if let Some((key, index @ 1..)) = split_number(id, '/')
+            && let Some(previous) = self.last_of_plain_id(key)
+            && previous.position == Position::in_first_part(index - 1)
+        {
+            let is_in_same_batch = continues_call && previous.sequence == sequence - 1;
+            if is_in_same_batch {
+                previous.next = Next::Event;
+                origin = Origin::PlainInBatch;
+            }
+            self.extend(key, [Known { position: Position::in_first_part(index), ..known }]);
+        }
         self.insert(id, origin, [known]);
     }
 
-    /// Adds an event with the plain id `KEY/N` to `KEY`, if that is a plain id whose last event has the
-    /// number `N - 1`. Returns the origin of the event's own id.
-    ///
-    /// The event has no `Mark`, so it may have an independent id, or be event `N` of the request `KEY`. It is
-    /// recorded as both. The only hint is `is_same_call`: whether the event before it has a plain id and the
-    /// same timestamp, which all events of one publish call share.
-    fn add_to_plain_key(&mut self, id: &str, known: Known, is_same_call: bool) -> Origin {
-        let Some((key, index @ 1..)) = split_number(id, '/') else { return Origin::Plain };
-        let entry = self.keys.get_mut(key).filter(|entry| entry.origin == Origin::Plain);
-        let Some(last) = entry.and_then(|entry| entry.events.back_mut()) else { return Origin::Plain };
-        if last.position != Position::in_first_part(index - 1) {
-            return Origin::Plain;
-        }
-        let is_in_batch = is_same_call && last.sequence == known.sequence - 1;
-        if is_in_batch {
-            last.next = Next::Event;
-        }
-        self.extend(key, [Known { position: Position::in_first_part(index), ..known }]);
-        if is_in_batch { Origin::PlainInBatch } else { Origin::Plain }
+    /// Returns the last event under `id`, if its entry has the origin `Plain`.
+    #[inline]
+    fn last_of_plain_id(&mut self, id: &str) -> Option<&mut Known> {
+        self.keys.get_mut(id).filter(|entry| entry.origin == Origin::Plain)?.events.back_mut()
     }
 
     /// Adds a key with its first events. They replace any events that the key had.
@@ -322,18 +401,18 @@ impl Ids {
         self.renew(key, last);
     }
 
-    /// Adds events to a known key. If all keys together have too many events, this key forgets its oldest
-    /// events, except those within `window` sequences of its last event.
+    /// Adds events to a known key. If all keys together then have too many events, this key is trimmed.
     fn extend(&mut self, key: &str, events: impl IntoIterator<Item = Known>) {
         let (key, mut entry) = self.keys.remove_entry(key).expect("the caller has found it");
-        self.events -= entry.events.len();
+        let events_of_other_keys = self.events - entry.events.len();
         entry.events.extend(events);
+
+        let max_events = MAX_WINDOWS_KEPT * self.window as usize;
+        let room = max_events.saturating_sub(events_of_other_keys).max(1);
+        entry.trim(room, self.window);
+        self.events = events_of_other_keys + entry.events.len();
+
         let last = entry.last().sequence;
-        let room = (MAX_WINDOWS_KEPT * self.window as usize).saturating_sub(self.events).max(1);
-        while entry.events.len() > room && last - entry.first().sequence >= self.window {
-            entry.events.pop_front();
-        }
-        self.events += entry.events.len();
         self.keys.insert(Arc::clone(&key), entry);
         self.renew(key, last);
     }

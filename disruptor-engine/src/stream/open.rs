@@ -16,8 +16,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use disruptor_journal::Tail;
+use disruptor_journal::{Journal, Tail};
 use disruptor_runtime::__private::background;
+use disruptor_runtime::Sequence;
 
 use super::idle::Idleness;
 use super::journal::{journal_options, open_journal, open_suspended};
@@ -27,7 +28,7 @@ use super::write_ahead::Unwritten;
 use super::{Ids, Notes, STACK_BYTES, Signal, StreamCore, Timers, timer};
 use crate::envelope::Event;
 use crate::lock::lock;
-use crate::registry::Consumers;
+use crate::registry::{Consumers, Named};
 use crate::{Error, Options};
 
 /// The epoch of a stream whose journal hasn't failed since the stream was opened.
@@ -41,25 +42,30 @@ pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore
     let options = options.max_event_at_most(max_event_bytes);
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
     if options.idle_policy().is_some() {
-        let journal = open_suspended(&options, &directory)?;
-        let core = load(options, directory, journal.tail())?;
-        core.start_idle(journal);
-        return Ok(core);
+        return start_without_threads(options, directory);
     }
-    let journal = match open_journal(&options, &directory) {
-        Err(Error::Journal(error)) if error.is_disk_full() => {
-            // The stream opens anyway, so that consumers and retention can make room.
-            let journal = open_suspended(&options, &directory)?;
-            let core = load(options, directory, journal.tail())?;
-            let reason = error.to_string();
-            core.set_unavailable(&reason);
-            let recover =
-                |core: &Arc<StreamCore>| core.supervise(Err(reason), FIRST_EPOCH, None, Some(journal));
-            core.spawn_threads(recover).inspect_err(|_| core.close())?;
-            return Ok(core);
-        }
-        opened => opened?,
-    };
+    match open_journal(&options, &directory) {
+        Ok(journal) => start_with_writer(options, directory, journal),
+        // The stream opens anyway, so that consumers and retention can make room.
+        Err(Error::Journal(error)) if error.is_disk_full() => start_unavailable(options, directory, &error),
+        Err(error) => Err(error),
+    }
+}
+
+/// Opens a stream in the idle state.
+fn start_without_threads(options: Options, directory: PathBuf) -> Result<Arc<StreamCore>, Error> {
+    let journal = open_suspended(&options, &directory)?;
+    let core = load(options, directory, journal.tail())?;
+    core.start_idle(journal);
+    Ok(core)
+}
+
+/// Opens a stream whose thread writes to this journal at once.
+fn start_with_writer(
+    options: Options,
+    directory: PathBuf,
+    journal: Journal,
+) -> Result<Arc<StreamCore>, Error> {
     let core = load(options, directory, journal.tail())?;
     let writer = core.open_queue(journal, FIRST_EPOCH);
     core.spawn_threads(|core| core.supervise(Ok(writer), FIRST_EPOCH, None, None))
@@ -67,25 +73,83 @@ pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore
     Ok(core)
 }
 
+/// Opens a stream that refuses events until its thread has recovered from the journal's `error`.
+fn start_unavailable(
+    options: Options,
+    directory: PathBuf,
+    error: &disruptor_journal::Error,
+) -> Result<Arc<StreamCore>, Error> {
+    let journal = open_suspended(&options, &directory)?;
+    let core = load(options, directory, journal.tail())?;
+    let reason = error.to_string();
+    core.set_unavailable(&reason);
+    let recover = |core: &Arc<StreamCore>| core.supervise(Err(reason), FIRST_EPOCH, None, Some(journal));
+    core.spawn_threads(recover).inspect_err(|_| core.close())?;
+    Ok(core)
+}
+
 /// Restores the state of a stream whose journal has just been opened.
 fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCore>, Error> {
+    let parts = read_parts(&options, &directory, &tail)?;
+    let Parts { next, committed, .. } = parts;
+    let core = new_core(options, directory, tail, parts);
+    core.open_history()?;
+    if !may_be_truncated(&core, committed, next) {
+        // Retention waits until the file of timers covers an event. So tell the timers now which events are
+        // committed, because on a full disk no later commit would.
+        core.timers.commit(committed);
+    }
+    let is_decided = false;
+    core.load_retention(is_decided);
+    core.update_retention();
+    Ok(core)
+}
+
+/// Whether a stream that was just opened may still lose some of its events, which end before `next`.
+fn may_be_truncated(core: &StreamCore, committed: Sequence, next: Sequence) -> bool {
+    // A standby with neither a confirmer nor a write-ahead log may lose any of its last events.
+    let is_unconfirmed_standby = core.is_standby() && !core.has_confirmer() && core.unwritten.is_none();
+    let awaits_confirmer = committed != next;
+    is_unconfirmed_standby || awaits_confirmer
+}
+
+/// The parts of a stream that come from its files.
+struct Parts {
+    /// The sequence after the journal's last event.
+    next: Sequence,
+    /// The sequence after the last committed event.
+    committed: Sequence,
+    /// The consumer that must handle an event before the event counts as committed.
+    confirmer: Option<Arc<Named>>,
+    consumers: Consumers,
+    timers: Timers,
+    ids: Ids,
+}
+
+/// Reads a stream's ids, timers and consumers, and finds out which of its events are committed.
+fn read_parts(options: &Options, directory: &Path, tail: &Tail) -> Result<Parts, Error> {
     let next = tail.durable();
     let mut ids = Ids::new(options.id_window).charged_to(&options.memory);
     let findings = options.findings.clone().unwrap_or_default();
-    let timers = Timers::open_or_rebuild(&directory, tail.first_sequence()?, &findings)?;
-    restore(&tail, &mut ids, &timers)?;
-    let consumers = Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), findings)?;
-    let confirmer = options.commit_after.as_deref().map(|name| consumers.get_or_add(name)).transpose()?;
-    if let Some(confirmer) = &confirmer
-        && options.has_write_ahead
-    {
+    let timers = Timers::open_or_rebuild(directory, tail.first_sequence()?, &findings)?;
+    restore(tail, &mut ids, &timers)?;
+    let consumers = Consumers::open(directory, options.order.as_deref(), options.memory.clone(), findings)?;
+    let Some(confirmer_name) = options.commit_after.as_deref() else {
+        return Ok(Parts { next, committed: next, confirmer: None, consumers, timers, ids });
+    };
+    let confirmer = consumers.get_or_add(confirmer_name)?;
+    if options.has_write_ahead {
+        // A write-ahead log passes only committed events on to the journal.
         confirmer.move_to(next);
     }
-    let committed = match &confirmer {
-        Some(confirmer) => confirmer.position().unwrap_or(0).min(next),
-        None => next,
-    };
-    let core = Arc::new_cyclic(|this| StreamCore {
+    let committed = confirmer.position().unwrap_or(0).min(next);
+    Ok(Parts { next, committed, confirmer: Some(confirmer), consumers, timers, ids })
+}
+
+/// Assembles a stream, which has no queue and no threads yet.
+fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> Arc<StreamCore> {
+    let Parts { next, committed, confirmer, consumers, timers, ids } = parts;
+    Arc::new_cyclic(|this| StreamCore {
         signal: Signal::new(committed),
         window: Window::new(options.window, &options.memory),
         live_consumers: AtomicUsize::new(0),
@@ -115,20 +179,7 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         this: this.clone(),
         directory,
         options,
-    });
-    core.open_history()?;
-    // Tell the timers which events are committed. Retention waits until the file of timers covers an event,
-    // and on a full disk no later commit would report these events. Skip this while events may still be
-    // truncated: uncommitted events wait for their confirmer, and a standby with neither a confirmer nor a
-    // write-ahead log may lose any of its last events.
-    let may_be_cut = core.is_standby() && !core.has_confirmer() && core.unwritten.is_none();
-    if committed == next && !may_be_cut {
-        core.timers.commit(committed);
-    }
-    let is_decided = false;
-    core.load_retention(is_decided);
-    core.update_retention();
-    Ok(core)
+    })
 }
 
 /// Reads recent events, to restore their ids and the timers that haven't fired.

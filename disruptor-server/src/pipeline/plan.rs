@@ -46,9 +46,8 @@ impl Plan {
         }
     }
 
-    /// Returns the options of the pipeline's stream. A queue that exceeds the memory budget is refused,
-    /// unless `has_this_size` says that the pipeline already exists with this queue size. In that case the
-    /// queue is shrunk.
+    /// Returns the options of the pipeline's stream. `has_this_size` says whether the pipeline already exists
+    /// with this queue size.
     pub(super) fn stream_options(
         &self,
         definition: &Definition,
@@ -56,6 +55,7 @@ impl Plan {
         has_this_size: bool,
     ) -> Result<Options, Vec<Problem>> {
         let mut options = own_options(definition, &self.flow);
+        // A service's stream that isn't its log holds its outputs.
         if let Some(host) = kinds.services.owner_of(&definition.name)
             && !services::is_log(definition)
         {
@@ -68,8 +68,10 @@ impl Plan {
             options = options.idle(policy.clone());
         }
         let name = definition.name.as_str();
-        let existing = if has_this_size { Some(name) } else { None };
-        crate::memory::attach(options, kinds.memory().account(name), existing)
+        // If the queue exceeds the memory budget, `attach` shrinks that of an existing pipeline, and refuses
+        // any other.
+        let existing_name = has_this_size.then_some(name);
+        crate::memory::attach(options, kinds.memory().account(name), existing_name)
             .map_err(|problem| vec![problem])
     }
 

@@ -123,8 +123,8 @@ impl Stage {
     }
 }
 
-/// Returns a job that runs the supervisor, and is pending while the pipeline is idle. Once the stage has
-/// stopped or ended, the job drops the supervisor, and marks the run in `shared` as over.
+/// Returns a job that runs the supervisor until the stage has stopped or ended, and then ends the run in
+/// `shared`. While the pipeline is idle, the job returns `Poll::Pending`, and is called again later.
 fn stage_job(
     supervisor: Supervisor<Worker>,
     shared: Arc<Mutex<Running>>,
@@ -132,22 +132,27 @@ fn stage_job(
     let mut supervisor = Some(supervisor);
     let mut parking = Parking::default();
     move |waker: &Waker| {
-        while let Some(alive) = &mut supervisor {
+        let Some(alive) = &mut supervisor else { return Poll::Ready(()) };
+        loop {
             std::task::ready!(alive.run_until_idle(&mut parking, waker));
-            let mut running = lock(&shared);
             // Check the stop request again under the lock. The stage may have been started again since
             // the supervisor returned, in which case this thread continues.
+            let mut running = lock(&shared);
             let is_told_to_stop = running.stopper.as_ref().is_none_or(Stopper::is_stopped);
             if is_told_to_stop || alive.has_ended() {
-                // Dropping the supervisor frees the stage's name for the next run, even if a custom stage
-                // panics when it is dropped.
-                let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor.take())));
-                running.progress.set_state(AgentState::Stopped);
-                running.is_alive = false;
+                end_run(&mut running, supervisor.take());
+                return Poll::Ready(());
             }
         }
-        Poll::Ready(())
     }
+}
+
+/// Drops the supervisor, which frees the stage's name for the next run, and marks the run as over.
+fn end_run(running: &mut Running, supervisor: Option<Supervisor<Worker>>) {
+    // The run must end even if a custom stage panics when it is dropped.
+    let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor)));
+    running.progress.set_state(AgentState::Stopped);
+    running.is_alive = false;
 }
 
 impl Stages {

@@ -95,11 +95,65 @@ impl<D: Declaration> Drop for Registration<D> {
     }
 }
 
+/// What a new connection has learned about its client.
+struct Start<R> {
+    /// What the service knows of the client's calls.
+    resumed: Answer<Resumed<R>>,
+    /// The receipt of the last entry that the connection has waited for.
+    previous: Receipt,
+    /// Present if the client's session is open.
+    attachment: Option<Attachment>,
+    /// Present if the client's session was closed before it connected.
+    ending: Option<Ending>,
+}
+
 impl<D: Declaration> Registration<D> {
-    /// Registers this connection with the gate, and waits until the service has processed every entry that is
-    /// in the log, and so all earlier calls of the client. `opening` is an entry that opens a session, which
-    /// is logged and awaited too. Returns the receipt of the last awaited entry, and what the service knows
-    /// of the client's calls.
+    /// Catches up with the log, and fails with `HistoryLost` if the log lacks the call of `last_reply`. The
+    /// result has no session. `opening` is passed to `catch_up`.
+    async fn start(
+        &self,
+        since: Option<Sequence>,
+        last_reply: Option<LastReply>,
+        opening: Option<Entry<'_>>,
+    ) -> Result<Start<D::Reply>, CallError> {
+        let (previous, resumed) = self.catch_up(since, opening).await?;
+        if let Some(call) = last_reply
+            && resumed.value.lacks(call)
+        {
+            return Err(CallError::HistoryLost { sequence: call.sequence });
+        }
+        Ok(Start { resumed, previous, attachment: None, ending: None })
+    }
+
+    /// Like `start`, but also finds the client's session, or opens one if the client has none yet.
+    async fn start_with_session(
+        &self,
+        since: Option<Sequence>,
+        last_reply: Option<LastReply>,
+        resume: Resume,
+        caller: Option<&Caller>,
+    ) -> Result<Start<D::Reply>, CallError> {
+        let mut opening = None;
+        loop {
+            let start = self.start(since, last_reply, opening).await?;
+            match self.attach(resume, caller)? {
+                Attached::Open(open) => return Ok(Start { attachment: Some(open), ..start }),
+                Attached::Closed(closed) => return Ok(Start { ending: Some(closed), ..start }),
+                // `attach` has turned this case into an error.
+                Attached::Closing => return Ok(start),
+                // Another round logs the entry that opens a session.
+                Attached::Missing => {
+                    let entry = SessionEntry::Open { client: self.client };
+                    opening = Some(Entry::Session(entry, caller.map(Caller::as_str)));
+                }
+            }
+        }
+    }
+
+    /// Waits until the service has processed every entry in the log, and so all earlier calls of the client.
+    /// Returns the receipt of the last of these entries, and what the service knows of the client's calls.
+    ///
+    /// Before that, it registers this connection with the gate, or logs `opening`, which opens a session.
     async fn catch_up(
         &self,
         since: Option<Sequence>,
@@ -107,17 +161,19 @@ impl<D: Declaration> Registration<D> {
     ) -> Result<(Receipt, Answer<Resumed<D::Reply>>), CallError> {
         let Self { shared, client, mailbox } = self;
         let opening = opening.map(|entry| Opening { entry, arrived: Instant::now() });
-        let (previous, resumed) = loop {
+        let (previous, answer) = loop {
+            // Listen before the attempt, so that no change after a refusal is missed.
             let changed = shared.gate.changed();
-            let (promise, resumed) = promise(None);
+            let (promise, answer) = promise(None);
             match shared.gate.add_connection(mailbox, Connect { client: *client, since, promise }, opening) {
-                Ok(previous) => break (previous, resumed),
+                Ok(previous) => break (previous, answer),
                 Err(CallError::Busy) => changed.await,
                 Err(error) => return Err(shared.explain(error)),
             }
         };
+        // The collector fulfils the promise, so make it run.
         shared.send_marker();
-        Ok((previous, resumed.await?))
+        Ok((previous, answer.await?))
     }
 
     /// Looks for the client's session, after [`catch_up`](Self::catch_up), and attaches to the session if it
@@ -143,58 +199,43 @@ impl<D: Declaration> Registration<D> {
     }
 }
 
+/// Returns how many events the queue of the service's log holds, and the maximum size of an event.
+fn log_limits<D: Declaration>(shared: &Shared<D>) -> Result<(usize, usize), CallError> {
+    let current = lock(&shared.current);
+    let streams = current.streams.as_ref().ok_or(CallError::Closed)?;
+    Ok((streams.log.ring_size(), streams.log.max_event_bytes()))
+}
+
 impl<D: Declaration> Connection<D> {
-    /// See [`Service::connect`](crate::Service::connect).
+    /// Connects a client, once the service has processed its earlier calls, and resumes or opens its session
+    /// if it wants one. See [`Service::connect`](crate::Service::connect).
     pub(crate) async fn open(
         shared: &Arc<Shared<D>>,
         Hello { client, since, caller, session, last_reply }: Hello,
     ) -> Result<Self, CallError> {
         let registration =
             Registration { shared: Arc::clone(shared), client, mailbox: Arc::new(Mailbox::new()) };
-        let limits = lock(&shared.current)
-            .streams
-            .as_ref()
-            .map(|streams| (streams.log.ring_size(), streams.log.max_event_bytes()));
-        let (ring_slots, max_event_bytes) = limits.ok_or(CallError::Closed)?;
+        let (ring_slots, max_event_bytes) = log_limits(shared)?;
         let run = if session.is_some() { shared.run() } else { None };
         // The session must not expire while this waits for the service.
         let _hold = run.and_then(|run| Hold::new(&run.ports.sessions, client));
-        // A build without sessions still serves those that it has inherited.
-        let has_sessions = shared.config.grace.is_some();
-        let session = session.filter(|resume| has_sessions || resume.session.is_some());
-        let caller_text = caller.as_ref().map(Caller::as_str);
-        let mut opening = None;
-        let mut attachment = None;
-        let mut ending = None;
-        // If the client has no session yet, another round logs the entry that opens one.
-        let (previous, Answer { sequence, value: resumed }) = loop {
-            let (previous, resumed) = registration.catch_up(since, opening).await?;
-            if let Some(call) = last_reply
-                && resumed.value.lacks(call)
-            {
-                return Err(CallError::HistoryLost { sequence: call.sequence });
+        // A build without sessions opens none, but still serves those that it has inherited.
+        let opens_sessions = shared.config.grace.is_some();
+        let start = match session {
+            Some(resume) if opens_sessions || resume.session.is_some() => {
+                registration.start_with_session(since, last_reply, resume, caller.as_ref()).await?
             }
-            if let Some(resume) = session {
-                match registration.attach(resume, caller.as_ref())? {
-                    Attached::Missing => {
-                        opening = Some(Entry::Session(SessionEntry::Open { client }, caller_text));
-                        continue;
-                    }
-                    Attached::Open(open) => attachment = Some(open),
-                    Attached::Closed(closed) => ending = Some(closed),
-                    // `attach` has turned this case into an error.
-                    Attached::Closing => {}
-                }
-            }
-            break (previous, resumed);
+            _ => registration.start(since, last_reply, None).await?,
         };
+        let Start { resumed: Answer { sequence, value: resumed }, previous, attachment, ending } = start;
+        let caller_bytes = caller.as_ref().map(Caller::as_str).map_or(0, str::len);
         Ok(Self {
             registration,
             resumed,
             sequence,
             // Leave room for other clients.
             max_calls: (ring_slots / 2).clamp(1, MAX_CALLS),
-            max_input_bytes: max_event_bytes.saturating_sub(ENVELOPE_BYTES + caller_text.map_or(0, str::len)),
+            max_input_bytes: max_event_bytes.saturating_sub(ENVELOPE_BYTES + caller_bytes),
             next: 0,
             previous,
             retries: Vec::new(),
@@ -338,21 +379,35 @@ impl<D: Declaration> Connection<D> {
     /// # Errors
     /// Fails like [`try_send`](Self::try_send).
     pub fn try_compare(&mut self) -> Result<(), CallError> {
-        if let Some(comparison) = &self.comparison {
-            let Some(result) = comparison.result() else { return Err(CallError::Busy) };
-            self.mismatches.extend(result?.into_iter().map(|mismatch| (mismatch.number, mismatch.error)));
-            self.comparison = None;
-        }
+        self.finish_comparison()?;
         if self.repeats.is_empty() {
             return Ok(());
         }
+        self.start_comparison()?;
+        Err(CallError::Busy)
+    }
+
+    /// Records the mismatches that the last comparison has found, if one was started. Fails with `Busy` while
+    /// it is still running.
+    #[inline]
+    fn finish_comparison(&mut self) -> Result<(), CallError> {
+        let Some(comparison) = &self.comparison else { return Ok(()) };
+        let Some(result) = comparison.result() else { return Err(CallError::Busy) };
+        self.mismatches.extend(result?.into_iter().map(|mismatch| (mismatch.number, mismatch.error)));
+        self.comparison = None;
+        Ok(())
+    }
+
+    /// Has another thread compare all expected inputs with the log, and then wake those who wait for a
+    /// change.
+    fn start_comparison(&mut self) -> Result<(), CallError> {
         let shared = &self.registration.shared;
         let log = shared.log().ok_or(CallError::Closed)?;
         let gate = Arc::clone(&shared.gate);
         let repeats = std::mem::take(&mut self.repeats);
         let on_done = move || _ = gate.changed.notify(usize::MAX);
         self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, repeats, on_done));
-        Err(CallError::Busy)
+        Ok(())
     }
 
     /// Logs calls with the numbers from `first` on, except the [retries](Self::is_retry) among them. The
@@ -369,41 +424,61 @@ impl<D: Declaration> Connection<D> {
         arrived: Instant,
         inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
     ) -> Result<(), CallError> {
-        let max_calls = self.max_calls as u64;
-        let end = first.checked_add(inputs.len() as u64);
-        let is_in_turn = |end: &u64| first >= self.next && end.saturating_sub(acknowledged) <= max_calls;
-        let Some(end) = end.filter(is_in_turn) else {
-            let reason = format!(
-                "call {first} is out of turn: numbers must ascend, and stay within {max_calls} of the acknowledged \
-                 number {acknowledged}"
-            );
-            return Err(CallError::Invalid { reason });
-        };
-        // The calls below this number are retries.
+        let end = self.check_in_turn(first, inputs.len(), acknowledged)?;
+        // The calls `first..first_new` are retries, and the calls `first_new..end` are new.
         let first_new = self.resumed.next.clamp(first, end);
         if first_new < end {
-            if self.ending.is_some() {
-                return Err(CallError::SessionClosed);
-            }
-            let Registration { shared, client, mailbox } = &self.registration;
-            let call =
-                ClientCall { client: *client, number: first_new, acknowledged: acknowledged.min(first) };
-            self.causation.clear();
-            call.encode(&mut self.causation);
             let new_inputs = inputs.skip((first_new - first) as usize);
-            let caller = self.caller.as_ref().map(Caller::as_str);
-            let calls =
-                NumberedCalls { mailbox, number: first_new, causation: &self.causation, caller, arrived };
-            let admitted = shared.gate.admit_from_connection(calls, new_inputs, &mut self.previous);
-            admitted.map_err(|error| shared.explain(error))?;
+            self.log_new_calls(first_new, acknowledged.min(first), arrived, new_inputs)?;
         }
         self.retries.extend(first..first_new);
-        // A retry that still needs its outcome takes it from the stored replies.
+        // Free the stored replies only if no retry still has to take its outcome from them.
         if self.retries.is_empty() {
             self.resumed.acknowledge(acknowledged);
         }
         self.next = end;
         Ok(())
+    }
+
+    /// Checks that the client may send `count` calls with the numbers from `first` on. Returns the number
+    /// after the last of them.
+    #[inline]
+    fn check_in_turn(&self, first: u64, count: usize, acknowledged: u64) -> Result<u64, CallError> {
+        let max_calls = self.max_calls as u64;
+        if let Some(end) = first.checked_add(count as u64)
+            && first >= self.next
+            && end.saturating_sub(acknowledged) <= max_calls
+        {
+            return Ok(end);
+        }
+        let reason = format!(
+            "call {first} is out of turn: numbers must ascend, and stay within {max_calls} of the acknowledged \
+             number {acknowledged}"
+        );
+        Err(CallError::Invalid { reason })
+    }
+
+    /// Logs calls that the service doesn't have yet, with the numbers from `number` on.
+    #[inline]
+    fn log_new_calls<'a>(
+        &mut self,
+        number: u64,
+        acknowledged: u64,
+        arrived: Instant,
+        inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+    ) -> Result<(), CallError> {
+        if self.ending.is_some() {
+            return Err(CallError::SessionClosed);
+        }
+        let Registration { shared, client, mailbox } = &self.registration;
+        // The log stores the client and the numbers as text, in the first call's field `causation`.
+        let call = ClientCall { client: *client, number, acknowledged };
+        self.causation.clear();
+        call.encode(&mut self.causation);
+        let caller = self.caller.as_ref().map(Caller::as_str);
+        let calls = NumberedCalls { mailbox, number, causation: &self.causation, caller, arrived };
+        let admitted = shared.gate.admit_from_connection(calls, inputs, &mut self.previous);
+        admitted.map_err(|error| shared.explain(error))
     }
 
     /// Passes the outcomes that have arrived to `each`, with the numbers of their calls. An error among them
@@ -415,23 +490,40 @@ impl<D: Declaration> Connection<D> {
     pub fn poll_replies(
         &mut self,
         context: &mut Context<'_>,
-        mut each: impl FnMut(u64, Outcome<D::Reply>),
+        each: impl FnMut(u64, Outcome<D::Reply>),
     ) -> Poll<Result<(), CallError>> {
-        // The collector adds an entry's messages, then its reply, and then releases the messages. Reading in
-        // the opposite order finds everything that must come first.
-        let released = self.attachment.as_ref().map(|attachment| attachment.released(context.waker()));
+        // The collector adds an entry's messages, then its reply, and then releases the messages. These three
+        // steps read in the opposite order, and so find everything that must come first.
+        let released_end = self.attachment.as_ref().map(|attachment| attachment.released(context.waker()));
         let is_over = self.registration.mailbox.take(&mut self.replies, context);
-        if let Some(attachment) = &mut self.attachment
-            && let Some(released) = released
-        {
-            attachment.look_ahead();
-            // No message may overtake the stored reply of a call that the client has yet to send again.
-            let awaited = self.resumed.first_sequence(self.next.max(self.acknowledged));
-            self.messages_end = awaited.map_or(released, |sequence| sequence.min(released));
+        if let Some(released_end) = released_end {
+            self.find_due_messages(released_end);
         }
+
         if self.retries.is_empty() && self.replies.is_empty() {
             return if is_over { Poll::Ready(Err(CallError::Recovering)) } else { Poll::Pending };
         }
+        self.pass_outcomes(each);
+        Poll::Ready(Ok(()))
+    }
+
+    /// Updates what `has_messages` reports. The collector has released the messages of the entries below
+    /// `released_end`.
+    #[inline]
+    fn find_due_messages(&mut self, released_end: Sequence) {
+        let Some(attachment) = &mut self.attachment else { return };
+        attachment.look_ahead();
+        // No message may overtake the stored reply of a call that the client has yet to send again.
+        let first_to_resend = self.next.max(self.acknowledged);
+        self.messages_end = match self.resumed.first_sequence(first_to_resend) {
+            Some(stored_reply) => stored_reply.min(released_end),
+            None => released_end,
+        };
+    }
+
+    /// Passes the outcomes of the retries to `each`, and then the replies to the new calls.
+    #[inline]
+    fn pass_outcomes(&mut self, mut each: impl FnMut(u64, Outcome<D::Reply>)) {
         for number in self.retries.drain(..) {
             match self.mismatches.remove(&number) {
                 Some(error) => each(number, Err(error)),
@@ -441,7 +533,6 @@ impl<D: Declaration> Connection<D> {
         for (number, answer) in self.replies.drain(..) {
             each(number, Ok(answer));
         }
-        Poll::Ready(Ok(()))
     }
 }
 

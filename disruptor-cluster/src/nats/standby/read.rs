@@ -1,6 +1,6 @@
 //! How a standby gets its records: from the log, from those that it has overheard, or from the leader.
 
-use futures_util::{StreamExt, stream};
+use futures_util::{Stream, StreamExt, stream};
 use tokio::time::Instant;
 
 use super::{Diverged, Standby};
@@ -19,7 +19,7 @@ pub(super) const READ_AHEAD: usize = 8;
 /// How many records a standby applies before it checks for commands and heartbeats again.
 const RECORDS_PER_ROUND: u64 = 64;
 
-impl Standby<'_> {
+impl<'a> Standby<'a> {
     /// Applies the next records, or takes the next step of catching up with the leader. Returns `Some` if the
     /// stream must be truncated or reset first, or if the log shows that this node has won its election.
     /// [`Error::Log`] means that the log doesn't continue this replica's history.
@@ -36,7 +36,8 @@ impl Standby<'_> {
         if self.is_behind() {
             return Ok(None);
         }
-        if self.contradicts_log() {
+        // The replica has read every announced record, so it must now agree with the log.
+        if self.has_other_last_record() || self.log_lacks_acknowledged_events() {
             return Err(Error::Log);
         }
         // The replica has caught up, so it can take new records directly from the leader.
@@ -46,33 +47,32 @@ impl Standby<'_> {
         Ok(self.takeover.has_won.then_some(Next::Lead))
     }
 
-    /// Whether this replica's last record differs from the leader's, or the log lacks events that were
-    /// acknowledged. The replica must have read every announced record.
-    fn contradicts_log(&self) -> bool {
+    /// Whether this replica's last record has the number of the last announced record, but another checksum.
+    fn has_other_last_record(&self) -> bool {
         let checkpoint = &self.copy.checkpoint;
-        let is_forked = self.announced.number == checkpoint.log
-            && self.announced.checksum.zip(checkpoint.checksum).is_some_and(|(theirs, own)| theirs != own);
-        let leader_end_at_election = checkpoint.term.as_ref().map_or(0, |term| term.basis.end);
-        let known_end = leader_end_at_election.max(checkpoint.next);
-        // A log that ends before the acknowledged events has lost records.
-        is_forked || self.copy.promised() > known_end
+        let (Some(announced), Some(own)) = (self.announced.checksum, checkpoint.checksum) else {
+            return false;
+        };
+        self.announced.number == checkpoint.log && announced != own
     }
 
-    /// Asks JetStream for the log's last record, so that `read_records` reads up to there. [`Error::Log`]
-    /// means that the replica must catch up from the leader.
+    /// Whether the log ends before the acknowledged events, and so has lost records. The replica must have
+    /// read every announced record.
+    fn log_lacks_acknowledged_events(&self) -> bool {
+        let checkpoint = &self.copy.checkpoint;
+        let leader_end_at_election = checkpoint.term.as_ref().map_or(0, |term| term.basis.end);
+        let known_end = leader_end_at_election.max(checkpoint.next);
+        let acknowledged_end = self.copy.promised();
+        known_end < acknowledged_end
+    }
+
+    /// Looks up the log's last record, so that `read_records` reads up to there. [`Error::Log`] means that
+    /// the replica must catch up from the leader.
     async fn check_log(&mut self) -> Result<(), Error> {
-        let has_just_joined = std::mem::take(&mut self.has_just_joined);
-        let hears_leader = self.beat.is_some_and(|heard| heard.at.elapsed() <= self.node.lease());
-        let end = match self.log.check(self.copy.checkpoint).await? {
-            Some(end) => end,
-            // A stalled NATS server can keep responding without knowing the log's end, while the other
-            // servers accept records. The log then counts as intact only if this replica has just caught up
-            // from the leader.
-            None if hears_leader => LogEnd { last: self.copy.checkpoint.log, is_intact: has_just_joined },
-            None => return Err(leaderless()),
-        };
+        let end = self.find_log_end().await?;
         self.announced = Mark { number: end.last, checksum: None };
         self.must_check_log = false;
+        // A detached replica already knows that the log doesn't continue its history.
         if !end.is_intact && !self.is_detached {
             return Err(Error::Log);
         }
@@ -81,6 +81,23 @@ impl Standby<'_> {
             self.problem = None;
         }
         Ok(())
+    }
+
+    /// Asks JetStream where the log ends. If JetStream doesn't know, but the leader's heartbeats arrive, the
+    /// log is taken to end with this replica's last record.
+    async fn find_log_end(&mut self) -> Result<LogEnd, Error> {
+        let has_just_joined = std::mem::take(&mut self.has_just_joined);
+        let hears_leader = self.beat.is_some_and(|heard| heard.at.elapsed() <= self.node.lease());
+        if let Some(end) = self.log.check(self.copy.checkpoint).await? {
+            return Ok(end);
+        }
+        if !hears_leader {
+            return Err(leaderless());
+        }
+        // A stalled NATS server can keep responding without knowing the log's end, while the other servers
+        // accept records. The log then counts as intact only if this replica has just caught up from the
+        // leader.
+        Ok(LogEnd { last: self.copy.checkpoint.log, is_intact: has_just_joined })
     }
 
     /// Takes this replica's next `count` records from the cache of recent records. They end with the last
@@ -92,14 +109,13 @@ impl Standby<'_> {
         self.recent.as_ref()?.take(self.copy.checkpoint.checksum?, self.announced.checksum?, count)
     }
 
-    /// Applies the next records that the leader has announced. They come from the cache of recent records if
-    /// it has them all, and otherwise from JetStream. Returns `Some` if a record requires the stream to be
-    /// truncated first.
-    async fn read_records(&mut self) -> Result<Option<Next>, Error> {
+    /// Returns the next records that the leader has announced. They come from the cache of recent records if
+    /// it has them all, and otherwise from JetStream.
+    fn next_entries(&mut self) -> impl Stream<Item = Result<Entry, Error>> + Unpin + use<'a> {
         let log = self.log;
         let last = self.copy.checkpoint.log;
         let count = self.announced.number.saturating_sub(last);
-        let mut entries = if let Some(records) = self.take_overheard(count) {
+        if let Some(records) = self.take_overheard(count) {
             stream::iter(records).map(|stored| Ok(Entry::Record(stored))).left_stream()
         } else {
             // Stop listening for new records while far behind. On a slow link, they would delay the older
@@ -108,25 +124,32 @@ impl Standby<'_> {
                 self.recent = None;
             }
             let numbers = stream::iter(last + 1..=last + count.min(RECORDS_PER_ROUND));
-            numbers.map(|number| log.get(number)).buffered(self.read_ahead).right_stream()
-        };
+            numbers.map(move |number| log.get(number)).buffered(self.read_ahead).right_stream()
+        }
+    }
+
+    /// Applies the next records that the leader has announced. Returns `Some` if a record requires the stream
+    /// to be truncated first.
+    async fn read_records(&mut self) -> Result<Option<Next>, Error> {
+        let mut entries = self.next_entries();
         // An error resets `read_ahead` to 1, and each round lets it grow back.
         self.read_ahead = (self.read_ahead + 1).min(READ_AHEAD);
         while let Some(entry) = entries.next().await {
-            match entry {
-                Ok(Entry::Record(stored)) => match self.take(&stored)? {
-                    Taken::Yes => {}
-                    Taken::Foreign => return Err(Error::Log),
-                    Taken::After(next) => return Ok(Some(next)),
-                },
+            let stored = match entry {
+                Ok(Entry::Record(stored)) => stored,
                 Ok(Entry::Removed) => return Err(Error::Log),
                 // A heartbeat announced this record, but the log doesn't have it. The log may have been
                 // rolled back since, so check it.
                 Ok(Entry::Next) | Err(Error::Log) => {
                     self.must_check_log = true;
-                    break;
+                    return Ok(None);
                 }
                 Err(error) => return Err(error),
+            };
+            match self.take(&stored)? {
+                Taken::Yes => {}
+                Taken::Foreign => return Err(Error::Log),
+                Taken::After(next) => return Ok(Some(next)),
             }
         }
         Ok(None)

@@ -3,8 +3,10 @@
 //! This decides only *when* a replica stands. As long as no voter forgets, openraft elects no replica that
 //! lacks a committed entry. So a replica whose disk is in doubt never stands.
 
+use std::cmp::Ordering;
+
 use crate::raft::formats::message::Standing;
-use crate::raft::formats::types::{Key, Members};
+use crate::raft::formats::types::{History, Key, Members};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step<'a> {
@@ -32,41 +34,68 @@ pub(crate) fn decide<'a>(
     cluster: Option<u64>,
     is_overdue: bool,
 ) -> Step<'a> {
-    let is_of_cluster = |it: &&Standing| {
-        it.history.is_some_and(|theirs| *key == Key::REGISTRY || Some(theirs.cluster) == cluster)
-    };
-    let leaders = || others.iter().filter(|it| it.is_leader);
-    let latest_leader = leaders().filter(is_of_cluster).max_by_key(|it| (it.history, it.vote));
-    let Some(history) = own.history else {
-        let has_log = others.iter().any(|it| it.history.is_some());
-        return match latest_leader {
-            Some(leader) => Step::Follow(leader),
-            None if has_log => Step::Stuck,
-            None => Step::Found,
-        };
-    };
+    let cluster_leader = latest_leader_of_cluster(key, others, cluster);
+    let Some(history) = own.history else { return decide_without_history(cluster_leader, others) };
     if others.iter().filter_map(|it| it.history).any(|theirs| theirs.supersedes(history)) {
         return Step::Forget;
     }
-    if let Some(leader) = leaders().filter(|it| it.history == own.history).max_by_key(|it| it.vote) {
+    if let Some(leader) = latest_leader_of_history(others, history) {
         return Step::Follow(leader);
     }
     // Another history has a leader, and this replica has applied nothing of its own.
-    if !own.has_applied && latest_leader.is_some() {
+    if !own.has_applied && cluster_leader.is_some() {
         return Step::Forget;
     }
-    // A founding member has no history until its first vote.
-    let shares_history = |it: &Standing| it.history.is_none_or(|theirs| theirs == history);
-    let eligible = || others.iter().chain([own]).filter(|it| !it.is_in_doubt && shares_history(it));
-    if !members.is_majority(|id| eligible().any(|it| it.replica == id)) {
+    decide_election(key, own, history, members, others, is_overdue)
+}
+
+/// Returns the leader with the latest history, and then the latest vote. A pipeline's leader must belong to
+/// `cluster`, while the leader of the list of pipelines may belong to any.
+fn latest_leader_of_cluster<'a>(
+    key: &Key,
+    others: &'a [Standing],
+    cluster: Option<u64>,
+) -> Option<&'a Standing> {
+    let is_acceptable = |history: History| *key == Key::REGISTRY || Some(history.cluster) == cluster;
+    let leaders = others.iter().filter(|it| it.is_leader && it.history.is_some_and(is_acceptable));
+    leaders.max_by_key(|it| (it.history, it.vote))
+}
+
+/// Returns the leader of this history that has the latest vote.
+fn latest_leader_of_history(others: &[Standing], history: History) -> Option<&Standing> {
+    others.iter().filter(|it| it.is_leader && it.history == Some(history)).max_by_key(|it| it.vote)
+}
+
+/// Returns the next step of a replica that hasn't joined a group yet.
+fn decide_without_history<'a>(leader: Option<&'a Standing>, others: &[Standing]) -> Step<'a> {
+    let has_log = others.iter().any(|it| it.history.is_some());
+    match leader {
+        Some(leader) => Step::Follow(leader),
+        None if has_log => Step::Stuck,
+        None => Step::Found,
+    }
+}
+
+/// Decides whether the replica `own`, whose `history` has no leader, stands, waits or is stuck.
+fn decide_election(
+    key: &Key,
+    own: &Standing,
+    history: History,
+    members: &Members,
+    others: &[Standing],
+    is_overdue: bool,
+) -> Step<'static> {
+    let eligible = others.iter().chain([own]).filter(|it| is_eligible(it, history));
+    if !are_majority(members, eligible.clone()) {
         return Step::Stuck;
     }
-    // A replica that still follows a leader would refuse its vote.
-    let free = || eligible().filter(|it| !it.is_following);
     // openraft counts a candidate's own vote, which a disk in doubt must not give.
-    let may_vote = own.is_voter && !own.is_in_doubt;
-    let can_win = may_vote && members.is_majority(|id| free().any(|it| it.replica == id));
-    if !can_win {
+    if !own.is_voter || own.is_in_doubt {
+        return Step::Wait;
+    }
+    // A replica that still follows a leader would refuse its vote.
+    let leaderless = eligible.clone().filter(|it| !it.is_following);
+    if !are_majority(members, leaderless.clone()) {
         return Step::Wait;
     }
     if is_overdue {
@@ -75,27 +104,45 @@ pub(crate) fn decide<'a>(
     // Don't stand against another candidate, such as the successor in a handover, because that would depose
     // it. Look among the replicas that still follow, too: a successor that already stands may not have
     // noticed yet that it follows nobody.
-    if eligible().any(|it| it.replica != own.replica && is_candidate(it, own)) {
+    let mut rivals = eligible.filter(|it| it.replica != own.replica);
+    if rivals.any(|it| is_candidate(it, own)) {
         return Step::Wait;
     }
     let best =
-        free().filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
+        leaderless.filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
     if best.is_some_and(|best| best.replica == own.replica) { Step::Stand } else { Step::Wait }
 }
 
-/// Whether `other` stands for election, as far as the replica `own` knows. A replica that has won counts as a
-/// candidate until `own` knows of the victory, which the winner must sync first. So nobody waits for a former
-/// leader, whose victory is known.
+/// Whether a replica may take part in an election of this history.
+fn is_eligible(replica: &Standing, history: History) -> bool {
+    // A founding member has no history until its first vote.
+    !replica.is_in_doubt && replica.history.is_none_or(|theirs| theirs == history)
+}
+
+/// Whether these replicas include a majority of the voters.
+fn are_majority<'a>(members: &Members, replicas: impl Iterator<Item = &'a Standing> + Clone) -> bool {
+    members.is_majority(|id| replicas.clone().any(|it| it.replica == id))
+}
+
+/// Whether `other` stands for election, as far as the replica `own` knows.
 fn is_candidate(other: &Standing, own: &Standing) -> bool {
     let votes_for_itself = other.vote.leader == other.replica;
-    let is_undecided = other.vote == own.vote && !other.vote.is_won;
-    votes_for_itself && (other.vote > own.vote || is_undecided)
+    if !votes_for_itself {
+        return false;
+    }
+    match other.vote.cmp(&own.vote) {
+        // Even a winner counts until `own` knows of the victory, which the winner must sync first.
+        Ordering::Greater => true,
+        // Nobody waits for a former leader, whose victory is known.
+        Ordering::Equal => !other.vote.is_won,
+        Ordering::Less => false,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::formats::types::{Ballot, History, Id, Member};
+    use crate::raft::formats::types::{Ballot, Id, Member};
 
     const HISTORY: History = History { cluster: 7, generation: 0, fork: 1 };
 

@@ -55,6 +55,22 @@ impl Replica {
     }
 }
 
+/// What has come of a step of the search.
+enum StepResult {
+    /// The replica has followed a leader, and has lost it.
+    HadLeader,
+    /// The search goes on. `problem` says what stands in its way, if that is known.
+    NoLeader { problem: Option<String> },
+}
+
+/// Which replica is expected to resume its leadership, after it has reopened for a change of settings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReturningLeader {
+    Nobody,
+    ThisReplica,
+    Another,
+}
+
 /// One search for a leader.
 struct Search<'a> {
     node: &'a Node,
@@ -83,8 +99,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Surveys the other replicas again and again, and follows a leader, founds the group or stands for
-    /// election, as each survey suggests. Returns once the replica leads, or has had a leader and lost it.
+    /// Surveys the other replicas again and again, and takes the step that each survey suggests. Returns once
+    /// the replica leads, or has had a leader and lost it.
     async fn run(&mut self) {
         let replica = self.replica;
         let mut is_first = true;
@@ -103,34 +119,52 @@ impl<'a> Search<'a> {
             if own.vote != vote {
                 continue;
             }
-            let election_time = self.election_time(asked_at.elapsed(), &own, &others);
+            self.update_round_trip(asked_at.elapsed());
+            let election_time = self.election_time(&own, &others);
             let step = self.choose(&own, &members, &others, election_time);
             tracing::debug!(node = own.member.name, group = replica.key.name, ?step, "no leader is known");
-            let problem = match step {
-                // A replica whose disk may be a copy must stay out of Raft, whatever the step is.
-                _ if own.is_in_doubt => Some(IN_DOUBT.to_owned()),
-                Step::Follow(leader) => match Box::pin(replica.follow(leader)).await {
-                    // The replica has had a leader, and has lost it.
-                    Ok(true) => return,
-                    Ok(false) => None,
-                    Err(error) => Some(error.to_string()),
-                },
-                Step::Forget => {
-                    replica.order(SUPERSEDED);
-                    return std::future::pending().await;
-                }
-                Step::Found => {
-                    let founded = Box::pin(replica.found(self.node, &own, &others, self.since.elapsed()));
-                    founded.await.err().map(|error| error.to_string())
-                }
-                Step::Stuck => {
-                    self.since = Instant::now();
-                    Some(replica.describe_absence(&members, &others))
-                }
-                Step::Stand | Step::Wait => None,
-            };
-            replica.set_following(Following::Nobody(problem));
+            match self.take_step(&step, &own, &members, &others).await {
+                StepResult::HadLeader => return,
+                StepResult::NoLeader { problem } => replica.set_following(Following::Nobody(problem)),
+            }
             self.stand_or_wait(step, &own, election_time).await;
+        }
+    }
+
+    /// Carries out a step, except that it leaves standing and waiting to `stand_or_wait`.
+    async fn take_step(
+        &mut self,
+        step: &Step<'_>,
+        own: &Standing,
+        members: &Members,
+        others: &[Standing],
+    ) -> StepResult {
+        let replica = self.replica;
+        // A replica whose disk may be a copy must stay out of Raft, whatever the step is.
+        if own.is_in_doubt {
+            return StepResult::NoLeader { problem: Some(IN_DOUBT.to_owned()) };
+        }
+        match *step {
+            Step::Follow(leader) => match Box::pin(replica.follow(leader)).await {
+                Ok(true) => StepResult::HadLeader,
+                Ok(false) => StepResult::NoLeader { problem: None },
+                Err(error) => StepResult::NoLeader { problem: Some(error.to_string()) },
+            },
+            Step::Forget => {
+                // This order ends the replica's run, so the search never continues.
+                replica.order(SUPERSEDED);
+                std::future::pending().await
+            }
+            Step::Found => {
+                let founded = Box::pin(replica.found(self.node, own, others, self.since.elapsed())).await;
+                StepResult::NoLeader { problem: founded.err().map(|error| error.to_string()) }
+            }
+            Step::Stuck => {
+                // No leader can be elected now, so an election isn't becoming overdue.
+                self.since = Instant::now();
+                StepResult::NoLeader { problem: Some(replica.describe_absence(members, others)) }
+            }
+            Step::Stand | Step::Wait => StepResult::NoLeader { problem: None },
         }
     }
 
@@ -150,20 +184,22 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Returns how long the writes and messages of an election take, judging by the last survey.
-    fn election_time(&mut self, survey_time: Duration, own: &Standing, others: &[Standing]) -> Duration {
-        // Unless a node was silent, the survey shows how long messages queue on busy nodes.
-        if survey_time < self.node.endpoint.settings.lease {
+    /// Updates `round_trip` from the time that a survey took. It falls by at most half each time.
+    fn update_round_trip(&mut self, survey_time: Duration) {
+        // A survey that has waited for a silent node doesn't show how long messages queue on busy nodes.
+        let has_timed_out = survey_time >= self.node.endpoint.settings.lease;
+        if !has_timed_out {
             self.round_trip = survey_time.max(self.round_trip / 2);
         }
+    }
+
+    /// Returns how long the writes and messages of an election take, judging by the last survey.
+    fn election_time(&self, own: &Standing, others: &[Standing]) -> Duration {
         let slowest = others.iter().map(|it| it.write_time).fold(own.write_time, Duration::max);
         WRITES_PER_ELECTION * (slowest + self.round_trip)
     }
 
-    /// Returns the next step according to `decide`. Instead of standing, the replica waits while its own last
-    /// election may still be running, or while another replica's leadership is expected to resume after a
-    /// change of settings. If this replica is that returning leader, it stands even if it isn't the best
-    /// candidate.
+    /// Returns the step that `decide` suggests, except that it waits if standing would disturb an election.
     fn choose<'s>(
         &self,
         own: &Standing,
@@ -172,15 +208,32 @@ impl<'a> Search<'a> {
         election_time: Duration,
     ) -> Step<'s> {
         let Self { node, replica, .. } = *self;
-        let returning =
-            node.returns.awaited(&node.endpoint, &replica.key).filter(|leader| leader.term >= own.vote.term);
-        let is_awaited = returning.is_some_and(|leader| leader.disk == own.member.disk);
-        let is_overdue = is_awaited || self.since.elapsed() >= node.endpoint.settings.lease + election_time;
-        let step = decide(&replica.key, own, members, others, node.cluster_id(), is_overdue);
-        // The nodes may have turned out slower than they seemed when this replica stood.
-        let is_electing = self.stood_at.is_some_and(|at| at.elapsed() < election_time);
-        let awaits_another = returning.is_some() && !is_awaited;
-        if step == Step::Stand && (is_electing || awaits_another) { Step::Wait } else { step }
+        let returning = self.returning_leader(own);
+        // A returning leader stands even if it isn't the best candidate, as if the election were overdue.
+        let is_overdue = returning == ReturningLeader::ThisReplica
+            || self.since.elapsed() >= node.endpoint.settings.lease + election_time;
+        match decide(&replica.key, own, members, others, node.cluster_id(), is_overdue) {
+            Step::Stand if self.is_still_electing(election_time) => Step::Wait,
+            Step::Stand if returning == ReturningLeader::Another => Step::Wait,
+            step => step,
+        }
+    }
+
+    /// Returns which former leader the group leaves this election to.
+    fn returning_leader(&self, own: &Standing) -> ReturningLeader {
+        match self.node.returns.awaited(&self.node.endpoint, &self.replica.key) {
+            None => ReturningLeader::Nobody,
+            // A later term has begun since it led.
+            Some(leader) if leader.term < own.vote.term => ReturningLeader::Nobody,
+            Some(leader) if leader.disk == own.member.disk => ReturningLeader::ThisReplica,
+            Some(_) => ReturningLeader::Another,
+        }
+    }
+
+    /// Whether this replica's last election may still be running. The nodes may have turned out slower than
+    /// they seemed when the replica stood.
+    fn is_still_electing(&self, election_time: Duration) -> bool {
+        self.stood_at.is_some_and(|at| at.elapsed() < election_time)
     }
 
     /// Waits for the result of the election in which this replica stands.

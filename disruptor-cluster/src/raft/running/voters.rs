@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use disruptor_engine::lock;
+use disruptor_engine::{Sequence, lock};
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -13,7 +13,7 @@ use super::node::Node;
 use super::replica::Replica;
 use crate::raft::decisions::voters::{Facts, GroupRole, MAX_ABSENCE, Present};
 use crate::raft::formats::message::Reply;
-use crate::raft::formats::types::{Key, Member, ReplicaId, next_index};
+use crate::raft::formats::types::{Key, Member, Members, ReplicaId, next_index};
 use crate::raft::transport::watchers::Watcher;
 
 /// How often the leader looks at a learner that is catching up, and at a member that is absent.
@@ -37,12 +37,12 @@ impl Replica {
         }
     }
 
-    /// Changes the members whenever a plan asks for that. Runs for as long as the replica leads.
+    /// Looks at the group again and again, and makes each change of its members that `Facts::plan` asks for.
+    /// Runs for as long as the replica leads.
     pub(crate) async fn keep_voters(self: Arc<Self>, node: Arc<Node>) {
         let mut watchers = self.watchers.subscribe();
         let since = Instant::now();
-        // A busy group always has some lag, so a learner only has to reach what was committed at the last
-        // look. That is known only while the leader polls a learner.
+        // Known only while the leader polls a learner.
         let mut committed_at_last_look: Option<u64> = None;
         loop {
             let members = self.members();
@@ -52,53 +52,60 @@ impl Replica {
                 return;
             }
             // The voters of the list of pipelines change first, so a change that shows in a pipeline is
-            // complete. The list has two sets of voters during a change, and counts as unknown meanwhile.
-            let list_members = node.replica(&Key::REGISTRY).map(|it| it.committed_members()).ok();
-            let list_members = list_members.filter(|it| it.voters.len() == 1);
-            let role = if self.key == Key::REGISTRY {
-                GroupRole::List
-            } else {
-                GroupRole::Pipeline(list_members.as_ref())
-            };
+            // complete.
+            let list_members = settled_list_members(&node);
+            let role = self.group_role(list_members.as_ref());
+
             let committed = next_index(self.machine.log.state().committed);
-            let goal = committed_at_last_look.take().map_or(committed, |earlier| earlier.min(committed));
-            // Even before the first commit, a learner needs one entry.
-            let needed = goal.max(1);
+            let needed = entries_to_catch_up(committed, committed_at_last_look.take());
             let has_caught_up = |id| matched.get(&id).is_some_and(|next| *next >= needed);
             let present = self.present(&watchers.borrow_and_update(), role, has_caught_up);
-            let is_gone = |id: &ReplicaId| self.absence(*id, since) >= Some(MAX_ABSENCE);
-            let facts = Facts {
-                members: &members,
-                present: &present,
-                gone: members.all.keys().copied().filter(is_gone).collect(),
-                role,
-            };
+
+            let gone = self.gone_members(&members, since);
+            let facts = Facts { members: &members, present: &present, gone, role };
             if let Some(change) = facts.plan() {
-                tracing::info!(
-                    node = self.endpoint.settings.node,
-                    group = self.key.name,
-                    ?change,
-                    "changing the members"
-                );
-                // After an error, the next plan begins from whatever has been done.
-                if Box::pin(self.raft.change_membership(change, KEEPS_REMOVED_AS_LEARNERS)).await.is_err() {
-                    sleep(LEARNER_INTERVAL).await;
-                }
-                continue;
-            }
-            let has_learner = present.iter().any(|(id, it)| !it.leaves && !members.is_voter(*id));
-            if has_learner {
+                self.make_planned_change(change).await;
+            } else if has_staying_learner(&members, &present) {
                 committed_at_last_look = Some(committed);
                 sleep(LEARNER_INTERVAL).await;
-                continue;
-            }
-            let is_absent = |id: &ReplicaId| self.absence(*id, since).is_some();
-            let interval = if members.all.keys().any(is_absent) {
-                ABSENCE_INTERVAL.max(self.turns.idle_interval())
             } else {
-                Duration::MAX
-            };
-            let _ = timeout(interval, watchers.changed()).await;
+                let _ = timeout(self.time_to_next_look(&members, since), watchers.changed()).await;
+            }
+        }
+    }
+
+    /// Returns whether this group is the list of pipelines, or a pipeline whose voters follow `list_members`.
+    fn group_role<'a>(&self, list_members: Option<&'a Members>) -> GroupRole<'a> {
+        if self.key == Key::REGISTRY { GroupRole::List } else { GroupRole::Pipeline(list_members) }
+    }
+
+    /// Returns the members that have been absent for `MAX_ABSENCE` since this leader began to lead.
+    fn gone_members(&self, members: &Members, since: Instant) -> BTreeSet<ReplicaId> {
+        let is_gone = |id: &ReplicaId| self.absence(*id, since).is_some_and(|time| time >= MAX_ABSENCE);
+        members.all.keys().copied().filter(is_gone).collect()
+    }
+
+    /// Has openraft make the change. An error only causes a pause, because the next plan begins from whatever
+    /// has been done.
+    async fn make_planned_change(&self, change: ChangeMembers<ReplicaId, Member>) {
+        tracing::info!(
+            node = self.endpoint.settings.node,
+            group = self.key.name,
+            ?change,
+            "changing the members"
+        );
+        if Box::pin(self.raft.change_membership(change, KEEPS_REMOVED_AS_LEARNERS)).await.is_err() {
+            sleep(LEARNER_INTERVAL).await;
+        }
+    }
+
+    /// Returns how long the leader may wait for news of its followers. That is forever, unless a member is
+    /// absent, and so may soon count as gone.
+    fn time_to_next_look(&self, members: &Members, since: Instant) -> Duration {
+        if members.all.keys().any(|id| self.absence(*id, since).is_some()) {
+            ABSENCE_INTERVAL.max(self.turns.idle_interval())
+        } else {
+            Duration::MAX
         }
     }
 
@@ -125,23 +132,30 @@ impl Replica {
         present
     }
 
-    /// Keeps `surveyed_ids` current. A follower that is behind has old members, so only the other servers can
-    /// tell it that a voter has lost its replica. Runs for as long as the replica does.
+    /// While this follower is behind, keeps asking the other servers for the ids of their replicas. Its own
+    /// members are old then, so only these ids can tell it that a voter has lost its replica. Runs for as
+    /// long as the replica does.
     pub(crate) async fn keep_surveying_while_behind(self: Arc<Self>) {
         let mut following = self.following.subscribe();
         let mut leader_end = 0;
         loop {
+            // Without a leader, the last leader's end still counts.
             leader_end = following.borrow_and_update().end().unwrap_or(leader_end);
-            if self.machine.stream.committed() >= leader_end {
+            if self.machine.stream.committed() < leader_end {
+                sleep(SURVEY_INTERVAL.max(self.turns.idle_interval())).await;
+                self.renew_surveyed_ids(leader_end).await;
+            } else {
                 lock(&self.surveyed_ids).clear();
                 following.changed().await.expect("the replica has the sender");
-                continue;
             }
-            sleep(SURVEY_INTERVAL.max(self.turns.idle_interval())).await;
-            let is_behind = self.machine.stream.committed() < leader_end;
-            let others = if is_behind { self.survey().await } else { Vec::new() };
-            *lock(&self.surveyed_ids) = others.iter().map(|it| (it.member.disk, it.replica)).collect();
         }
+    }
+
+    /// Fills `surveyed_ids` from a new survey, or empties it if this replica has reached `leader_end` by now.
+    async fn renew_surveyed_ids(&self, leader_end: Sequence) {
+        let is_behind = self.machine.stream.committed() < leader_end;
+        let others = if is_behind { self.survey().await } else { Vec::new() };
+        *lock(&self.surveyed_ids) = others.iter().map(|it| (it.member.disk, it.replica)).collect();
     }
 
     /// Returns the servers whose votes are committed, without those that are known to have lost their
@@ -150,18 +164,6 @@ impl Replica {
         let committed = self.committed_members();
         let latest = self.members();
         let own = self.endpoint.member();
-        let learners = || latest.all.iter().filter(|(id, _)| !latest.is_voter(**id)).map(|(_, it)| it);
-        // A voter is lost if its server is known to have another replica now, on the same disk or on a new
-        // one.
-        let is_lost = |id: ReplicaId, voter: &Member| {
-            let has_other_id = lock(&self.surveyed_ids).get(&voter.disk).is_some_and(|other| *other != id);
-            let is_name_in_use = self.endpoint.peers.named(&voter.name).is_some()
-                || learners().any(|learner| learner.name == voter.name);
-            let is_replaced_here = voter.is_same_server(&own);
-            let has_learner_on_its_disk = learners().any(|learner| learner.disk == voter.disk);
-            let has_new_disk = || is_name_in_use && self.endpoint.peers.get(voter.disk).is_err();
-            is_replaced_here || has_other_id || has_learner_on_its_disk || has_new_disk()
-        };
         let mut names = BTreeSet::new();
         for (id, voter) in committed.voting() {
             // A vote that is being added or removed is missing from one of these sets, and doesn't count.
@@ -171,11 +173,30 @@ impl Replica {
             }
             if id == self.id {
                 names.insert(own.name.clone());
-            } else if !is_lost(id, voter) {
+            } else if !self.is_voter_replaced(id, voter, &own, &latest) {
                 names.insert(voter.name.clone());
             }
         }
         names.into_iter().collect()
+    }
+
+    /// Whether the server of another voter is known to have a different replica now, and so has lost the one
+    /// with this `id`. `own` is this server.
+    fn is_voter_replaced(&self, id: ReplicaId, voter: &Member, own: &Member, latest: &Members) -> bool {
+        let has_reported_other_id =
+            lock(&self.surveyed_ids).get(&voter.disk).is_some_and(|other| *other != id);
+        let is_name_in_use = self.endpoint.peers.named(&voter.name).is_some()
+            || learners(latest).any(|learner| learner.name == voter.name);
+        // The server is this one, whose replica has another id.
+        if voter.is_same_server(own) {
+            return true;
+        }
+        // The server has a new replica on the same disk.
+        if has_reported_other_id || learners(latest).any(|learner| learner.disk == voter.disk) {
+            return true;
+        }
+        // The server has a new disk: its name is still in use, but no connected peer has the old disk.
+        is_name_in_use && self.endpoint.peers.get(voter.disk).is_err()
     }
 
     /// On the leader of the list of pipelines, removes the server with this name from the voters. Fails if
@@ -192,4 +213,29 @@ impl Replica {
         removing.await.map_err(io::Error::other)?;
         Ok(Reply::Sequence(self.machine.stream.committed()))
     }
+}
+
+/// Returns the committed members of the list of pipelines. Returns `None` if the list isn't open, or is in
+/// the middle of a change, during which it has two sets of voters.
+fn settled_list_members(node: &Node) -> Option<Members> {
+    let members = node.replica(&Key::REGISTRY).ok()?.committed_members();
+    (members.voters.len() == 1).then_some(members)
+}
+
+/// Returns how many entries a learner needs to count as caught up, if this many are `committed` now.
+fn entries_to_catch_up(committed: u64, committed_at_last_look: Option<u64>) -> u64 {
+    // A busy group always has some lag, so a learner only has to reach what was committed at the last look.
+    let goal = committed_at_last_look.map_or(committed, |earlier| earlier.min(committed));
+    // Even before the first commit, a learner needs one entry.
+    goal.max(1)
+}
+
+/// Whether a replica that is present, and isn't leaving, has no vote yet.
+fn has_staying_learner(members: &Members, present: &BTreeMap<ReplicaId, Present>) -> bool {
+    present.iter().any(|(id, it)| !it.leaves && !members.is_voter(*id))
+}
+
+/// Returns the members that have no vote.
+fn learners(members: &Members) -> impl Iterator<Item = &Member> {
+    members.all.iter().filter(move |(id, _)| !members.is_voter(**id)).map(|(_, member)| member)
 }

@@ -19,7 +19,7 @@ use crate::http::lookup::{find, service_of};
 use crate::http::object::parse;
 use crate::http::problem::{ApiError, OtherResponses, json};
 use crate::http::target::Route;
-use crate::services::Action;
+use crate::services::{Action, ServiceHost};
 use crate::util::log;
 
 const AT_SEQUENCE: &str = r#"{"sequence": NUMBER}"#;
@@ -178,21 +178,33 @@ pub(in crate::http) async fn resume_channel(
 /// Runs an operator's action, and responds with the service's status afterwards.
 async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, ApiError> {
     let service = service_of(&*find(app, pipeline)?)?;
-    let host = Arc::clone(&service);
-    let cluster = app.cluster.clone();
     let done = action.to_string();
     let is_snapshot = matches!(action, Action::Snapshot);
+    run_action(app, &service, action).await?;
+    log(format_args!("service `{}`: an operator {done}", service.name));
+    let status = status_after_recovery(app, &service, is_snapshot).await;
+    Ok(json(StatusCode::OK, &status))
+}
+
+/// Runs the action on a thread that may block.
+async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Result<(), ApiError> {
+    let host = Arc::clone(service);
+    let cluster = app.cluster.clone();
     let run = move || match (action, cluster) {
+        // Only a leader can accept a divergence, so the cluster may have to make this server lead first.
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
         (action, _) => host.backend.operate(action),
     };
     blocking(run).await?.map_err(|error| match error {
-        Error::Unavailable(error) => failure(&service, Route::Query(None), error.into()),
-        Error::Failed(error) => failure(&service, Route::Query(None), CallError::Failed(error).into()),
+        Error::Unavailable(error) => failure(service, Route::Query(None), error.into()),
+        Error::Failed(error) => failure(service, Route::Query(None), CallError::Failed(error).into()),
         error => ApiError::new(StatusCode::CONFLICT, error.to_string()),
-    })?;
-    log(format_args!("service `{}`: an operator {done}", service.name));
-    // Wait briefly for the recovery, so that the response can show whether the action has worked.
+    })
+}
+
+/// Returns the service's status once it shows whether an action has worked, or else after `RECOVERY_TIMEOUT`
+/// or when the server stops.
+async fn status_after_recovery(app: &App, service: &ServiceHost, is_snapshot: bool) -> ServiceStatus {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let changed = service.backend.changed();
@@ -201,10 +213,10 @@ async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, 
         // The log that a handover has closed would make a stored snapshot look like a failure.
         let hides_success = is_snapshot && service.is_in_handover(&status);
         if shown.phase != ServicePhase::Recovering && !hides_success {
-            return Ok(json(StatusCode::OK, &shown));
+            return shown;
         }
         if !wait_for_change(app, changed, deadline).await {
-            return Ok(json(StatusCode::OK, &service.status()));
+            return service.status();
         }
     }
 }
