@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::jetstream::context::{PublishError, PublishErrorKind, RequestErrorKind};
+use async_nats::jetstream::context::{PublishError, PublishErrorKind, RequestError, RequestErrorKind};
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
 use async_nats::jetstream::publish::PublishAck;
 use async_nats::jetstream::stream::{self, DirectGetErrorKind, PeerInfo, RawMessageErrorKind, Stream};
@@ -175,36 +175,41 @@ impl Log {
     pub(crate) async fn check(&self, checkpoint: &NatsCheckpoint) -> Result<Option<LogEnd>, Error> {
         let Some(state) = self.state().await? else { return Ok(None) };
         let last = state.last_sequence;
-        // The checksums can be compared only if the replica has read exactly up to the log's last record. In
-        // all other cases, a mismatch is detected when the replica reads the next valid record.
-        if last == checkpoint.log && checkpoint.checksum.is_some() && !checkpoint.is_interrupted {
+        let is_intact = if knows_checksum_of(checkpoint, last) {
             let entry = self.get_surely(last).await?;
-            let is_intact = matches!(entry, Entry::Record(it) if it.stamp.checksum() == checkpoint.checksum);
-            return Ok(Some(LogEnd { last, is_intact }));
-        }
-        Ok(Some(LogEnd { last, is_intact: last >= checkpoint.log }))
+            matches!(entry, Entry::Record(it) if it.stamp.checksum() == checkpoint.checksum)
+        } else {
+            // Only the length can be compared. Any other mismatch is detected when the replica reads the next
+            // valid record.
+            last >= checkpoint.log
+        };
+        Ok(Some(LogEnd { last, is_intact }))
     }
 
-    /// If this NATS server leads the log, moves that leadership to another server that is up to date, if
-    /// there is one. Losing the log's leader stops all writes for 4 to 9 seconds, and no setting of
-    /// nats-server shortens that. The caller needs a timeout, because this waits until the move is done.
+    /// Moves the log's leadership away from the NATS server `server`, if it leads and another one is up to
+    /// date. The caller needs a timeout, because this waits until the move is done.
+    ///
+    /// Losing the log's leader stops all writes for 4 to 9 seconds, and no setting of nats-server shortens
+    /// that.
     pub(crate) async fn keep_away_from(&self, server: &str) -> Result<(), Error> {
         let Some(cluster) = self.info().await?.cluster else { return Ok(()) };
-        let is_up_to_date =
-            |replica: &&PeerInfo| replica.current && !replica.offline && replica.active < MAX_SILENCE;
         if cluster.leader.as_deref() != Some(server) {
             return Ok(());
         }
-        let Some(other) = cluster.replicas.iter().find(is_up_to_date) else { return Ok(()) };
+        let up_to_date = cluster.replicas.iter().find(|replica| replica.current && is_heard(replica));
+        let Some(successor) = up_to_date else { return Ok(()) };
         let subject = format!("STREAM.LEADER.STEPDOWN.{}", self.stream.cached_info().config.name);
-        let request = serde_json::json!({"placement": {"preferred": other.name}});
+        let request = serde_json::json!({"placement": {"preferred": successor.name}});
         let answer: Result<serde_json::Value, _> = self.cluster.context().request(subject, &request).await;
         answer.map_err(|error| Error::nats("move the log's leader", error))?;
         // Wait for the new leader's election, because records sent before then would be lost.
-        while self.leader().await.ok().flatten().is_none_or(|leader| leader == server) {
+        loop {
+            let has_moved = matches!(self.leader().await, Ok(Some(leader)) if leader != server);
+            if has_moved {
+                return Ok(());
+            }
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        Ok(())
     }
 
     /// Returns the name of the server that leads the log, in a cluster of servers.
@@ -220,20 +225,20 @@ impl Log {
     /// Returns the epoch of the last record, or `None` if there is no such record, or it names no epoch.
     pub(crate) async fn last_epoch(&self) -> Result<Option<u64>, Error> {
         let last = self.last().await?;
-        let entry = if last == 0 { Entry::Next } else { self.get_surely(last).await? };
-        Ok(if let Entry::Record(stored) = entry { stored.stamp.epoch } else { None })
+        if last == 0 {
+            return Ok(None);
+        }
+        match self.get_surely(last).await? {
+            Entry::Record(stored) => Ok(stored.stamp.epoch),
+            Entry::Next | Entry::Removed => Ok(None),
+        }
     }
 
     /// Like [`last`](Self::last), but fails if the log isn't writable. A read alone can't tell, because the
     /// log's leader keeps responding for about ten seconds after it has lost its peers.
     pub(crate) async fn probe(&self) -> Result<u64, Error> {
         let info = self.info().await?;
-        // While the log has no leader, any NATS server may respond. Trust the list of replicas only if the
-        // response names a leader.
-        let led = info.cluster.filter(|cluster| cluster.leader.is_some());
-        let others = led.map(|cluster| cluster.replicas).unwrap_or_default();
-        let heard = others.iter().filter(|other| !other.offline && other.active < MAX_SILENCE).count();
-        if 1 + heard < majority(info.config.num_replicas) {
+        if live_servers(&info) < majority(info.config.num_replicas) {
             return Err(Error::nats("write to the log", "most of its NATS servers don't respond"));
         }
         Ok(info.state.last_sequence)
@@ -250,23 +255,27 @@ impl Log {
 
     /// Returns what JetStream reports about the log. If JetStream has lost the log, this creates it again.
     async fn info(&self) -> Result<stream::Info, Error> {
-        let ask_again = async {
-            let mut requests = FuturesUnordered::new();
-            loop {
-                requests.push(self.stream.get_info());
-                // Requests get no response while the servers elect a new leader for the log.
-                if let Ok(Some(info)) = tokio::time::timeout(ATTEMPT_TIMEOUT, requests.next()).await {
-                    return info;
-                }
-            }
-        };
-        let info = self.ask("inspect the log", REQUEST_TIMEOUT, ask_again).await?;
-        match info {
+        let response = self.ask("inspect the log", REQUEST_TIMEOUT, self.request_info()).await?;
+        match response {
+            Ok(info) => Ok(info),
             // JetStream responded that the log doesn't exist, so it has lost the log.
             Err(error) if error.kind() == RequestErrorKind::Other => {
-                Ok(self.cluster.provision_log(&self.pipeline, self.id).await?.cached_info().clone())
+                let created = self.cluster.provision_log(&self.pipeline, self.id).await?;
+                Ok(created.cached_info().clone())
             }
-            info => info.map_err(|error| Error::nats("inspect the log", error)),
+            Err(error) => Err(Error::nats("inspect the log", error)),
+        }
+    }
+
+    /// Asks JetStream about the log every `ATTEMPT_TIMEOUT`, and returns the first response to any of these
+    /// requests. Requests get no response while the servers elect a new leader for the log.
+    async fn request_info(&self) -> Result<stream::Info, RequestError> {
+        let mut requests = FuturesUnordered::new();
+        loop {
+            requests.push(self.stream.get_info());
+            if let Ok(Some(response)) = tokio::time::timeout(ATTEMPT_TIMEOUT, requests.next()).await {
+                return response;
+            }
         }
     }
 
@@ -288,6 +297,31 @@ impl Log {
 /// The error for a log whose [state](Log::state) is unknown.
 pub(crate) fn leaderless() -> Error {
     Error::nats("inspect the log", "a NATS server knows no leader of it")
+}
+
+/// Whether the checkpoint's checksum is that of the record with this number.
+fn knows_checksum_of(checkpoint: &NatsCheckpoint, number: u64) -> bool {
+    // The checksum is that of the last valid record. After a record of another epoch, that may be an earlier
+    // one than the last that the replica has read.
+    checkpoint.log == number && checkpoint.checksum.is_some() && !checkpoint.is_interrupted
+}
+
+/// Counts the log's NATS servers that are known to be up: the one that has responded, and those that it
+/// hears.
+fn live_servers(info: &stream::Info) -> usize {
+    match &info.cluster {
+        // While the log has no leader, any NATS server may respond. Trust the list of replicas only if the
+        // response names a leader.
+        Some(cluster) if cluster.leader.is_some() => {
+            1 + cluster.replicas.iter().filter(|other| is_heard(other)).count()
+        }
+        _ => 1,
+    }
+}
+
+/// Whether the NATS server that reports on this replica has heard from it lately.
+fn is_heard(replica: &PeerInfo) -> bool {
+    !replica.offline && replica.active < MAX_SILENCE
 }
 
 fn read(message: StreamMessage) -> Entry {

@@ -34,6 +34,13 @@ impl Locked {
         let file = File::options().read(true).write(true).create(create).truncate(false).open(path)?;
         file.lock().map(|()| Self(file))
     }
+
+    /// Returns the token in the file, or `None` if it can't be read.
+    fn token(&self) -> Option<[u8; 8]> {
+        let mut token = [0; 8];
+        self.0.read_exact_at(&mut token, 0).ok()?;
+        Some(token)
+    }
 }
 
 impl Drop for Locked {
@@ -75,13 +82,14 @@ impl Fence {
         if access.is_open {
             return write();
         }
-        let has_token = |file: &Locked| {
-            let mut token = [0; 8];
-            file.0.read_exact_at(&mut token, 0).is_ok() && access.token == Some(token)
-        };
-        // The file stays locked during the write, so that a new owner waits for it.
+        // The stream is closed, so another owner may have opened it, and replaced the token in the file.
         let create = false;
-        let _locked = Locked::open(&self.path, create).ok().filter(has_token).ok_or(Error::Fenced)?;
+        let Ok(locked) = Locked::open(&self.path, create) else { return Err(Error::Fenced) };
+        let is_still_owner = locked.token().is_some_and(|stored| access.token == Some(stored));
+        if !is_still_owner {
+            return Err(Error::Fenced);
+        }
+        // The file stays locked during the write, so that a new owner waits for it.
         write()
     }
 }

@@ -21,33 +21,11 @@ impl DirectoryLock {
             created => created?,
         }
         let owner = std::os::unix::fs::MetadataExt::uid(&fs::metadata(directory)?);
-        if rustix::process::geteuid().is_root() && owner != 0 {
-            let path = directory.display();
-            log(format_args!(
-                "warning: {path} belongs to user {owner}, who can't use the files that root writes there; \
-                 afterwards, run `chown -R {owner} {path}/`"
-            ));
-        }
+        warn_if_root_writes_for(owner, directory);
         let file = File::open(directory)?;
-        match file.try_lock() {
-            Err(TryLockError::WouldBlock) => Err(io::Error::new(
-                io::ErrorKind::ResourceBusy,
-                "another server is using it; stop that server, or choose another data directory",
-            )),
-            // Continue without the lock if the file system can't lock a directory, as with NFS. Each journal
-            // is still protected by its own lock.
-            Ok(()) | Err(TryLockError::Error(_)) => {
-                let restores = directory.join(UNFINISHED_RESTORES);
-                if restores.exists() {
-                    // A restore may have ended between moving its pipeline into place and syncing the name.
-                    // An error is left to the pipelines, which report a failing disk when they are opened.
-                    let _ = file.sync_all();
-                    // If the directory can't be removed, it only takes up space.
-                    let _ = fs::remove_dir_all(restores);
-                }
-                Ok(Self(file))
-            }
-        }
+        lock_if_supported(&file)?;
+        remove_unfinished_restores(directory, &file);
+        Ok(Self(file))
     }
 
     pub(super) fn release(&self) {
@@ -60,5 +38,41 @@ impl DirectoryLock {
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
         self.release();
+    }
+}
+
+/// Logs a warning if this process runs as root, and the directory's `owner` is another user.
+fn warn_if_root_writes_for(owner: u32, directory: &Path) {
+    if rustix::process::geteuid().is_root() && owner != 0 {
+        let path = directory.display();
+        log(format_args!(
+            "warning: {path} belongs to user {owner}, who can't use the files that root writes there; \
+             afterwards, run `chown -R {owner} {path}/`"
+        ));
+    }
+}
+
+/// Locks an open directory. Fails only if another server holds the lock.
+fn lock_if_supported(directory: &File) -> io::Result<()> {
+    match directory.try_lock() {
+        Err(TryLockError::WouldBlock) => Err(io::Error::new(
+            io::ErrorKind::ResourceBusy,
+            "another server is using it; stop that server, or choose another data directory",
+        )),
+        // Continue without the lock if the file system can't lock a directory, as with NFS. Each journal is
+        // still protected by its own lock.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(()),
+    }
+}
+
+/// Removes what interrupted restores have left in `directory`, which is open as `file`.
+fn remove_unfinished_restores(directory: &Path, file: &File) {
+    let restores = directory.join(UNFINISHED_RESTORES);
+    if restores.exists() {
+        // A restore may have ended between moving its pipeline into place and syncing the name. An error is
+        // left to the pipelines, which report a failing disk when they are opened.
+        let _ = file.sync_all();
+        // If the directory can't be removed, it only takes up space.
+        let _ = fs::remove_dir_all(restores);
     }
 }

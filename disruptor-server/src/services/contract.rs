@@ -106,46 +106,57 @@ impl Published {
     }
 }
 
-/// Adds the schemas of the types that the service reads and writes to a document, under their final names. If
-/// any type is written differently than it is read, every type that is both read and written gets a second
-/// schema with the suffix `Written`.
+/// Adds the schemas of the types that the service reads from clients, and of those that it writes to them.
+/// Returns the document in its published form.
 fn with_definitions(mut document: Value, read: &Map<String, Value>, written: &Map<String, Value>) -> Value {
-    let keep_name = str::to_owned;
-    let differs = |(name, as_written): (&String, &Value)| {
-        read.get(name).is_some_and(|as_read| *as_read != with_references(as_written.clone(), &keep_name))
-    };
-    // One difference is enough to rename them all, because the types that contain the differing type need two
-    // schemas too.
-    let suffix = if written.iter().any(differs) { "Written" } else { "" };
-    let rename = |name: &str| format!("{name}{}", if read.contains_key(name) { suffix } else { "" });
+    // A type that is both read and written needs a second schema, `NAMEWritten`, if its two forms differ. So
+    // do the types that contain it. Therefore, if any type differs, every type that is both read
+    // and written gets a second schema.
+    let suffix = if is_any_written_differently(read, written) { "Written" } else { "" };
+    let written_name =
+        |name: &str| if read.contains_key(name) { format!("{name}{suffix}") } else { name.to_owned() };
     let schemas = document["components"]["schemas"].as_object_mut().expect("it is an object");
-    schemas.extend(written.iter().map(|(name, schema)| (rename(name), schema.clone())));
+    schemas.extend(written.iter().map(|(name, schema)| (written_name(name), schema.clone())));
     schemas.extend(read.clone());
     schemas.insert("ServiceProblem".to_owned(), problem());
-    with_references(document, &rename)
+    published_form(document, &written_name)
 }
 
-/// Rewrites every reference below `WRITTEN`, where the schemas of results are at first, to the name that
-/// `rename` gives it below `SCHEMAS`. Also rewrites the schemas of maps that use `patternProperties`.
-fn with_references(mut value: Value, rename: &dyn Fn(&str) -> String) -> Value {
-    match &mut value {
-        Value::Array(items) => {
-            for item in items {
-                *item = with_references(item.take(), rename);
-            }
-        }
-        Value::Object(fields) => {
-            for field in fields.values_mut() {
-                *field = with_references(field.take(), rename);
-            }
-        }
+/// Whether any type has one schema when it is read, and another when it is written.
+fn is_any_written_differently(read: &Map<String, Value>, written: &Map<String, Value>) -> bool {
+    let keep_name = str::to_owned;
+    written.iter().any(|(name, as_written)| {
+        // The references of the two schemas can be compared only once they all begin with `SCHEMAS`.
+        read.get(name).is_some_and(|as_read| *as_read != published_form(as_written.clone(), &keep_name))
+    })
+}
+
+/// Rewrites all maps and references in `value` to the form that clients get. `written_name` returns the final
+/// name of a type that the service writes.
+fn published_form(mut value: Value, written_name: &dyn Fn(&str) -> String) -> Value {
+    change_recursively(&mut value, &|part: &mut Value| {
+        replace_pattern_properties(part);
+        replace_written_reference(part, written_name);
+    });
+    value
+}
+
+/// Calls `change` for every value that is nested in `value`, and then for `value` itself.
+fn change_recursively(value: &mut Value, change: &dyn Fn(&mut Value)) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(|item| change_recursively(item, change)),
+        Value::Object(fields) => fields.values_mut().for_each(|field| change_recursively(field, change)),
         _ => {}
     }
-    replace_pattern_properties(&mut value);
+    change(value);
+}
+
+/// Rewrites a reference from `#/written/NAME` to `#/components/schemas/` and the type's final name. Leaves
+/// any other value alone.
+fn replace_written_reference(value: &mut Value, written_name: &dyn Fn(&str) -> String) {
     if let Some(name) = value.get("$ref").and_then(|it| it.as_str()?.strip_prefix(WRITTEN)) {
-        value["$ref"] = format!("{SCHEMAS}{}", rename(name)).into();
+        value["$ref"] = format!("{SCHEMAS}{}", written_name(name)).into();
     }
-    value
 }
 
 /// Rewrites a map's schema from `patternProperties` to `propertyNames`, and leaves any other value alone.

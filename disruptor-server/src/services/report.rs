@@ -5,7 +5,7 @@ use disruptor_api::{
     ServiceSnapshot, ServiceStatus, ServiceWarning, StageStatus, Topology, TopologyStage, build,
 };
 use disruptor_engine::Stream;
-use disruptor_runtime::Sequence;
+use disruptor_runtime::{Sequence, StageSnapshot};
 use disruptor_service::{
     ChannelState, ChannelStatus, EffectStatus, Failure, FailureKind, Phase, StageInfo, StageKind, Status,
     Warning,
@@ -93,49 +93,21 @@ impl ServiceHost {
         ordered
     }
 
-    /// Returns the status of the declared stages.
-    ///
-    /// The ring counts its own slots, not log sequences. A stage's position is therefore derived from the
-    /// service's position and from the distance between the stages in the ring. Queries also occupy slots, so
-    /// the position of a busy stage is approximate.
+    /// Returns the status of the declared stages. Every stage comes after its upstream stages.
     fn stages(&self, status: &Status, log: &Stream) -> Vec<StageStatus> {
         let infos = self.backend.stages();
-        let ring = self.backend.monitor().map(|monitor| monitor.snapshot().stages).unwrap_or_default();
-        let is_effect = |name: &str| infos.iter().any(|it| it.name == name && it.kind == StageKind::Effect);
-        let slowest_cursor =
-            ring.iter().filter(|it| !is_effect(&it.stage)).map(|it| it.cursor).min().unwrap_or(0);
-        let committed = status.committed.unsigned_abs();
-        let mut stages = Vec::<StageStatus>::new();
+        let in_ring = self.backend.monitor().map(|monitor| monitor.snapshot().stages).unwrap_or_default();
+        let figures = StageFigures::new(status, &in_ring, infos);
         let log_stages = self.log_stages.status(log);
-        let handled = |position: u64| position.saturating_sub(status.recovery_from.unsigned_abs());
+        let mut stages = Vec::<StageStatus>::new();
         for (name, after) in self.ordered_stages() {
-            let Some(info) = infos.iter().find(|info| info.name == name) else {
+            if let Some(info) = infos.iter().find(|info| info.name == name) {
+                let stage = figures.describe(info, after, &stages);
+                stages.push(stage);
+            } else if let Some(stage) = log_stages.iter().find(|it| it.name == name).cloned() {
                 // `journal` and `replicate` have no handler, so their figures come from the log.
-                if let Some(stage) = log_stages.iter().find(|it| it.name == name).cloned() {
-                    stages.push(build!(StageStatus { handled: handled(stage.position), after, ..stage }));
-                }
-                continue;
-            };
-            let in_ring = ring.iter().find(|it| it.stage == name);
-            let slots_ahead = in_ring.map_or(0, |it| it.cursor - slowest_cursor);
-            let position = (status.processed + slots_ahead).max(0).unsigned_abs().min(committed);
-            let upstream = stages.iter().filter(|it| after.contains(&it.name));
-            let upstream_position = upstream.map(|it| it.position).min().unwrap_or(committed);
-            let failure = status.failure.as_ref().filter(|it| it.stage.as_deref() == Some(name));
-            let handler = status.handlers.iter().find(|it| it.stage == name);
-            stages.push(build!(StageStatus {
-                name: name.to_owned(),
-                kind: kind(info).to_owned(),
-                position,
-                lag: committed - position,
-                // Entries that aren't committed count for `replicate` alone.
-                waiting: upstream_position.min(committed).saturating_sub(position),
-                handled: handled(position),
-                failed: in_ring.map_or(0, |it| it.counters.skipped),
-                handler_time: handler.map(|it| it.time.as_secs_f64()),
-                last_error: failure.map(|failure| failure.reason.clone()),
-                after,
-            }));
+                stages.push(build!(StageStatus { handled: figures.handled(stage.position), after, ..stage }));
+            }
         }
         stages
     }
@@ -238,6 +210,71 @@ impl ServiceHost {
             None if status.phase == ServicePhase::Live => logged.clear(),
             _ => {}
         }
+    }
+}
+
+/// The figures from which the status of a stage with a handler is computed.
+struct StageFigures<'a> {
+    status: &'a Status,
+    in_ring: &'a [StageSnapshot],
+    /// The ring's cursor of the slowest stage that isn't an effect. That stage is at `status.processed`.
+    slowest_cursor: Sequence,
+}
+
+impl<'a> StageFigures<'a> {
+    fn new(status: &'a Status, in_ring: &'a [StageSnapshot], infos: &[StageInfo]) -> Self {
+        let is_effect = |name: &str| infos.iter().any(|it| it.name == name && it.kind == StageKind::Effect);
+        let cursors = in_ring.iter().filter(|it| !is_effect(&it.stage)).map(|it| it.cursor);
+        Self { status, in_ring, slowest_cursor: cursors.min().unwrap_or(0) }
+    }
+
+    /// Returns the status of a stage. `after` names its upstream stages, whose statuses are among `earlier`.
+    fn describe(&self, info: &StageInfo, after: Vec<String>, earlier: &[StageStatus]) -> StageStatus {
+        let name = info.name;
+        let position = self.position(name);
+        let failure = self.status.failure.as_ref().filter(|it| it.stage.as_deref() == Some(name));
+        let handler = self.status.handlers.iter().find(|it| it.stage == name);
+        build!(StageStatus {
+            name: name.to_owned(),
+            kind: kind(info).to_owned(),
+            position,
+            lag: self.committed() - position,
+            waiting: self.upstream_position(&after, earlier).saturating_sub(position),
+            handled: self.handled(position),
+            failed: self.snapshot_of(name).map_or(0, |it| it.counters.skipped),
+            handler_time: handler.map(|it| it.time.as_secs_f64()),
+            last_error: failure.map(|failure| failure.reason.clone()),
+            after,
+        })
+    }
+
+    /// Returns a stage's position in the log. Queries also occupy slots of the ring, so the position of a
+    /// busy stage is approximate.
+    fn position(&self, name: &str) -> u64 {
+        // The ring counts its own slots, not log sequences, so only the distance between two cursors is of
+        // use.
+        let slots_ahead = self.snapshot_of(name).map_or(0, |it| it.cursor - self.slowest_cursor);
+        (self.status.processed + slots_ahead).max(0).unsigned_abs().min(self.committed())
+    }
+
+    /// Returns the position that all the stages named in `after` have reached.
+    fn upstream_position(&self, after: &[String], earlier: &[StageStatus]) -> u64 {
+        let positions = earlier.iter().filter(|it| after.contains(&it.name)).map(|it| it.position);
+        // Entries that aren't committed count as waiting for `replicate` alone.
+        positions.fold(self.committed(), u64::min)
+    }
+
+    /// Returns how many entries a stage at this position has handled since the latest recovery began.
+    fn handled(&self, position: u64) -> u64 {
+        position.saturating_sub(self.status.recovery_from.unsigned_abs())
+    }
+
+    fn committed(&self) -> u64 {
+        self.status.committed.unsigned_abs()
+    }
+
+    fn snapshot_of(&self, name: &str) -> Option<&StageSnapshot> {
+        self.in_ring.iter().find(|it| it.stage == name)
     }
 }
 

@@ -6,17 +6,18 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
+use disruptor_journal::Sequence;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::base::declaration::{Declaration, Keeps};
 use crate::base::error::CallError;
 use crate::base::sync::catch;
-use crate::calls::pending::{Answer, Pending, promise};
+use crate::calls::pending::{Answer, Outcome, Pending, promise};
 use crate::config::Config;
 use crate::handler::state::State;
 use crate::requests::request::{Request, combine};
-use crate::ring::link::downlink::Links;
+use crate::ring::link::downlink::{Link, Links};
 use crate::ring::link::message::{QueryError, Up};
 use crate::ring::link::uplink::Uplink;
 use crate::ring::ports::Ports;
@@ -168,32 +169,49 @@ impl<D: Declaration> Request<'_, D> {
     ) -> Result<Pending<Q::Output>, CallError> {
         let ports = self.queried_ports()?;
         let query = Arc::clone(query);
-        let links = ports.peers.get().and_then(|peers| (&**peers as &dyn Any).downcast_ref::<Links>());
-        let Some(link) = links.and_then(|links| links.of(stage)).cloned() else {
-            return self.try_query(
-                stage,
-                worker,
-                &mut Some(move |state: &Q::State| query.run(state)),
-                deadline,
-            );
-        };
-        let invalid = |reason| CallError::Invalid { reason };
-        let encoded = serde_json::to_vec(&*query);
-        let encoded =
-            encoded.map_err(|error| invalid(format!("the query can't be encoded as JSON: {error}")))?;
-        let (promise, pending) = promise(deadline);
-        let complete = Box::new(move |outcome, result: &[u8]| {
-            promise.complete(match outcome {
-                Ok(sequence) => serde_json::from_slice(result)
-                    .map(|value| Answer::new(sequence, value))
-                    .map_err(|error| invalid(differs::<Q>(&error))),
-                Err(QueryError::Invalid(reason)) => Err(invalid(reason)),
-                Err(QueryError::Panicked(reason)) => Err(CallError::QueryPanicked { reason }),
-            });
-        });
-        let port = ports.worker(stage, worker);
-        link.ask(port, &name::<Q>(), &encoded, complete);
-        Ok(pending)
+        if let Some(link) = link_to(&ports, stage) {
+            return ask_over_link::<Q>(&link, ports.worker(stage, worker), &query, deadline);
+        }
+        let read = move |state: &Q::State| query.run(state);
+        self.try_query(stage, worker, &mut Some(read), deadline)
+    }
+}
+
+/// Returns the link to the process that runs this stage, or `None` if no link leads to it.
+fn link_to(ports: &Ports, stage: usize) -> Option<Arc<Link>> {
+    let peers = ports.peers.get()?;
+    // Only in the main process are the peers a `Links`.
+    let links = (&**peers as &dyn Any).downcast_ref::<Links>()?;
+    links.of(stage).cloned()
+}
+
+/// Sends a query as JSON to the worker with the index `port`, which runs in another process.
+fn ask_over_link<Q: Query>(
+    link: &Link,
+    port: usize,
+    query: &Q,
+    deadline: Option<Instant>,
+) -> Result<Pending<Q::Output>, CallError> {
+    let encoded = serde_json::to_vec(query).map_err(|error| CallError::Invalid {
+        reason: format!("the query can't be encoded as JSON: {error}"),
+    })?;
+    let (promise, pending) = promise(deadline);
+    let complete =
+        Box::new(move |outcome, result: &[u8]| promise.complete(decode_answer::<Q>(outcome, result)));
+    link.ask(port, &name::<Q>(), &encoded, complete);
+    Ok(pending)
+}
+
+/// Turns another process's response to a query into the caller's answer. `result` is the query's output as
+/// JSON, if it has succeeded.
+fn decode_answer<Q: Query>(outcome: Result<Sequence, QueryError>, result: &[u8]) -> Outcome<Q::Output> {
+    let sequence = outcome.map_err(|error| match error {
+        QueryError::Invalid(reason) => CallError::Invalid { reason },
+        QueryError::Panicked(reason) => CallError::QueryPanicked { reason },
+    })?;
+    match serde_json::from_slice(result) {
+        Ok(value) => Ok(Answer::new(sequence, value)),
+        Err(error) => Err(CallError::Invalid { reason: differs::<Q>(&error) }),
     }
 }
 

@@ -16,18 +16,24 @@ use crate::stored::outputs::Written;
 use crate::stored::source::Source;
 
 /// Returns the name of an effect that has acted on the call with this sequence, if there is one.
-///
-/// Returns `None` for any call before the manifest's `strict_from`. In that part of the log, an effect could
-/// get ahead of a failing stage, and the failed call must remain skippable.
 pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Option<String>, Failure> {
-    let Some(manifest) = Manifest::load(log)?.filter(|it| sequence >= it.strict_from) else {
+    let Some(manifest) = Manifest::load(log)? else { return Ok(None) };
+    // Before `strict_from`, the log was written under older rules, which let an effect get ahead of a failing
+    // stage. The failed call must remain skippable, so no effect counts there.
+    if sequence < manifest.strict_from {
         return Ok(None);
-    };
+    }
     let positions = log.effect_positions()?;
-    let is_beyond =
-        |id: &str| positions.iter().any(|(name, at)| *name == position_name(id) && *at > sequence);
-    // An effect that was added after the call is beyond it without having acted on it.
-    Ok(manifest.effects().find(|it| it.first <= sequence && is_beyond(&it.id)).map(|it| it.name.clone()))
+    for effect in manifest.effects() {
+        // An effect that was added after the call is beyond it without having acted on it.
+        if effect.first > sequence {
+            continue;
+        }
+        if positions.iter().any(|(name, at)| *name == position_name(&effect.id) && *at > sequence) {
+            return Ok(Some(effect.name.clone()));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns true if the log shows that the stages have handled the entry with this sequence. The proof is a

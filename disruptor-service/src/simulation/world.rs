@@ -217,11 +217,13 @@ impl<'a, D: Declaration> World<'a, D> {
         self.take_over(self.end() - 1)
     }
 
-    /// Logs the scheduled calls that are due, because they must come before a client's next entry. Plain
-    /// timers need no tick of their own here, because the client's entry fires them.
+    /// Logs the scheduled calls that are due, because they must come before a client's next entry. Timers
+    /// that schedule no call can wait, because the client's entry fires them.
     fn fire_due_calls(&mut self, report: &mut Report) -> Result<(), Found> {
+        // A round logs only the first timers, and its calls may schedule further ones.
         for _ in 0..MAX_OWN_CALL_ROUNDS {
-            if self.leader.machine.due().call <= self.clock {
+            let first_call_time = self.leader.machine.due().call;
+            if first_call_time <= self.clock {
                 self.fire(report)?;
             }
         }
@@ -230,21 +232,30 @@ impl<'a, D: Declaration> World<'a, D> {
 
     /// Connects the current client if the service has sessions, and returns the origin of its calls.
     fn connect(&mut self, report: &mut Report) -> Result<Origin, Found> {
+        let has_sessions = self.grace_nanos.is_some();
         let (client, caller) = match &self.current {
-            Some(current) if self.grace_nanos.is_some() => current.clone(),
+            Some(current) if has_sessions => current.clone(),
             _ => return Ok(Origin::Client),
         };
         self.close_sessions(report)?;
-        let new_id = self.clients.connect(client, &caller, self.leader.machine.sessions(), self.clock)?;
-        if let Some(id) = new_id {
-            // The client has no session to resume, so it can connect only once the log has opened one.
-            report.sessions += 1;
-            self.fire_due_calls(report)?;
-            let open = Written::Session(SessionEntry::Open { client: id }, Some(caller.clone()));
-            self.append(open, self.clock)?;
-            self.clients.connect(client, &caller, self.leader.machine.sessions(), self.clock)?;
+        if let Some(new_id) = self.try_connect(client, &caller)? {
+            self.open_session(new_id, &caller, report)?;
+            self.try_connect(client, &caller)?;
         }
         Ok(self.clients.origin(client))
+    }
+
+    /// Connects a client to its session. If it has none to resume, this returns the id under which the log
+    /// must open one first.
+    fn try_connect(&mut self, client: u64, caller: &Caller) -> Result<Option<u128>, Found> {
+        self.clients.connect(client, caller, self.leader.machine.sessions(), self.clock)
+    }
+
+    /// Logs the entry that opens a session for the client with this id.
+    fn open_session(&mut self, id: u128, caller: &Caller, report: &mut Report) -> Result<(), Found> {
+        report.sessions += 1;
+        self.fire_due_calls(report)?;
+        self.append(Written::Session(SessionEntry::Open { client: id }, Some(caller.clone())), self.clock)
     }
 
     fn close_sessions(&mut self, report: &mut Report) -> Result<(), Found> {
@@ -283,25 +294,31 @@ impl<'a, D: Declaration> World<'a, D> {
         Ok(())
     }
 
-    /// Logs the follow-up calls of the leader's effects, in several rounds, because each may cause further
-    /// ones. Leaves out the duplicates from an effect that has run again after a crash or a failover, and
-    /// the calls beyond `MAX_FOLLOW_UPS`.
+    /// Logs the follow-up calls that the leader's effects have made, and drops those beyond `MAX_FOLLOW_UPS`.
     fn log_follow_ups(&mut self, report: &mut Report) -> Result<(), Found> {
         let max_end = self.end() + MAX_FOLLOW_UPS;
+        // The calls of one round may cause further ones.
         for _ in 0..MAX_OWN_CALL_ROUNDS {
             for (origin, input) in self.leader.machine.take_follow_ups() {
-                let Origin::Effect(effect, cause) = origin else {
-                    unreachable!("an effect has made the call")
-                };
-                let is_duplicate = self.followed_up.get(&effect).is_some_and(|last| cause <= *last);
-                if !is_duplicate && self.end() < max_end {
-                    self.followed_up.insert(effect, cause);
-                    report.own_calls += 1;
-                    self.append(Written::Call(origin, None, input), self.clock)?;
+                if self.end() < max_end {
+                    self.log_follow_up(origin, input, report)?;
                 }
             }
         }
         Ok(())
+    }
+
+    /// Logs one follow-up call, unless the log has it already.
+    fn log_follow_up(&mut self, origin: Origin, input: Vec<u8>, report: &mut Report) -> Result<(), Found> {
+        let Origin::Effect(effect, cause) = origin else { unreachable!("an effect has made the call") };
+        // An effect that runs again after a crash or a failover repeats its calls.
+        let is_duplicate = self.followed_up.get(&effect).is_some_and(|last| cause <= *last);
+        if is_duplicate {
+            return Ok(());
+        }
+        self.followed_up.insert(effect, cause);
+        report.own_calls += 1;
+        self.append(Written::Call(origin, None, input), self.clock)
     }
 
     /// Starts a replica from the last snapshot.
@@ -312,39 +329,54 @@ impl<'a, D: Declaration> World<'a, D> {
         Ok(replica)
     }
 
-    /// Applies the rest of the log on the new leader. The leader runs the effects again from the sequence
-    /// `from` on, except for effects that are known to be done.
-    fn take_over(&mut self, from: Sequence) -> Result<(), Found> {
-        self.effects_done = self.effects_done.max(from);
+    /// Lets a new leader catch up with the log, and take over the effects and the sessions. The old leader
+    /// had run the effects at least up to the sequence `effects_reached`.
+    fn take_over(&mut self, effects_reached: Sequence) -> Result<(), Found> {
+        self.effects_done = self.effects_done.max(effects_reached);
+        // A machine runs no effects until it leads, so only the entries from `effects_done` on run them
+        // again.
         self.leader.follow(&self.disk.log, self.effects_done)?;
         self.leader.machine.lead();
         self.leader.follow(&self.disk.log, self.disk.log.len() as Sequence)?;
+        self.take_over_sessions();
+        Ok(())
+    }
+
+    /// Disconnects all clients from the old leader, and lets the new one decide when their sessions close.
+    fn take_over_sessions(&mut self) {
         for client in self.clients.all() {
             self.clients.disconnect(client, self.clock);
         }
         lock(self.leader.machine.sessions()).lead(self.clock, self.grace_nanos.unwrap_or(0));
-        Ok(())
     }
 
-    /// Logs an entry. The reference applies it first, and must keep the invariants. The twin and the leader
-    /// must then have the same results.
+    /// Logs an entry. The reference applies it first, and must keep the invariants.
     fn append(&mut self, written: Written, time: u64) -> Result<(), Found> {
-        let results = self.reference.apply(Stamp::new(self.end(), time), written.entry())?;
-        let unstorable = |reason| Found(Fault::Encoding, format!("A reply can't be stored: {reason}"));
-        self.reference.check_reply().map_err(unstorable)?;
+        let results = self.apply_to_reference(&written, time)?;
+        // For a call that was answered, the invariants also see the decoded input and reply.
         let mut event = D::event();
         let reply = results.reply.as_deref().map(decode_reply::<D>).transpose()?;
         let call = match (&written, &reply) {
-            (Written::Call(.., input), Some(reply)) => {
-                decode("An input", input, || D::decode_input(&mut event, input))?;
-                Some((&*D::input(&mut event), reply))
-            }
+            (Written::Call(.., input), Some(reply)) => Some((decode_input::<D>(&mut event, input)?, reply)),
             _ => None,
         };
-        self.checks
-            .check_invariants(View { machine: &mut self.reference, call, results: &results }, "after")?;
+        let view = View { machine: &mut self.reference, call, results: &results };
+        self.checks.check_invariants(view, "after")?;
         self.clients.observe(self.reference.identity().event, &results)?;
-        self.disk.log.push(Logged { time, written, results });
+        self.store_and_replicate(Logged { time, written, results })
+    }
+
+    /// Applies the log's next entry to the reference. Fails if the reply to it can't be stored.
+    fn apply_to_reference(&mut self, written: &Written, time: u64) -> Result<Results, Found> {
+        let results = self.reference.apply(Stamp::new(self.end(), time), written.entry())?;
+        let unstorable = |reason| Found(Fault::Encoding, format!("A reply can't be stored: {reason}"));
+        self.reference.check_reply().map_err(unstorable)?;
+        Ok(results)
+    }
+
+    /// Adds an entry to the log. The twin and the leader apply it, and must get the reference's results.
+    fn store_and_replicate(&mut self, logged: Logged) -> Result<(), Found> {
+        self.disk.log.push(logged);
         let end = self.end();
         self.twin.follow(&self.disk.log, end)?;
         self.leader.follow(&self.disk.log, end)
@@ -363,6 +395,12 @@ impl<'a, D: Declaration> World<'a, D> {
         }
         Ok(())
     }
+}
+
+/// Decodes an input into `event`, and returns it from there.
+fn decode_input<'e, D: Declaration>(event: &'e mut D::Event, bytes: &[u8]) -> Result<&'e D::Input, Found> {
+    decode("An input", bytes, || D::decode_input(event, bytes))?;
+    Ok(&*D::input(event))
 }
 
 fn decode_reply<D: Declaration>(bytes: &[u8]) -> Result<D::Reply, Found> {

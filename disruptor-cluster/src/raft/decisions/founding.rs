@@ -33,31 +33,48 @@ pub(crate) enum Step {
     Lacks(usize),
 }
 
-/// Returns the next step of the replica `own`. `others` have responded to its survey, and none has a log.
+/// Returns what the replica `own` does next to begin its group's log. `others` are the replicas that have
+/// responded to it, and none has a log.
 pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Census) -> Step {
     let present = others.len() + 1;
-    let all = || others.iter().chain([own]);
-    let best = all().max_by_key(|it| (it.past, it.committed, key.rank(it.member.disk))).unwrap_or(own);
-    // How many nodes must respond depends on where the best replica's events come from.
-    let needed = match best.past {
+    let best = best_replica(key, own, others);
+    // The pipeline is known to have had events, but none of these replicas is known to have them.
+    if census.expects_events && best.past == Past::Nothing {
+        return Step::Lacks(census.all.saturating_sub(present));
+    }
+    let needed = needed_responses(best, census);
+    if present < needed {
+        return Step::Lacks(needed - present);
+    }
+    // Only the best replica begins the log.
+    if best.replica != own.replica {
+        return Step::Wait;
+    }
+    if best.has_past() {
+        return Step::Alone;
+    }
+    // All are empty. Connected nodes get some time to open their replicas, so that they begin as voters too.
+    if present >= census.connected || census.waited >= PATIENCE { Step::Together } else { Step::Wait }
+}
+
+/// Returns the replica with the best past, and among those the one with the most events. Ties are broken in
+/// the same way on all nodes.
+fn best_replica<'a>(key: &Key, own: &'a Standing, others: &'a [Standing]) -> &'a Standing {
+    let all = others.iter().chain([own]);
+    all.max_by_key(|it| (it.past, it.committed, key.rank(it.member.disk))).unwrap_or(own)
+}
+
+/// Returns how many nodes must respond before `best` may begin the log. That depends on where its events come
+/// from.
+fn needed_responses(best: &Standing, census: Census) -> usize {
+    match best.past {
         Past::Local => 1,
         // Any node may have the only copy of an acknowledged event.
         Past::Nats(_) => census.all.max(census.named),
         Past::Raft(_) => census.all,
-        Past::Nothing if census.expects_events => return Step::Lacks(census.all.saturating_sub(present)),
+        // The replica has events, but has lost the checkpoint that said where they come from.
         Past::Nothing if best.has_past() => census.all,
         Past::Nothing => census.needed,
-    };
-    if present < needed {
-        Step::Lacks(needed - present)
-    } else if best.replica != own.replica {
-        Step::Wait
-    } else if best.has_past() {
-        Step::Alone
-    } else if present >= census.connected || census.waited >= PATIENCE {
-        Step::Together
-    } else {
-        Step::Wait
     }
 }
 

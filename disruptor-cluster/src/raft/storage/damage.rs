@@ -2,6 +2,7 @@
 //! waits for the disk.
 
 use std::io;
+use std::path::Path;
 
 use disruptor_engine::{Damage, files};
 use disruptor_journal::Error as JournalError;
@@ -22,11 +23,15 @@ pub(crate) struct Diagnosis {
 }
 
 impl Site {
+    /// Finds out which part of the replica is damaged, and, if that part is a journal, which events it lacks.
     pub(crate) fn diagnose(&self, damage: &Damage) -> io::Result<Diagnosis> {
         let part = Part::of(&self.directory, damage);
         let checkpoint = self.checkpoint()?;
         let gap = match part.journal(&self.directory) {
+            // A failed search is a finding too: `Err(())` says that too little is left to tell what is
+            // missing.
             Some(journal) => repair::find_gap(&journal, damage).map_err(drop),
+            // The timers and a consumer's files aren't journals, so they have no gap.
             None => Ok(None),
         };
         Ok(Diagnosis { part, checkpoint, gap })
@@ -35,51 +40,53 @@ impl Site {
     /// Drops the damaged part of the replica, as the last resort. `is_recovery` says that an operator has
     /// allowed the loss. Returns what was done, as the rest of a log message after "this replica".
     pub(crate) fn give_up(&self, diagnosis: &Diagnosis, is_recovery: bool) -> io::Result<String> {
-        let path = match &diagnosis.part {
-            Part::Events => return self.cut(is_recovery),
-            // A catch-up copies the leader's timers only into an empty stream, so the whole stream must go.
-            // The stream stays in a recovery, where it may have the most events. It also stays if the
-            // checkpoint is blank, because the replica's own log then has all timers.
-            Part::Timers if !is_recovery && !diagnosis.checkpoint.is_blank() => return self.begin_again(),
-            Part::Timers => self.directory.join("timers"),
-            Part::DeadLetters => self.directory.join("dead"),
-            Part::Consumer(name) => self.directory.join("consumers").join(name),
-        };
-        // First take a new id, which gives up the vote. Nothing else would show later that the part is
-        // missing. A replica with a blank checkpoint keeps its id: its log brings the part back, and may have
-        // entries that a majority needs.
-        if !diagnosis.checkpoint.is_blank() {
-            self.write_checkpoint(&diagnosis.checkpoint.renewed())?;
+        let checkpoint = &diagnosis.checkpoint;
+        match &diagnosis.part {
+            Part::Events => self.cut(is_recovery),
+            Part::Timers => self.give_up_timers(checkpoint, is_recovery),
+            Part::DeadLetters => self.do_without(&self.directory.join("dead"), checkpoint),
+            Part::Consumer(name) => self.do_without(&self.directory.join("consumers").join(name), checkpoint),
         }
-        files::remove_witness(&path)?;
+    }
+
+    /// Like `give_up`, for the timers.
+    fn give_up_timers(&self, checkpoint: &Checkpoint, is_recovery: bool) -> io::Result<String> {
+        // In a recovery, this replica may have the most events. And with a blank checkpoint (nothing applied,
+        // no known past), its own log has all timers. In both cases, the rest of the stream stays.
+        if is_recovery || checkpoint.is_blank() {
+            return self.do_without(&self.directory.join("timers"), checkpoint);
+        }
+        // A catch-up copies the leader's timers only into an empty stream, so the whole stream must go.
+        self.begin_again()
+    }
+
+    /// Moves one part of the replica aside, and keeps the rest. Returns what was done, as `give_up` does.
+    fn do_without(&self, path: &Path, checkpoint: &Checkpoint) -> io::Result<String> {
+        // First take a new id, which gives up the vote. Nothing else would show later that the part is
+        // missing. A replica with a blank checkpoint (nothing applied, no known past) keeps its id: its log
+        // brings the part back, and may have entries that a majority needs.
+        if !checkpoint.is_blank() {
+            self.write_checkpoint(&checkpoint.renewed())?;
+        }
+        // The witness shows that the file has existed. If it stayed, the file would count as lost.
+        files::remove_witness(path)?;
         if !path.exists() {
             return Ok("does without it until it has caught up".to_owned());
         }
-        Ok(format!("does without it until it has caught up; it is now in {}", move_aside(&path)?.display()))
+        Ok(format!("does without it until it has caught up; it is now in {}", move_aside(path)?.display()))
     }
 
-    /// Cuts the journal at its damage, or moves the whole stream aside if a cut isn't enough. Returns what
-    /// was done, as `give_up` does.
-    ///
-    /// If the cut journal lacks events that the checkpoint covers, [`Site::open`] gives the replica a new id,
-    /// so the replica loses its vote.
+    /// Truncates the journal at its damage, or moves the whole stream aside if that isn't enough. Returns
+    /// what was done, as `give_up` does.
     fn cut(&self, may_lose_oldest: bool) -> io::Result<String> {
         let journal = self.directory.join("journal");
-        let truncation = match Truncation::plan(&journal, None) {
-            Err(JournalError::Damaged(_) | JournalError::NoJournal { .. }) => return self.begin_again(),
-            Err(JournalError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                return self.begin_again();
-            }
-            planned => planned.map_err(io::Error::other)?,
-        };
-        // The oldest events are lost if the damage is a missing file that sorts before the cut segment.
-        let (cut_segment, _) = truncation.place();
-        let has_lost_oldest =
-            truncation.damage().is_some_and(|damage| *damage.path < *cut_segment && !damage.path.exists());
-        if has_lost_oldest && !may_lose_oldest {
+        let Some(truncation) = plan_truncation(&journal)? else { return self.begin_again() };
+        if lacks_oldest_events(&truncation) && !may_lose_oldest {
             return self.begin_again();
         }
         let end = truncation.end();
+        // If this removes events that the checkpoint covers, `Site::open` gives the replica a new id, so the
+        // replica loses its vote.
         truncation.apply().map_err(io::Error::other)?;
         Ok(format!("gets the events from {end} on again; it keeps the old ones as *.cut"))
     }
@@ -89,4 +96,21 @@ impl Site {
     fn begin_again(&self) -> io::Result<String> {
         Ok(format!("is fetched again; the old one is in {}", move_aside(&self.directory)?.display()))
     }
+}
+
+/// Plans to truncate a journal at its damage. Returns `None` if it is missing, or too damaged for that.
+fn plan_truncation(journal: &Path) -> io::Result<Option<Truncation>> {
+    match Truncation::plan(journal, None) {
+        Ok(truncation) => Ok(Some(truncation)),
+        Err(JournalError::Damaged(_) | JournalError::NoJournal { .. }) => Ok(None),
+        Err(JournalError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io::Error::other(error)),
+    }
+}
+
+/// Whether the journal has lost its oldest events: its damage is a missing file, whose name sorts before that
+/// of the segment in which the journal would end.
+fn lacks_oldest_events(truncation: &Truncation) -> bool {
+    let (last_segment, _) = truncation.place();
+    truncation.damage().is_some_and(|damage| *damage.path < *last_segment && !damage.path.exists())
 }

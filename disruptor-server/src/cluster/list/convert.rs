@@ -5,19 +5,20 @@
 //! reconciliation finishes the conversion after a crash.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_api::{Definition, Problem};
-use disruptor_cluster::Listing;
 use disruptor_cluster::replication::{REPLICATE, Role};
-use disruptor_engine::{Reader, Sequence};
+use disruptor_cluster::{Listing, Slot};
+use disruptor_engine::{Reader, Sequence, Stream};
 
 use crate::cluster::disk::{Record, unmark};
 use crate::cluster::service::{forget_origin, forget_progress};
 use crate::cluster::{Cluster, Replica, describe};
 use crate::inputs::share_positions;
 use crate::pipeline::{read_definition, replace_definition};
-use crate::pipelines::Refusal;
+use crate::pipelines::{Hosted, Refusal};
 use crate::services::{is_log, outputs_name};
 use crate::util::lock;
 
@@ -28,48 +29,69 @@ impl Cluster {
     /// A conversion that fails is undone, so the pipeline stays local. If undoing fails too, or the list
     /// doesn't respond, a later round finishes the conversion.
     pub(super) fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
+        let slot = self.unused_slot(name)?;
+        let local = self.pipelines.get(name).ok_or_else(|| self.not_open(name))?;
+        let old = local.pipeline.spec().clone();
+        let mut listing = self.new_listing(text);
+        listing.has_events = local.pipeline.stream().committed() > 0;
+        self.create_log_and_stop(name, listing.id, &local, limit)?;
+        let prepared = self.prepare_notes(name, &old, local.pipeline.stream());
+        // The stream is closed even after an error, because undoing the conversion opens it again.
+        let local_end = close_stream(local);
+
+        let undo_and_refuse = |refusal: Refusal| -> Result<(), Refusal> {
+            self.undo_conversion(name, listing.id, &old, local_end)?;
+            self.discard_log(name, listing.id);
+            Err(refusal)
+        };
+        if let Err(refusal) = prepared.and_then(|()| self.lead_alone(name, &listing)) {
+            return undo_and_refuse(refusal);
+        }
+        // An error here isn't undone. If the list doesn't respond, the pipeline may have been declared
+        // anyway, and the next round completes the conversion.
+        let is_declared = self.backend().put_listing(name, &listing, &slot)?;
+        if is_declared { Ok(()) } else { undo_and_refuse(self.name_taken(name)) }
+    }
+
+    /// Returns the list's slot for this name. Fails if a replicated pipeline has the name.
+    fn unused_slot(&self, name: &str) -> Result<Slot, Refusal> {
         let slot = self.settle(name)?;
         if slot.listing().is_some() {
             return Err(self.name_taken(name));
         }
         self.ensure_unused(name, &slot)?;
-        let local = self.pipelines.get(name).ok_or_else(|| self.not_open(name))?;
-        let old = local.pipeline.spec().clone();
-        let mut listing = self.new_listing(text);
-        listing.has_events = local.pipeline.stream().committed() > 0;
-        let discard_log = |refusal| {
-            lock(&self.state).unused_logs.insert((name.to_owned(), listing.id));
-            refusal
-        };
-        self.backend().create_log(name, listing.id).map_err(Refusal::from).map_err(discard_log)?;
-        self.pipelines.stop_local(&local, limit).map_err(discard_log)?;
+        Ok(slot)
+    }
+
+    /// Creates the replicated log with this id, and stops the local pipeline. If either fails, the log is
+    /// discarded.
+    fn create_log_and_stop(
+        &self,
+        name: &str,
+        id: u64,
+        local: &Hosted,
+        limit: Duration,
+    ) -> Result<(), Refusal> {
+        let created = self.backend().create_log(name, id).map_err(Refusal::from);
+        let stopped = created.and_then(|()| self.pipelines.stop_local(local, limit));
+        if stopped.is_err() {
+            self.discard_log(name, id);
+        }
+        stopped
+    }
+
+    /// Queues the replicated log with this id for removal.
+    fn discard_log(&self, name: &str, id: u64) {
+        lock(&self.state).unused_logs.insert((name.to_owned(), id));
+    }
+
+    /// Stores the positions of the inputs in the stream's notes, and removes notes with outdated progress.
+    /// The next leader may be another server, and only notes are replicated.
+    fn prepare_notes(&self, name: &str, old: &Definition, stream: &Stream) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
-        let stream = local.pipeline.stream();
-        // The next leader may be another server, and only notes are replicated.
-        let prepared = share_positions(&directory, &old, stream)
-            .and_then(|()| forget_progress(stream).map_err(io::Error::other));
-        // The stream is closed even after an error, because undoing the conversion opens it again.
-        stream.clone().close();
-        let local_end = stream.committed();
-        drop(local);
-        let led = match prepared {
-            Ok(()) => self.lead_alone(name, &listing),
-            Err(error) => Err(Refusal::cannot_write_to(&directory, &error)),
-        };
-        let refusal = match led {
-            Ok(()) => {
-                // If the list doesn't respond, the pipeline may have been declared anyway, so the conversion
-                // can't be rolled back. The next round completes the conversion.
-                let is_declared = self.backend().put_listing(name, &listing, &slot)?;
-                if is_declared {
-                    return Ok(());
-                }
-                self.name_taken(name)
-            }
-            Err(refusal) => refusal,
-        };
-        self.undo_conversion(name, listing.id, &old, local_end)?;
-        Err(discard_log(refusal))
+        share_positions(&directory, old, stream)
+            .and_then(|()| forget_progress(stream).map_err(io::Error::other))
+            .map_err(|error| Refusal::cannot_write_to(&directory, &error))
     }
 
     /// Makes the pipeline local again after a failed conversion. `id` is the id that the conversion chose for
@@ -83,19 +105,11 @@ impl Cluster {
         local_end: Sequence,
     ) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
-        let reported_end = self.status(name).map_or(0, |status| status.next);
-        let stream = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
-        self.halt(name, Duration::ZERO)?;
-        let committed_end = stream.map_or(0, |it| it.committed());
-        let end = committed_end.max(reported_end);
-        // While this server led alone, it may have acknowledged events that only Raft's log has, because the
-        // disk is full. The journal can't be opened at `end` then.
-        let journal_lacks_events =
-            end > local_end && Reader::open(self.pipelines.stream_directory(name), end).is_err();
-        if journal_lacks_events {
-            let problem =
-                Problem::new("the conversion has failed, and can't be undone while the journal lacks events");
-            return Err(Refusal::Later(problem.help("free some disk space; the server then tries again")));
+        let end = self.halt_and_find_end(name)?;
+        // While this server led alone, it may have acknowledged further events. If the disk is full, only
+        // Raft's log has them.
+        if end > local_end {
+            self.ensure_journal_reaches(name, end)?;
         }
         // An error matters only if the conversion got far enough to register a replica.
         if let Err(error) = self.store_as_local(name, id, old)
@@ -114,19 +128,40 @@ impl Cluster {
         Ok(())
     }
 
+    /// Halts the pipeline's replica, and returns the sequence at which its events end.
+    fn halt_and_find_end(&self, name: &str) -> Result<Sequence, Refusal> {
+        let reported_end = self.status(name).map_or(0, |status| status.next);
+        let stream = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
+        self.halt(name, Duration::ZERO)?;
+        let committed_end = stream.map_or(0, |it| it.committed());
+        Ok(committed_end.max(reported_end))
+    }
+
+    /// Fails unless the pipeline's journal has the events up to `end`, so that it can be opened there.
+    fn ensure_journal_reaches(&self, name: &str, end: Sequence) -> Result<(), Refusal> {
+        if Reader::open(self.pipelines.stream_directory(name), end).is_ok() {
+            return Ok(());
+        }
+        let problem =
+            Problem::new("the conversion has failed, and can't be undone while the journal lacks events");
+        Err(Refusal::Later(problem.help("free some disk space; the server then tries again")))
+    }
+
     /// Turns the files of the halted replica with this id into those of a local pipeline with the definition
-    /// `old`. The replica's record is removed last. After a crash, either the record still exists and the
-    /// conversion resumes with the same id, or no file names that id any more.
+    /// `old`.
     fn store_as_local(&self, name: &str, id: u64, old: &Definition) -> io::Result<()> {
         let directory = self.pipelines.directory().join(name);
-        // A service's keeper may be in the middle of a turn, and would record the origin again.
+        // A service's outputs have a file that names their origin: the id of the log. Without this lock, the
+        // thread that checks the outputs could write that file again after its removal.
         let _origins = lock(&self.origins);
         if is_log(old) {
             forget_origin(&self.pipelines.stream_directory(&outputs_name(name)), id)?;
         }
         let replicated = read_definition(&directory).ok();
-        // A replicated definition without a record would never be opened, so `unmark` comes last.
         replace_definition(&directory, replicated.as_ref(), old)?;
+        // The replica's record goes last. If the server crashes before, the record makes the conversion
+        // resume with the same id. Once it is gone, no file may name that id, and a replicated definition
+        // would never be opened.
         unmark(&directory)
     }
 
@@ -156,14 +191,24 @@ impl Cluster {
     fn lead_alone(&self, name: &str, listing: &Listing) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };
-        // First remove any replica markers, because an earlier release may have left another pipeline's id in
-        // this directory. Then write the record, so that the conversion resumes if the server crashes.
+        // An earlier release may have left a replica's files in this directory, with another pipeline's id.
         unmark(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
-        // A write that fails may leave the record, so the replica is known first.
+        // Register the replica before its record is written, because even a failed write may leave the
+        // record.
         lock(&self.replicas).insert(name.to_owned(), Replica::new(record.clone()));
+        // With the record on disk, the conversion resumes if the server crashes.
         record.write(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
         self.follow(name, record)?;
-        let led = self.wait_for(name, |status| status.role == Role::Leader);
-        led.map(drop).map_err(|reason| Refusal::Later(Problem::new(format!("it stays local: {reason}"))))
+        match self.wait_for(name, |status| status.role == Role::Leader) {
+            Ok(_) => Ok(()),
+            Err(reason) => Err(Refusal::Later(Problem::new(format!("it stays local: {reason}")))),
+        }
     }
+}
+
+/// Closes the stream of a stopped pipeline, lets go of the pipeline, and returns where its events end.
+fn close_stream(local: Arc<Hosted>) -> Sequence {
+    let stream = local.pipeline.stream();
+    stream.clone().close();
+    stream.committed()
 }

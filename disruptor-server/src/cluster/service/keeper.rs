@@ -136,6 +136,13 @@ impl Keeper {
     /// Checks the outputs once, reports their problem, and pauses unless more outputs are ready to be copied.
     pub(in crate::cluster) fn turn(&mut self, cluster: &Cluster) {
         let error = self.check(cluster).err().map(|error| error.to_string());
+        self.report(error);
+        self.pause();
+    }
+
+    /// Logs a turn's error unless the last turn had the same. Then tells the replica what is wrong with the
+    /// outputs, if anything.
+    fn report(&mut self, error: Option<String>) {
         if error != self.logged
             && let Some(error) = &error
         {
@@ -143,6 +150,10 @@ impl Keeper {
         }
         self.host.replica.set_outputs_problem(error.clone().or_else(|| self.open.problem()));
         self.logged = error;
+    }
+
+    /// Sleeps until the next turn is due.
+    fn pause(&mut self) {
         let is_busy = std::mem::take(&mut self.open.is_busy);
         if self.repairer.has_closed_outputs() {
             // A repair has failed. Each attempt to open the outputs reads their files under the change lock.
@@ -152,21 +163,25 @@ impl Keeper {
         }
     }
 
-    /// Examines the service's outputs, and then lets the service use them, repairs them or replaces them. On
-    /// a server that doesn't lead, this also stops the stages that read the outputs.
+    /// Reopens the outputs if a repair has closed them, and then checks them, whether they are open or not.
     fn check(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
-        // Outputs that can't be reopened may need another repair, so `check_unopened` runs before this error
-        // is returned.
         let reopened = self.repairer.reopen(cluster);
         let name = outputs_name(&self.host.name);
-        let Some(outputs) = cluster.pipelines.get(&name) else { return self.check_unopened(cluster, &name) };
+        let Some(outputs) = cluster.pipelines.get(&name) else {
+            // An error in `reopened` must not end the turn here, because the outputs may need another repair.
+            return self.check_unopened(cluster, &name);
+        };
         reopened?;
+        self.check_open(cluster, outputs)
+    }
+
+    /// Examines open outputs, and then lets the service use them, repairs them or replaces them.
+    fn check_open(&mut self, cluster: &Cluster, outputs: Arc<Hosted>) -> Result<(), BoxError> {
         let LogAccess { state, leads } = self.host.log_access();
         let mirror = Mirror::new(outputs.pipeline.stream());
+        // Only the leader runs the stages that read the outputs.
         if !leads {
-            mirror.lead_retention(false);
-            self.host.replica.set_runs_stages(false);
-            outputs.pipeline.stop(Duration::ZERO);
+            self.stop_stages(&outputs.pipeline, &mirror);
         }
         let Some(log) = cluster.pipelines.get(&self.host.name) else { return Ok(()) };
         self.forget_if_reopened(&log, &outputs);
@@ -223,36 +238,53 @@ impl Keeper {
         self.open = Open { log, outputs, outputs_at_start, has_wrong_outputs, ..Open::default() };
     }
 
-    /// Finds out whether the outputs are usable, are still being copied, are damaged or must be replaced.
-    /// While older outputs are missing, this also takes the next step of copying them. If the stream must be
-    /// replaced, this sets the first sequence of the new stream.
+    /// Returns the condition of the outputs, and prepares their repair or replacement if they need one.
     fn examine(&mut self, turn: &Turn<'_>) -> Result<Condition, BoxError> {
         assert!(turn.state != LogState::Restoring, "outputs can be judged only against a complete log");
-        let damage = turn.outputs.stream().damage().filter(|it| turn.is_replicated && !it.may_be_torn);
-        self.open.damage = damage.as_ref().map(|it| it.message.clone());
+        let damaged_file = self.record_damage(turn);
         // A local service has no other server to compare with or to copy from.
         if !turn.is_replicated {
             return Ok(Condition::Usable);
         }
-        if let Some(damage) = damage
-            && !turn.leads
-            && let Some(cure) = self.repairer.find_cure(turn.cluster, &damage.path)
+        // Damage is dealt with first, because `misfit` reads the outputs.
+        if let Some(file) = damaged_file
+            && let Some(cure) = self.prepare_cure(turn, &file)?
         {
-            if cure == Cure::Replace {
-                self.host.set_first_output(first_output(turn.log)?);
-            }
-            return Ok(Condition::Damaged { file: damage.path, cure });
+            return Ok(Condition::Damaged { file, cure });
         }
-        // This reads the outputs, so damage is dealt with first.
         if let Some(reason) = self.misfit(turn)? {
-            self.host.set_first_output(first_output(turn.log)?);
+            self.prepare_replacement(turn)?;
             return Ok(Condition::Misfit { reason });
         }
         // Older outputs are copied only before the service runs.
-        if turn.state != LogState::Restored {
-            return Ok(Condition::Usable);
+        if turn.state == LogState::Restored { self.examine_filling(turn) } else { Ok(Condition::Usable) }
+    }
+
+    /// Remembers the damage in the outputs of a replicated service, and returns the damaged file.
+    fn record_damage(&mut self, turn: &Turn<'_>) -> Option<PathBuf> {
+        // A file that a crash may have torn doesn't count, because the stream uses its other copy.
+        let damage = turn.outputs.stream().damage().filter(|it| turn.is_replicated && !it.may_be_torn);
+        self.open.damage = damage.as_ref().map(|it| it.message.clone());
+        damage.map(|it| it.path)
+    }
+
+    /// Returns how to repair a damaged file of the outputs, or `None` if it can't be repaired in this turn.
+    fn prepare_cure(&mut self, turn: &Turn<'_>, file: &Path) -> Result<Option<Cure>, BoxError> {
+        // A leader's calls need the outputs, so it hands over first.
+        if turn.leads {
+            return Ok(None);
         }
-        self.examine_filling(turn)
+        let cure = self.repairer.find_cure(turn.cluster, file);
+        if cure == Some(Cure::Replace) {
+            self.prepare_replacement(turn)?;
+        }
+        Ok(cure)
+    }
+
+    /// Sets the first sequence of the stream that is to replace the outputs.
+    fn prepare_replacement(&self, turn: &Turn<'_>) -> Result<(), BoxError> {
+        self.host.set_first_output(first_output(turn.log)?);
+        Ok(())
     }
 
     /// Takes the next step of copying older outputs, if any are missing, and returns the condition of the
@@ -287,10 +319,10 @@ impl Keeper {
         let state = if is_wrong { OutputsState::Wrong } else { OutputsState::Complete };
         self.host.replica.set_outputs(state);
         self.host.advance_log(LogState::Restored, LogState::Usable);
-        let takes_over = turn.leads && !self.host.replica.runs_stages();
-        self.copy_progress(turn, takes_over)?;
-        if takes_over {
-            self.take_over_stages(turn);
+        if turn.leads {
+            self.lead_stages(turn)?;
+        } else if is_due(self.open.copied, COPY_INTERVAL) {
+            self.import_progress(turn)?;
         }
         self.look_for_older_outputs(turn)?;
         self.finish_acceptance(turn)
@@ -314,18 +346,21 @@ impl Keeper {
         turn.outputs.resume();
     }
 
-    /// Writes the log's note for an accepted divergence, if that note is missing. It is missing if the
-    /// operator's command was interrupted, or if the program itself accepted the divergence. A leader whose
-    /// outputs have a problem leaves the note to the next leader.
+    fn stop_stages(&self, outputs: &Pipeline, mirror: &Mirror) {
+        mirror.lead_retention(false);
+        self.host.replica.set_runs_stages(false);
+        outputs.stop(Duration::ZERO);
+    }
+
+    /// Records in a note of the log that a divergence was accepted, if that note is missing. It is missing if
+    /// the operator's command was interrupted, or if the program itself accepted the divergence.
     fn finish_acceptance(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
-        // Until the service is live, these outputs may still be replaced.
-        let (phase, _) = self.host.backend.phase();
-        let is_fit = turn.leads && phase == Phase::Live && self.open.problem().is_none();
-        if !is_fit || !is_due(self.open.noted_acceptance, DONOR_INTERVAL) {
+        if !self.may_note_acceptance(turn) || !is_due(self.open.noted_acceptance, DONOR_INTERVAL) {
             return Ok(());
         }
         if acceptance::unnoted_acceptance(turn.log)?.is_some() {
-            // The holder of the lock may be waiting for this turn to release the log.
+            // Don't wait for the lock, because its holder may be waiting for this turn to release the log.
+            // The next turn tries again.
             let Some(_one_at_a_time) = turn.cluster.pipelines.try_lock_changes() else { return Ok(()) };
             turn.cluster.note_acceptance(&self.host.name, turn.log)?;
         }
@@ -333,33 +368,60 @@ impl Keeper {
         Ok(())
     }
 
-    /// Replicates the progress of the stages that read the outputs, once per `COPY_INTERVAL`. The leader
-    /// stores that progress in the log's notes, and a standby applies those notes. A new leader that
-    /// `takes_over` the stages applies the notes at once, before its stages start. A standby also records
-    /// in `missing` whether a stage needs an output from before its first one.
-    fn copy_progress(&mut self, turn: &Turn<'_>, takes_over: bool) -> Result<(), BoxError> {
-        let Turn { log, outputs, mirror, leads, .. } = *turn;
-        let open = &mut self.open;
-        if takes_over || is_due(open.copied, COPY_INTERVAL) {
-            let runs_stages = leads && !takes_over;
-            if runs_stages {
-                let notes = mirror.saved_notes();
-                open.progress.export(log, outputs.stream())?;
-                export_groups(log, outputs)?;
-                open.exported_notes = notes;
-            } else {
-                open.progress.import(log, outputs.stream(), &outputs.stage_names())?;
+    /// Whether this server may write the note of an acceptance, which makes its outputs the right ones.
+    fn may_note_acceptance(&self, turn: &Turn<'_>) -> bool {
+        let (phase, _) = self.host.backend.phase();
+        // Until the service is live, these outputs may still be replaced.
+        let is_live_leader = turn.leads && phase == Phase::Live;
+        // A leader whose outputs have a problem leaves the note to the next leader.
+        is_live_leader && self.open.problem().is_none()
+    }
+
+    /// On the leader, starts the stages that read the outputs. Once they run, this exports their progress
+    /// every `COPY_INTERVAL`.
+    fn lead_stages(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+        if self.host.replica.runs_stages() {
+            if is_due(self.open.copied, COPY_INTERVAL) {
+                self.export_progress(turn)?;
             }
-            let first = outputs.stream().first_sequence()?;
-            open.missing = open.progress.needed().filter(|needed| !leads && *needed < first);
-            open.copied = Some(Instant::now());
-        }
-        // The notes of the outputs were exported inside notes of the log, so they count as replicated once
-        // the log's notes are.
-        if leads && log.wait_for_notes(Duration::ZERO) {
-            mirror.confirm_notes(open.exported_notes);
+            self.confirm_exported_notes(turn);
+        } else {
+            // The stages must start from the last leader's progress.
+            self.import_progress(turn)?;
+            self.confirm_exported_notes(turn);
+            self.take_over_stages(turn);
         }
         Ok(())
+    }
+
+    /// Stores the progress of the outputs' stages and groups in the log's notes, which are replicated.
+    fn export_progress(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+        let notes = turn.mirror.saved_notes();
+        self.open.progress.export(turn.log, turn.outputs.stream())?;
+        export_groups(turn.log, turn.outputs)?;
+        self.open.exported_notes = notes;
+        self.record_copy(turn)
+    }
+
+    /// Applies the progress in the log's notes to this server's stages and groups.
+    fn import_progress(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+        self.open.progress.import(turn.log, turn.outputs.stream(), &turn.outputs.stage_names())?;
+        self.record_copy(turn)
+    }
+
+    /// Records when the progress was copied, and whether a standby lacks an output that a stage still needs.
+    fn record_copy(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+        let first = turn.outputs.stream().first_sequence()?;
+        self.open.missing = self.open.progress.needed().filter(|needed| !turn.leads && *needed < first);
+        self.open.copied = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Counts the exported notes of the outputs as replicated once the log's notes are, which contain them.
+    fn confirm_exported_notes(&self, turn: &Turn<'_>) {
+        if turn.log.wait_for_notes(Duration::ZERO) {
+            turn.mirror.confirm_notes(self.open.exported_notes);
+        }
     }
 
     /// Checks now and then whether another server has earlier outputs that this one should have, because
@@ -387,66 +449,81 @@ impl Keeper {
         backfill.step(turn.cluster, &self.host.name, outputs, turn.leads)
     }
 
-    /// Returns why the outputs stream must be replaced, if it must. Also keeps the marker [`DIVERGED`] up to
-    /// date.
+    /// Returns why the outputs stream must be replaced, if it must.
     fn misfit(&mut self, turn: &Turn<'_>) -> Result<Option<&'static str>, BoxError> {
-        let Turn { cluster, log, state, leads, .. } = *turn;
-        let outputs = turn.outputs.stream();
-        if state == LogState::Restored {
-            let _origins = lock(&cluster.origins);
-            let id = cluster.log_id(&self.host.name).ok_or("the id of the replicated log can't be read")?;
-            if !has_origin(log, id, outputs)? {
-                return Ok(Some("it was computed from a log that has been replaced"));
-            }
+        if turn.state == LogState::Restored && !self.outputs_come_from_log(turn)? {
+            return Ok(Some("it was computed from a log that has been replaced"));
         }
-        let open = &mut self.open;
-        let marker = outputs.directory().join(DIVERGED);
         let (phase, failure) = self.host.backend.phase();
         if failure == Some(FailureKind::OutputsBehind) {
             return Ok(Some("it ends before the oldest snapshot"));
         }
         if failure == Some(FailureKind::Diverged) {
             // Don't replace the outputs of a diverged replica until an operator has resolved the divergence.
-            // Only record that they may be wrong.
-            if !open.has_wrong_outputs && outputs.next_sequence() > open.outputs_at_start {
-                files::replace(&marker, b"")?;
-                open.has_wrong_outputs = true;
-            }
+            self.record_divergence(turn)?;
             return Ok(None);
         }
-        if open.has_wrong_outputs {
-            // If an operator has accepted the divergence, these outputs count as correct.
-            let is_accepted = leads && matches!(phase, Phase::Recovering | Phase::Live);
-            if !is_accepted {
-                return Ok(Some("it was written by a replica that diverged"));
-            }
-            fs::remove_file(marker)?;
-            open.has_wrong_outputs = false;
+        self.forget_divergence_if_accepted(turn, phase)?;
+        if self.open.has_wrong_outputs {
+            return Ok(Some("it was written by a replica that diverged"));
         }
-        self.misfit_among_replicas(turn)
+        self.check_if_outdated(turn)?;
+        Ok(self.misfit_among_replicas(turn))
     }
 
-    /// Returns why another server's outputs must replace these, if they must. Also updates `is_outdated`,
-    /// once per `DONOR_INTERVAL`.
-    fn misfit_among_replicas(&mut self, turn: &Turn<'_>) -> Result<Option<&'static str>, BoxError> {
+    /// Whether the outputs were computed from this replica of the log.
+    fn outputs_come_from_log(&self, turn: &Turn<'_>) -> Result<bool, BoxError> {
+        let _origins = lock(&turn.cluster.origins);
+        let id = turn.cluster.log_id(&self.host.name).ok_or("the id of the replicated log can't be read")?;
+        has_origin(turn.log, id, turn.outputs.stream())
+    }
+
+    /// Writes the file `DIVERGED` if the diverged service has added outputs, because they may be wrong.
+    fn record_divergence(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let outputs = turn.outputs.stream();
-        let open = &mut self.open;
-        if is_due(open.checked_acceptance, DONOR_INTERVAL) {
-            open.checked_acceptance = Some(Instant::now());
-            open.is_outdated = acceptance::is_outdated(turn.log.directory(), outputs.directory())?
+        if !self.open.has_wrong_outputs && outputs.next_sequence() > self.open.outputs_at_start {
+            files::replace(&outputs.directory().join(DIVERGED), b"")?;
+            self.open.has_wrong_outputs = true;
+        }
+        Ok(())
+    }
+
+    /// Removes the file `DIVERGED` if the service runs again on this server, as the leader. An operator has
+    /// then accepted the divergence, so these outputs count as correct.
+    fn forget_divergence_if_accepted(&mut self, turn: &Turn<'_>, phase: Phase) -> Result<(), BoxError> {
+        let runs_as_leader = turn.leads && matches!(phase, Phase::Recovering | Phase::Live);
+        if self.open.has_wrong_outputs && runs_as_leader {
+            fs::remove_file(turn.outputs.stream().directory().join(DIVERGED))?;
+            self.open.has_wrong_outputs = false;
+        }
+        Ok(())
+    }
+
+    /// Checks, once per `DONOR_INTERVAL`, whether an accepted divergence has made these outputs outdated, and
+    /// another server can supply the right ones.
+    fn check_if_outdated(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+        if is_due(self.open.checked_acceptance, DONOR_INTERVAL) {
+            self.open.checked_acceptance = Some(Instant::now());
+            let outputs = turn.outputs.stream();
+            self.open.is_outdated = acceptance::is_outdated(turn.log.directory(), outputs.directory())?
                 && turn.cluster.has_other_outputs(&self.host.name);
         }
-        // A leader hands over first.
+        Ok(())
+    }
+
+    /// Returns why another server's outputs must replace these now, if they must.
+    fn misfit_among_replicas(&self, turn: &Turn<'_>) -> Option<&'static str> {
+        // A leader's calls need the outputs, so it hands over first.
         if turn.leads {
-            return Ok(None);
+            return None;
         }
-        if open.is_outdated {
-            return Ok(Some("another replica's divergence was accepted"));
+        if self.open.is_outdated {
+            return Some("another replica's divergence was accepted");
         }
-        if open.lacks_outputs {
-            return Ok(Some("another server has earlier outputs"));
+        if self.open.lacks_outputs {
+            return Some("another server has earlier outputs");
         }
-        Ok(None)
+        None
     }
 }
 

@@ -92,27 +92,44 @@ impl Content {
         Ok(Fingerprint { length, head: sample(0)?, tail: sample(length.saturating_sub(SAMPLE_BYTES))? })
     }
 
-    /// A compressed file can only be read from its start. So this reads up to `max_bytes` of it, and keeps
-    /// the last `SAMPLE_BYTES` in a window.
+    /// Returns the fingerprint of the first `max_bytes` of a compressed file's content. Such a file can only
+    /// be read from its start, so all those bytes are read.
     fn compressed_fingerprint(&self, max_bytes: u64) -> io::Result<Fingerprint> {
+        const CHUNK_BYTES: u64 = 16 * SAMPLE_BYTES;
         let mut reader = self.reader(0)?.take(max_bytes);
-        let mut window = Vec::new();
-        let mut length = reader.by_ref().take(SAMPLE_BYTES).read_to_end(&mut window)? as u64;
-        let head = crc32c(&window);
-        while let more @ 1.. = reader.by_ref().take(16 * SAMPLE_BYTES).read_to_end(&mut window)? {
-            length += more as u64;
-            window.drain(..window.len() - SAMPLE_BYTES as usize);
+        // The last `SAMPLE_BYTES` that have been read. They are the head at first, and the tail in the end.
+        let mut sample = Vec::new();
+        let mut length = append_up_to(SAMPLE_BYTES, &mut reader, &mut sample)?;
+        let head = crc32c(&sample);
+        loop {
+            let appended = append_up_to(CHUNK_BYTES, &mut reader, &mut sample)?;
+            if appended == 0 {
+                return Ok(Fingerprint { length, head, tail: crc32c(&sample) });
+            }
+            length += appended;
+            let excess = sample.len() - SAMPLE_BYTES as usize;
+            sample.drain(..excess);
         }
-        Ok(Fingerprint { length, head, tail: crc32c(&window) })
     }
 
-    /// Whether the content begins with the fingerprinted bytes.
+    /// Whether the content begins with the fingerprinted bytes, judged by the samples at both their ends.
     pub(super) fn starts_with(&self, fingerprint: &Fingerprint) -> io::Result<bool> {
-        let length = fingerprint.length.min(SAMPLE_BYTES);
-        let has =
-            |offset, sum| self.read(offset, length).map(|it| it.len() as u64 == length && crc32c(&it) == sum);
-        Ok(has(0, fingerprint.head)? && has(fingerprint.length - length, fingerprint.tail)?)
+        let sample_length = fingerprint.length.min(SAMPLE_BYTES);
+        let tail_offset = fingerprint.length - sample_length;
+        Ok(self.has_sample(0, sample_length, fingerprint.head)?
+            && self.has_sample(tail_offset, sample_length, fingerprint.tail)?)
     }
+
+    /// Whether the content has `length` bytes at `offset`, with this checksum.
+    fn has_sample(&self, offset: u64, length: u64, checksum: u32) -> io::Result<bool> {
+        let sample = self.read(offset, length)?;
+        Ok(sample.len() as u64 == length && crc32c(&sample) == checksum)
+    }
+}
+
+/// Appends up to `max_bytes` from `reader` to `bytes`, and returns how many there were.
+fn append_up_to(max_bytes: u64, reader: impl Read, bytes: &mut Vec<u8>) -> io::Result<u64> {
+    Ok(reader.take(max_bytes).read_to_end(bytes)? as u64)
 }
 
 /// Whether the file begins with two zero bytes. One isn't enough, because a UTF-16 file may begin with a zero

@@ -72,12 +72,13 @@ impl Endpoint {
         Client::new(Arc::clone(&self.permissions), self.timeout)
     }
 
-    /// Sends one signed request. The stage's configured headers take precedence over the events' `own`
-    /// headers, except for those with the sequences.
+    /// Sends one signed request, with the stage's configured headers and the events' `own` headers.
     fn post(&self, client: &mut Client, own: &EventHeaders, body: &[u8]) -> Result<Response<Vec<u8>>, Error> {
         let mut headers = self.headers.clone();
         for (name, value) in own.iter() {
-            if !is_overridable(name) || !self.headers.contains_key(name) {
+            // A configured header wins, except over the headers with the sequences.
+            let is_overridden = is_overridable(name) && self.headers.contains_key(name);
+            if !is_overridden {
                 headers.insert(name, value.clone());
             }
         }
@@ -85,23 +86,33 @@ impl Endpoint {
         client.post(&self.url, headers, body)
     }
 
-    /// Delivers a body, and succeeds if the target accepts it. If the connection breaks, the request is sent
-    /// once more, unless the client had just checked that this new connection stays open.
+    /// Delivers a body, and succeeds if the target accepts it. The request may be sent twice.
     pub(super) fn send(
         &self,
         client: &mut Client,
         headers: &EventHeaders,
         body: &[u8],
     ) -> Result<(), Unsent> {
-        let mut sent = self.post(client, headers, body);
-        // The target may have closed an idle connection, or may be down behind a proxy. The next request will
-        // show whether the events caused the failure. If they did, both requests count as attempts.
-        let is_resent = matches!(sent, Err(Error::Broken { is_verified: false, .. }));
-        if is_resent {
-            sent = self.post(client, headers, body);
+        match self.post(client, headers, body) {
+            // The client hadn't checked that this connection stays open. So the events needn't be the cause:
+            // the target may have closed an idle connection, or may be down behind a proxy.
+            Err(Error::Broken { is_verified: false, .. }) => self.resend(client, headers, body),
+            sent => self.judge(sent).map_err(Unsent::from),
         }
-        let counts_twice = is_resent && matches!(sent, Err(Error::Broken { .. }));
-        let failure = match sent {
+    }
+
+    /// Sends a request once more after its connection broke. The client now uses a connection that it has
+    /// checked.
+    fn resend(&self, client: &mut Client, headers: &EventHeaders, body: &[u8]) -> Result<(), Unsent> {
+        let sent = self.post(client, headers, body);
+        // If this connection breaks too, the events are the cause, so both requests count as attempts.
+        let counts_twice = matches!(sent, Err(Error::Broken { .. }));
+        self.judge(sent).map_err(|failure| Unsent { failure, counts_twice })
+    }
+
+    /// Succeeds if the target has accepted a request, and otherwise returns the stage's failure.
+    fn judge(&self, sent: Result<Response<Vec<u8>>, Error>) -> Result<(), Failure> {
+        Err(match sent {
             Ok(response) if response.status().is_success() => return Ok(()),
             Ok(response) => refusal(&response, &self.secrets),
             Err(Error::Unreachable(reason)) => Failure::Wait(format!("cannot reach the target: {reason}")),
@@ -109,18 +120,25 @@ impl Endpoint {
             Err(Error::Broken { reason, .. }) => {
                 Failure::Attempt(format!("the target closed the connection without a response: {reason}"))
             }
-        };
-        Err(Unsent { failure, counts_twice })
+        })
     }
 }
 
-/// Returns the values of a stage's headers, with and without a scheme such as `Bearer`. Some targets repeat a
-/// credential in their error, which the status and the dead letter would then show to every reader.
+/// Returns the texts to mask in errors: the values of a stage's headers. Some targets repeat a credential in
+/// their error, which the status and the dead letter would then show to every reader.
 fn secrets(stage: &HttpStage) -> Vec<String> {
-    let values = stage.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
-    let values = values.map(|(_, value)| value.reveal().trim());
-    let texts = values.flat_map(|value| [value, value.rsplit(' ').next().unwrap_or(value)]);
-    let mut texts: Vec<_> = texts.filter(|text| text.len() >= MIN_MASKED_BYTES).map(str::to_owned).collect();
+    let mut texts = Vec::new();
+    for (_, value) in stage.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("content-type")) {
+        let whole = value.reveal().trim();
+        // A target may repeat the credential without its scheme, such as `Bearer`.
+        let last_word = whole.rsplit(' ').next().unwrap_or(whole);
+        for text in [whole, last_word] {
+            if text.len() >= MIN_MASKED_BYTES {
+                texts.push(text.to_owned());
+            }
+        }
+    }
+    // The longest are masked first, because they may contain shorter ones.
     texts.sort_by_key(|text| std::cmp::Reverse(text.len()));
     texts
 }

@@ -48,6 +48,16 @@ impl Serial {
             uncounted: None,
         }
     }
+
+    /// Sends the body with these events. A failure that counts as two attempts is also kept in `uncounted`.
+    fn send_body(&mut self, events: Events, headers: &EventHeaders) -> Result<(), Failure> {
+        let sent = self.endpoint.send(&mut self.client, headers, &self.body);
+        let Err(Unsent { failure, counts_twice }) = sent else { return Ok(()) };
+        if counts_twice {
+            self.uncounted = Some(Uncounted { events, failure: failure.clone() });
+        }
+        Err(failure)
+    }
 }
 
 impl Handler for Serial {
@@ -90,17 +100,12 @@ impl Handler for Serial {
             Content::Lines(headers) => (headers.events, headers.finish()),
         };
         // The supervisor counts one attempt for each failed call of `finish`. If the last call sent these
-        // events twice, repeat its failure without sending, so that both requests are counted.
+        // events twice, this call fails without sending, so that both requests are counted.
         if let Some(uncounted) = self.uncounted.take()
             && uncounted.events == events
         {
             return Err(uncounted.failure);
         }
-        let sent = self.endpoint.send(&mut self.client, &headers, &self.body);
-        let Err(Unsent { failure, counts_twice }) = sent else { return Ok(()) };
-        if counts_twice {
-            self.uncounted = Some(Uncounted { events, failure: failure.clone() });
-        }
-        Err(failure)
+        self.send_body(events, &headers)
     }
 }

@@ -48,6 +48,20 @@ pub(super) fn has_hash(body: &[u8], hash: u32) -> bool {
     [true, false].into_iter().any(|is_json| Body::new(body, is_json).hash() == hash)
 }
 
+/// Returns the length of the JSON string at the start of `text`, with both quotes, or `None` if it has no
+/// end.
+fn string_length(text: &[u8]) -> Option<usize> {
+    let mut at = 1;
+    loop {
+        match *text.get(at)? {
+            b'"' => return Some(at + 1),
+            // Skip the escaped byte too, because it may be a quote.
+            b'\\' => at += 2,
+            _ => at += 1,
+        }
+    }
+}
+
 /// Hashes a JSON text without regard to whitespace and the order of keys, or returns `None` if it is
 /// malformed. Numbers and strings are hashed by their text, because a parser would round large numbers, and
 /// merge different ones.
@@ -136,11 +150,7 @@ impl<'a> Scanner<'a> {
     fn token(&mut self) -> Option<&'a [u8]> {
         let text = self.rest.trim_ascii_start();
         let length = if text.first() == Some(&b'"') {
-            let mut end = 1;
-            while *text.get(end)? != b'"' {
-                end += if text[end] == b'\\' { 2 } else { 1 };
-            }
-            end + 1
+            string_length(text)?
         } else {
             text.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte)).count()
         };
