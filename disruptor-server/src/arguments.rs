@@ -124,15 +124,16 @@ impl Builder {
         self.data = data.unwrap_or(self.data);
         self.logs |= log_requests;
         self.cluster_options.peers = peers.or(self.cluster_options.peers);
+        // `--node` without `--cluster` is valid only if peers or the configuration define a cluster. That is
+        // checked once the configuration has been read.
         self.needs_cluster |= node.is_some() && !cluster;
-        if cluster || node.is_some() || self.cluster_options.peers.is_some() {
+        let joins_cluster = cluster || node.is_some() || self.cluster_options.peers.is_some();
+        if joins_cluster {
             let given =
                 ClusterSettings { node, bind: cluster_bind, seeds: seed, nats, ..ClusterSettings::default() };
             self.cluster = Some(given.or(self.cluster.unwrap_or_default()));
         }
-        let is_set = |url: &String| !url.trim().is_empty();
-        let traces_endpoint = || std::env::var("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").ok().filter(is_set);
-        self.traces = traces.filter(is_set).or_else(traces_endpoint).or(self.traces);
+        self.traces = traces_url(traces).or(self.traces);
         self
     }
 
@@ -186,6 +187,14 @@ impl Builder {
         let data = data.as_ref().unwrap_or(&self.data);
         backend.replay(data.join(name).join(STREAM), data.join(outputs_name(name)).join(STREAM), state_at)
     }
+}
+
+/// Returns the URL of the collector for traces: `flag`, or else `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT`. A blank
+/// value counts as none.
+fn traces_url(flag: Option<String>) -> Option<String> {
+    let is_set = |url: &String| !url.trim().is_empty();
+    let from_environment = || std::env::var("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").ok().filter(is_set);
+    flag.filter(is_set).or_else(from_environment)
 }
 
 /// Prints a line to standard error. Unlike `eprintln!`, this doesn't panic if standard error is closed.

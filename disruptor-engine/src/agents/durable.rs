@@ -78,22 +78,38 @@ fn control_for(event: &Event<'_>, agent: &str) -> Option<Control> {
     if event.kind() == Some(control::KIND) { Control::for_agent(event.payload(), agent) } else { None }
 }
 
+/// Reads the available events, up to a message that resumes `agent`. Returns whether it found one.
+fn read_until_resume(reader: &mut Consumer, agent: &str) -> Result<bool, Failure> {
+    while let Some(event) = reader.try_next().map_err(|error| Failure::Wait(error.to_string()))? {
+        if control_for(&event, agent) == Some(Control::Resume) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 impl<M: MessageType> Durable<M> {
-    /// Carries out a control message, if it is for this agent. A pause returns `Taken::Deferred` until a
-    /// later message has resumed the agent. The position thus stays before the pause, so the agent is still
-    /// paused after a restart.
+    /// Carries out a control message, if it is for this agent.
     fn obey(&mut self, event: &Event<'_>) -> Taken {
         match control_for(event, &self.setup.settings.name) {
-            Some(Control::Pause) if self.resumed != Some(event.sequence) => {
-                let later = Consumer::new(Arc::clone(&self.stream), Start::At(event.sequence + 1));
-                self.pause = Some((event.sequence, later));
-                return Taken::Deferred;
-            }
+            Some(Control::Pause) => return self.pause_at(event.sequence),
             Some(Control::Drain) => self.plan = Some(Plan::End),
             Some(Control::Reload) => self.plan = Some(Plan::Restart),
             _ => {}
         }
         Taken::Skipped
+    }
+
+    /// Pauses the agent at the pause message with this sequence, unless it was already resumed from it.
+    fn pause_at(&mut self, sequence: Sequence) -> Taken {
+        // A deferred message is delivered again when the pause has ended.
+        if self.resumed == Some(sequence) {
+            return Taken::Skipped;
+        }
+        let later_events = Consumer::new(Arc::clone(&self.stream), Start::At(sequence + 1));
+        self.pause = Some((sequence, later_events));
+        // Deferring keeps the position before the message, so the agent is still paused after a restart.
+        Taken::Deferred
     }
 
     /// Turns a message named in `give_up_on` into a dead letter. A replay only skips it, and reports that.
@@ -119,12 +135,49 @@ impl<M: MessageType> Durable<M> {
         })
     }
 
+    /// Lets the agent handle the decoded message for the first time, or retry it.
+    #[inline]
+    fn handle_new(&mut self, event: Event<'_>) -> Result<Taken, Failure> {
+        let progress = &self.setup.shared.progress;
+        if progress.handled().is_multiple_of(MESSAGES_PER_SAMPLE) {
+            let latency = event.time().elapsed().unwrap_or_default();
+            progress.measure(latency, 1);
+        }
+        let is_replay = false;
+        self.call_handler(event, is_replay).map_err(|reason| self.fail_message(reason))?;
+        Ok(Taken::Passed)
+    }
+
+    /// Lets the agent handle the decoded message in a replay, which rebuilds its state.
+    #[inline]
+    fn handle_replayed(&mut self, event: Event<'_>) -> Result<Taken, Failure> {
+        let sequence = event.sequence;
+        let is_replay = true;
+        if let Err(reason) = self.call_handler(event, is_replay) {
+            let hint = format!(" (to skip this message, use `AgentOptions::give_up_on({sequence})`)");
+            return Err(self.fail_message(reason + &hint));
+        }
+        // Count the message here, because the supervisor counts only new messages.
+        let (handled, withheld) = (1, 0);
+        self.setup.shared.progress.add(handled, withheld);
+        Ok(Taken::Passed)
+    }
+
+    /// Calls the agent's handler with the decoded message. Returns the text of its error or panic.
+    #[inline]
+    fn call_handler(&mut self, event: Event<'_>, is_replay: bool) -> Result<(), String> {
+        let Setup { output, shared, .. } = &mut self.setup;
+        let agent = self.agent.as_mut().expect("it was started");
+        output.begin(is_replay);
+        let mut context = Context::durable(event, output);
+        catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)))
+    }
+
     /// Drops the agent after its handler has failed, and returns the failure for the supervisor.
     #[inline]
-    fn fail_message(&mut self, sequence: Sequence, reason: String, is_replay: bool) -> Failure {
+    fn fail_message(&mut self, reason: String) -> Failure {
         self.agent = None;
-        let hint = format!(" (to skip this message, use `AgentOptions::give_up_on({sequence})`)");
-        let failure = self.setup.output.fail(if is_replay { reason + &hint } else { reason });
+        let failure = self.setup.output.fail(reason);
         // Flush the outbox before reporting the failure. Nothing flushes it during the backoff, and the retry
         // needs room in the outbox for its own outputs.
         if self.setup.shared.outbox() > 0
@@ -169,15 +222,14 @@ impl<M: MessageType> Task for Durable<M> {
     #[inline]
     fn begin(&mut self) -> Result<Plan, Failure> {
         self.setup.output.flush().map_err(|error| Failure::Wait(error.to_string()))?;
-        // While the agent is paused, scan the later events for the message that resumes it.
-        while let Some((paused_at, reader)) = &mut self.pause {
-            let Some(event) = reader.try_next().map_err(|error| Failure::Wait(error.to_string()))? else {
-                return Ok(Plan::Pause(reader.next_sequence()));
-            };
-            if control_for(&event, &self.setup.settings.name) == Some(Control::Resume) {
-                self.resumed = Some(*paused_at);
-                self.pause = None;
+        if let Some((paused_at, later_events)) = &mut self.pause {
+            let is_resumed = read_until_resume(later_events, &self.setup.settings.name)?;
+            if !is_resumed {
+                // Look again when the next event is committed.
+                return Ok(Plan::Pause(later_events.next_sequence()));
             }
+            self.resumed = Some(*paused_at);
+            self.pause = None;
         }
         Ok(self.plan.unwrap_or(Plan::Batch(1)))
     }
@@ -194,25 +246,10 @@ impl<M: MessageType> Task for Durable<M> {
         }
         self.decode(&event)?;
         self.is_decoded = true;
-        let Setup { route, output, shared, .. } = &mut self.setup;
-        if !route.takes(sequence, &self.message) {
+        if !self.setup.route.takes(sequence, &self.message) {
             return Ok(Taken::Skipped);
         }
-        if !is_replay && shared.progress.handled().is_multiple_of(MESSAGES_PER_SAMPLE) {
-            shared.progress.measure(event.time().elapsed().unwrap_or_default(), 1);
-        }
-        let agent = self.agent.as_mut().expect("it was started");
-        output.begin(is_replay);
-        let mut context = Context::durable(event, output);
-        let handled = catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)));
-        if let Err(reason) = handled {
-            return Err(self.fail_message(sequence, reason, is_replay));
-        }
-        if is_replay {
-            // Count the replayed message as handled, because the supervisor counts only new messages.
-            shared.progress.add(1, 0);
-        }
-        Ok(Taken::Passed)
+        if is_replay { self.handle_replayed(event) } else { self.handle_new(event) }
     }
 
     /// Ends the batch after every message. Downstream agents see a message only when its batch has ended, and

@@ -350,20 +350,27 @@ pub(super) async fn plan_recovery(
     let plan = blocking(move || cluster.plan_recovery(lost.as_deref())).await??;
     let mut shown = build!(RecoveryPlan { lost: plan.lost, closed: plan.has_closed });
     for survivor in plan.survivors {
-        // The list of pipelines has an empty name.
-        if !survivor.name.is_empty() {
-            let replica = build!(SurvivingReplica {
+        if is_pipeline_list(&survivor.name) {
+            // Of the list's replicas, only the chosen one is shown.
+            if survivor.is_chosen {
+                shown.list = Some(survivor.node);
+            }
+        } else {
+            shown.replicas.push(build!(SurvivingReplica {
                 pipeline: survivor.name,
                 node: survivor.node,
                 next: survivor.next,
                 chosen: survivor.is_chosen
-            });
-            shown.replicas.push(replica);
-        } else if survivor.is_chosen {
-            shown.list = Some(survivor.node);
+            }));
         }
     }
     Ok(json(StatusCode::OK, &shown))
+}
+
+/// Whether a replica with this name holds the cluster's list of pipelines. The list is replicated like a
+/// pipeline, under an empty name.
+fn is_pipeline_list(name: &str) -> bool {
+    name.is_empty()
 }
 
 /// Recover from the loss of a majority
@@ -385,14 +392,15 @@ pub(super) async fn recover(State(app): State<Shared>, Payload(body): Payload) -
     let cluster = raft_cluster(&app, RESOLVE_HELP)?;
     let LostServers { lost, .. } = super::object::parse(&body, r#"{"lost": ["n1", "n2"]}"#)?;
     let recovered = blocking(move || cluster.recover(lost.as_deref())).await??;
-    // The list of pipelines has an empty name.
-    let (list, pipelines): (Vec<_>, Vec<_>) = recovered.into_iter().partition(|it| it.name.is_empty());
-    let pipelines = pipelines
-        .into_iter()
-        .map(|it| build!(RecoveredPipeline { name: it.name, node: it.node, next: it.next }));
-    let recovery = build!(ClusterRecovery {
-        list: list.into_iter().next_back().map(|it| it.node),
-        pipelines: pipelines.collect()
-    });
+    let mut recovery = ClusterRecovery::default();
+    for replica in recovered {
+        if is_pipeline_list(&replica.name) {
+            recovery.list = Some(replica.node);
+        } else {
+            let pipeline =
+                build!(RecoveredPipeline { name: replica.name, node: replica.node, next: replica.next });
+            recovery.pipelines.push(pipeline);
+        }
+    }
     Ok(json(StatusCode::OK, &recovery))
 }

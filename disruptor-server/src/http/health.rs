@@ -32,25 +32,32 @@ use crate::observe::{CLUSTER, HttpMetrics};
 )]
 pub(super) async fn health(State(app): State<Shared>, access: Access) -> Response {
     let policy = app.settings();
-    // A caller without a token sees no names, or the holder of a scoped token could learn other names by
-    // omitting the token.
+    // If tokens have scopes, a caller without a token sees no names. Otherwise, the holder of a scoped token
+    // could learn other names by omitting the token.
     let hides_all = access.grant.is_none() && policy.has_scopes();
-    let problems = app.outages().0.into_iter().map(|(name, outage)| {
-        // This route is public, so a server with tokens omits the reason. The pipeline's own health route
-        // includes the reason, and requires a token.
-        if policy.grants.is_empty() {
-            (name, outage.reason)
-        } else if name == CLUSTER {
-            (name, "see the alerts".to_owned())
-        } else if hides_all || !access.allows(&app, &name) {
-            ("(hidden)".to_owned(), "send a token that covers these pipelines to see their names".to_owned())
-        } else {
-            (name, "see the health of the pipeline".to_owned())
-        }
-    });
-    let problems: BTreeMap<_, _> = problems.collect();
+    let may_see = |name: &str| !hides_all && access.allows(&app, name);
+    let mut problems = BTreeMap::new();
+    for (name, outage) in app.outages().0 {
+        // This route is public, so only a server without tokens shows the reason.
+        let (name, text) =
+            if policy.grants.is_empty() { (name, outage.reason) } else { redact_outage(name, may_see) };
+        problems.insert(name, text);
+    }
     let status = if problems.is_empty() { app.observer.status(None) } else { HealthStatus::Critical };
     respond(problems, status)
+}
+
+/// Returns the name and the text with which an outage is shown without its reason. The text says where to
+/// find more. A pipeline's name is hidden too, unless the caller `may_see` it.
+fn redact_outage(name: String, may_see: impl Fn(&str) -> bool) -> (String, String) {
+    if name == CLUSTER {
+        (name, "see the alerts".to_owned())
+    } else if may_see(&name) {
+        // The pipeline's own health route includes the reason, and requires a token.
+        (name, "see the health of the pipeline".to_owned())
+    } else {
+        ("(hidden)".to_owned(), "send a token that covers these pipelines to see their names".to_owned())
+    }
 }
 
 /// Check that the server is alive
@@ -119,18 +126,13 @@ fn state_and_problem(app: &Shared, name: &str) -> Result<(PipelineState, Option<
     if let Some(outage) = outage {
         return Ok((PipelineState::Unavailable, Some(outage.reason)));
     }
-    let not_served = match served {
-        Ok(hosted) => return Ok((hosted.pipeline.report().state, None)),
-        Err(failure) => failure,
-    };
-    if let Some(status) = embedded {
-        return Ok((status.state, status.problem));
+    match (served, embedded) {
+        (Ok(hosted), _) => Ok((hosted.pipeline.report().state, None)),
+        (Err(_), Some(status)) => Ok((status.state, status.problem)),
+        // A replica is briefly closed during a handover. That isn't an outage, so it counts as running.
+        (Err(_), None) if is_replicated(app, name) => Ok((PipelineState::Running, None)),
+        (Err(absence), None) => Err(absence),
     }
-    // A replica is briefly closed during a handover. That isn't an outage, so report the pipeline as running.
-    if is_replicated(app, name) {
-        return Ok((PipelineState::Running, None));
-    }
-    Err(not_served)
 }
 
 /// Show the version

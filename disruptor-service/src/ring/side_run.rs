@@ -60,10 +60,11 @@ impl SideRun {
     /// run is a side run already.
     pub(crate) fn begin_batch(&self) -> bool {
         let mut activity = lock(&self.0);
-        if *activity == Activity::BetweenBatches {
+        let is_aside = matches!(*activity, Activity::Aside { .. });
+        if !is_aside {
             *activity = Activity::InBatch;
         }
-        *activity != Activity::InBatch
+        is_aside
     }
 
     /// Notes that the collector has ended its batch, and has handled every entry below `next`.

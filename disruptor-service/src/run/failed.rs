@@ -28,17 +28,22 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    /// Returns true if a standby has found that its build doesn't fit the stored data, but may now find that
-    /// it does, because the manifest, a snapshot or the standby's role has changed.
-    fn may_get_other_verdict<D: Declaration>(
+    /// Whether a standby should check again if its build fits the stored data. It should if this attempt
+    /// found a misfit, and the manifest, a snapshot or the standby's role has changed since.
+    fn should_recheck_build<D: Declaration>(
         &self,
         shared: &Shared<D>,
         streams: &Streams,
         failure: &Failure,
     ) -> bool {
-        let is_verdict = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
+        let is_misfit = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
         let was_standby = !self.judged.leads;
-        is_verdict && was_standby && Judged::now(shared, streams) != self.judged
+        is_misfit && was_standby && Judged::now(shared, streams) != self.judged
+    }
+
+    /// Whether the stored decisions, such as skips, have changed since this attempt began.
+    fn has_new_decision(&self, streams: &Streams) -> bool {
+        Decisions::load(&streams.log) != self.decisions
     }
 }
 
@@ -64,6 +69,23 @@ pub(super) enum Next {
     Stop,
 }
 
+/// Whether the service may refuse a failed call, which skips the call without an operator.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Refusal {
+    /// It may refuse the call with this sequence.
+    Allowed(Sequence),
+    /// It may not, because another leader may have answered the call.
+    MaybeAnsweredElsewhere,
+    NotAllowed,
+}
+
+impl Refusal {
+    /// Returns the sequence of the call that may be refused.
+    fn call(self) -> Option<Sequence> {
+        if let Self::Allowed(sequence) = self { Some(sequence) } else { None }
+    }
+}
+
 /// Reports a failure, and waits until another run may succeed, or the service is told to stop.
 pub(super) fn wait<D: Declaration>(
     shared: &Shared<D>,
@@ -73,42 +95,46 @@ pub(super) fn wait<D: Declaration>(
     backoff: &mut Backoff,
 ) -> Next {
     let may_retry = may_pass_by_itself(shared, &failure);
-    let refused_call = refusal(shared, streams, &mut failure);
-    let is_refused = refused_call.is_some();
-    if failure.kind == FailureKind::Input
-        && let Some(sequence) = failure.sequence
-    {
-        failure.is_answered = checks::is_handled(shared, streams, sequence) == Ok(true);
-    }
+    let refusal = judge_refusal(shared, streams, &failure);
+    note_earlier_answer(shared, streams, refusal, &mut failure);
     let retry_at = if may_retry { Some(Instant::now() + backoff.next_delay()) } else { None };
     let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
-    let has_new_decision = || Decisions::load(&streams.log) != attempt.decisions;
     loop {
         let must_restart = lock(&shared.commands).restart;
-        // A service that is stopping records no decision of the operator, but does record its own refusal.
-        let may_decide = !shared.is_stopping() || is_refused;
-        let decided = if may_decide { decide(shared, streams, &failure, is_refused) } else { Ok(()) };
-        // Check again, because a stop makes `decide` return before the decision is replicated. The next
-        // leader may then apply the call, so the caller must not be told that the call was refused.
-        let is_stopping = shared.is_stopping();
-        match decided {
-            Ok(()) if !is_stopping && has_new_decision() => {
-                interrupt_after_decision(shared, &failure, refused_call);
-                return Next::Run;
-            }
-            Ok(()) => report(shared, &failure),
-            Err(error) => report(shared, &error),
+        if let Some(next) = decide_or_report(shared, streams, &failure, attempt, refusal.call()) {
+            return next;
         }
-        // Notify callers only now, so that the status already shows the failure when they check it.
-        shared.gate.interrupt(&failure, None);
-        if is_stopping {
-            return Next::Stop;
-        }
-        if must_restart || attempt.may_get_other_verdict(shared, streams, &failure) || is_retry_due() {
+        if must_restart || attempt.should_recheck_build(shared, streams, &failure) || is_retry_due() {
             return Next::Run;
         }
         shared.signals.supervisor.wait(DECISION_POLL_INTERVAL);
     }
+}
+
+/// Looks for a decision that gets the service past the failure, and reports the failure if there is none.
+/// Returns what follows the wait, or `None` if there is neither a decision nor a stop.
+fn decide_or_report<D: Declaration>(
+    shared: &Shared<D>,
+    streams: &Streams,
+    failure: &Failure,
+    attempt: &Attempt,
+    refused_call: Option<Sequence>,
+) -> Option<Next> {
+    let decided = decide(shared, streams, failure, refused_call.is_some());
+    // A stop makes `decide` return before the decision is replicated. The next leader may then apply the
+    // call, so the caller must not be told that the call was refused.
+    let is_stopping = shared.is_stopping();
+    if decided.is_ok() && !is_stopping && attempt.has_new_decision(streams) {
+        interrupt_after_decision(shared, failure, refused_call);
+        return Some(Next::Run);
+    }
+    match decided {
+        Ok(()) => report(shared, failure),
+        Err(error) => report(shared, &error),
+    }
+    // Notify callers only now, so that the status already shows the failure when they check it.
+    shared.gate.interrupt(failure, None);
+    if is_stopping { Some(Next::Stop) } else { None }
 }
 
 /// Returns true if a later run may succeed without any decision.
@@ -136,24 +162,42 @@ fn interrupt_after_decision<D: Declaration>(
     }
 }
 
-/// Returns the sequence of the failed call if the service may refuse it, which skips it without an operator.
-/// It must be a client's call whose output can't be stored, with no sign that an earlier run answered it. If
-/// another leader may have answered the call, this says so in `failure.reason`.
-fn refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &mut Failure) -> Option<Sequence> {
-    if !failure.is_refusal {
-        return None;
-    }
-    let sequence = failure.sequence?;
+/// Decides whether the service may refuse the failed call. It must be a client's call whose output can't be
+/// stored, with no sign that an earlier run answered it.
+fn judge_refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failure) -> Refusal {
+    let sequence = match failure.sequence {
+        Some(sequence) if failure.is_refusal => sequence,
+        _ => return Refusal::NotAllowed,
+    };
     let may_be_from_other_leader =
         streams.log.has_quorum() && lock(&shared.current).live_from.is_none_or(|from| sequence < from);
     if may_be_from_other_leader {
         // That leader's build or limits may differ, and its last answers leave no trace in the log.
+        return Refusal::MaybeAnsweredElsewhere;
+    }
+    match checks::is_handled(shared, streams, sequence) {
+        Ok(false) => Refusal::Allowed(sequence),
+        Ok(true) | Err(_) => Refusal::NotAllowed,
+    }
+}
+
+/// Adds to `failure` whether its call was answered before, or may have been.
+fn note_earlier_answer<D: Declaration>(
+    shared: &Shared<D>,
+    streams: &Streams,
+    refusal: Refusal,
+    failure: &mut Failure,
+) {
+    if refusal == Refusal::MaybeAnsweredElsewhere {
         failure.reason += "; the call arrived before this server last became the leader, and may \
                            have been answered, so first check that all servers have the same build and \
                            the same `max_event`";
-        return None;
     }
-    if checks::is_handled(shared, streams, sequence) == Ok(false) { Some(sequence) } else { None }
+    if failure.kind == FailureKind::Input
+        && let Some(sequence) = failure.sequence
+    {
+        failure.is_answered = checks::is_handled(shared, streams, sequence) == Ok(true);
+    }
 }
 
 fn report<D: Declaration>(shared: &Shared<D>, failure: &Failure) {
@@ -173,49 +217,84 @@ fn is_allowed_by_operator<D: Declaration>(shared: &Shared<D>, failure: &Failure,
     (failure.can_be_skipped() || failure.is_answered) && commands.skips.contains(&sequence)
 }
 
-/// On the leader, records a skip or an accepted divergence, if the operator has allowed one for this failure,
-/// or if the service refuses the call. It returns once the decision is replicated, or the service is told to
-/// stop.
+/// Records a skip or an accepted divergence for this failure, if this replica may decide that now. It returns
+/// once the decision is replicated, or the service is told to stop.
 fn decide<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
     failure: &Failure,
     is_refused: bool,
 ) -> Result<(), Failure> {
-    let Some(sequence) = failure.sequence else { return Ok(()) };
-    if !shared.signals.leads.get() {
-        return Ok(());
-    }
-    if !is_allowed_by_operator(shared, failure, sequence) && !is_refused {
-        return Ok(());
-    }
+    let Some(sequence) = sequence_to_decide(shared, failure, is_refused) else { return Ok(()) };
     let mut decisions = Decisions::load(&streams.log)?;
-    if failure.kind == FailureKind::Input
-        && let Some(obstacle) = checks::skip_obstacle(shared, streams, sequence)?
-    {
-        let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
-        return Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() });
+    if failure.kind == FailureKind::Input {
+        check_skippable(shared, streams, failure, sequence)?;
     }
-    // Before the first decision, replicate the note while it is still empty. A new leader that missed the
-    // decision can then undo it, by sending its own note. On NATS, a leader without the note couldn't.
-    if streams.log.has_quorum() && streams.log.note(decisions::NOTE).map_err(Failure::storage)?.is_none() {
+    if needs_empty_note(streams)? {
         decisions.save(&streams.log)?;
-        if !shared.wait_for_standbys(&streams.log) {
+        let is_replicated = shared.wait_for_standbys(&streams.log);
+        if !is_replicated {
             return Ok(());
         }
     }
     let planned = lock(&shared.current).manifest.clone();
     decisions.allow(failure, planned.as_ref(), streams.log.next_sequence());
     decisions.save(&streams.log)?;
-    // Each permission from the operator is used only once, even if the service fails again at the same
-    // sequence.
-    shared.command(|commands| {
-        commands.skips.retain(|allowed| *allowed != sequence);
-        commands.accepted_divergences.retain(|allowed| *allowed != sequence);
-    });
-    if shared.wait_for_standbys(&streams.log) {
+    use_up_permission(shared, sequence);
+    let is_replicated = shared.wait_for_standbys(&streams.log);
+    if is_replicated {
         // The operator's command reads this to learn that the decision is replicated.
         shared.update(|current| current.decided_recovery = current.status.recoveries);
     }
     Ok(())
+}
+
+/// Returns the failure's sequence if this replica may record a decision for it now. Only the leader may, and
+/// only if the operator has allowed it or the service refuses the call.
+fn sequence_to_decide<D: Declaration>(
+    shared: &Shared<D>,
+    failure: &Failure,
+    is_refused: bool,
+) -> Option<Sequence> {
+    // A service that is stopping records no decision of the operator, but does record its own refusal.
+    if shared.is_stopping() && !is_refused {
+        return None;
+    }
+    let sequence = failure.sequence?;
+    if !shared.signals.leads.get() {
+        return None;
+    }
+    if is_allowed_by_operator(shared, failure, sequence) || is_refused { Some(sequence) } else { None }
+}
+
+/// Fails if the input at `sequence` must not be skipped. The error is `failure`, extended by the obstacle.
+fn check_skippable<D: Declaration>(
+    shared: &Shared<D>,
+    streams: &Streams,
+    failure: &Failure,
+    sequence: Sequence,
+) -> Result<(), Failure> {
+    let Some(obstacle) = checks::skip_obstacle(shared, streams, sequence)? else { return Ok(()) };
+    let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
+    Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() })
+}
+
+/// Whether the note that holds the decisions must first be replicated while it is still empty. With `quorum`,
+/// that is needed before the first decision. A new leader that missed the decision can then undo it, by
+/// sending its own note. On NATS, a leader without the note couldn't.
+fn needs_empty_note(streams: &Streams) -> Result<bool, Failure> {
+    if !streams.log.has_quorum() {
+        return Ok(false);
+    }
+    let note = streams.log.note(decisions::NOTE).map_err(Failure::storage)?;
+    Ok(note.is_none())
+}
+
+/// Removes the operator's permission for `sequence`. Each permission is used only once, even if the service
+/// fails again at the same sequence.
+fn use_up_permission<D: Declaration>(shared: &Shared<D>, sequence: Sequence) {
+    shared.command(|commands| {
+        commands.skips.retain(|allowed| *allowed != sequence);
+        commands.accepted_divergences.retain(|allowed| *allowed != sequence);
+    });
 }

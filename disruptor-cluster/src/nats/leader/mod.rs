@@ -149,6 +149,18 @@ struct End {
     then: Next,
 }
 
+/// What a leader may send at the moment.
+enum Phase {
+    /// The backlog and new events.
+    Open,
+    /// Only the remaining chunks of a large record of events. No other record may come between them.
+    Chunks,
+    /// Nothing, because a job waits until no record is in flight or lost.
+    Draining,
+    /// Nothing is in flight or lost, so the waiting job can run.
+    Drained,
+}
+
 /// A leader's state.
 struct Leading<'a> {
     node: &'a mut Node,
@@ -346,25 +358,48 @@ impl<'a> Leading<'a> {
             if must_step_down_now {
                 return Ok(self.after_end());
             }
-            let may_send = if !self.event_parts.is_empty() {
-                // No other record may come between the chunks of a large record of events.
-                false
-            } else if Instant::now() >= self.next_leader_check || self.next_voters.is_some() {
-                // Let the records in flight drain before moving the log's leadership to another NATS server,
-                // or starting a new epoch.
-                if self.flights.is_empty() && !self.is_lost {
-                    self.use_quiet_moment(self.beat_interval()).await;
-                    continue;
-                }
-                false
-            } else {
-                self.send_backlog().await?;
-                self.may_send_events()
-            };
-            if let Some(next) = self.handle_next(&mut inboxes, may_send).await? {
+            if let Some(next) = self.take_step(&mut inboxes).await? {
                 return Ok(next);
             }
         }
+    }
+
+    /// Does the next piece of work that the current phase allows. If that ends the leadership, returns what
+    /// this node does next.
+    async fn take_step(&mut self, inboxes: &mut Inboxes) -> Result<Option<Next>, Error> {
+        let may_send_events = match self.phase() {
+            Phase::Open => {
+                // Send only one record per step, so that events keep flowing while a large state is sent.
+                self.send_backlog_record().await?;
+                self.commit_gathered_notes().await?;
+                self.may_send_events()
+            }
+            Phase::Chunks | Phase::Draining => false,
+            Phase::Drained => {
+                self.run_waiting_job().await;
+                return Ok(None);
+            }
+        };
+        self.handle_next(inboxes, may_send_events).await
+    }
+
+    /// Returns what this leader may send now.
+    fn phase(&self) -> Phase {
+        if !self.event_parts.is_empty() {
+            return Phase::Chunks;
+        }
+        // Two jobs are safe only while no record is in flight: moving the log's leadership to another NATS
+        // server, and changing the voters.
+        let is_job_waiting = self.is_leader_check_due() || self.next_voters.is_some();
+        if !is_job_waiting {
+            return Phase::Open;
+        }
+        if self.flights.is_empty() && !self.is_lost { Phase::Drained } else { Phase::Draining }
+    }
+
+    /// Whether it is time to check which NATS server leads the log.
+    fn is_leader_check_due(&self) -> bool {
+        Instant::now() >= self.next_leader_check
     }
 
     /// Whether a record of events may be sent now. Once `MAX_PARTIAL_RECORDS` are in flight, it must be full.
@@ -382,52 +417,51 @@ impl<'a> Leading<'a> {
     /// Waits for one thing to do, and does it. If that ends the leadership, returns what this node does next.
     /// `may_send` says whether new events may be sent to the log now.
     async fn handle_next(&mut self, inboxes: &mut Inboxes, may_send: bool) -> Result<Option<Next>, Error> {
-        let has_news =
-            self.ticked.log != self.checkpoint.log || self.ticked.committed != self.stream.committed();
-        let next_tick = self.ticked.at + if has_news { MIN_TICK_INTERVAL } else { self.beat_interval() };
-        let has_parts = !self.event_parts.is_empty();
-        let hands_over = self.end.is_some() && self.has_all;
+        let next_tick = self.next_tick();
+        let may_send_chunk = !self.event_parts.is_empty() && self.has_room();
+        // Commands that arrive at the end of a handover stay queued until this node is a standby.
+        let is_handover_ending = self.end.is_some() && self.has_all;
         tokio::select! {
             response = first_response(&mut self.flights), if !self.is_lost => {
-                let is_handover_stored = self.handle_publish_ack(response);
-                if is_handover_stored {
-                    // Announce the handover record with a last heartbeat, so that the next leader reads it
-                    // immediately.
-                    self.beat_at(self.sent).await;
-                    return Ok(Some(self.after_end()));
-                }
-                // The commit depends on the standbys' acks, so notify them now instead of at the next tick.
-                if self.node.is_quorum() && self.term.voters.len() > 1 {
-                    self.beat().await;
-                }
+                return Ok(self.handle_publish_ack(response).await);
             }
             has_events = self.source.wait(), if may_send => {
                 if has_events? {
                     self.send_events().await?;
                 } else {
+                    // The stream is closed, and was read to its end.
                     self.has_all = true;
                     self.gather()?;
                 }
             }
-            () = std::future::ready(()), if has_parts && self.has_room() => self.send_event_part().await,
-            Some(ack) = inboxes.acks.next() => {
-                let reveals_later_term = Ack::decode(&ack.payload).is_some_and(|ack| !self.handle_ack(ack));
-                if reveals_later_term {
-                    return Ok(Some(self.after_end()));
-                }
-            }
+            () = std::future::ready(()), if may_send_chunk => self.send_event_part().await,
+            Some(ack) = inboxes.acks.next() => return Ok(self.handle_standby_ack(&ack)),
             () = tokio::time::sleep_until(next_tick) => self.tick().await?,
-            () = self.notes.wait(self.gathered_notes), if self.backlog.is_empty() && !self.has_all => {
-                self.gather()?;
-            }
+            () = self.notes.wait(self.gathered_notes), if self.may_gather() => self.gather()?,
             stored = finished(&mut self.storing) => self.stored_log = stored?,
             is_intact = recovery::probed(&mut self.probe) => self.take_probe(is_intact),
             Some(beat) = inboxes.beats.next() => return Ok(self.handle_beat(&beat)),
             Some(ask) = inboxes.asks.next() => self.respond(ask).await?,
-            // Commands that arrive at the end of a handover stay queued until this node is a standby.
-            command = self.node.commands.recv(), if !hands_over => return Ok(self.handle_command(command)),
+            command = self.node.commands.recv(), if !is_handover_ending => {
+                return Ok(self.handle_command(command));
+            }
         }
         Ok(None)
+    }
+
+    /// Returns when the next tick is due. That is sooner if there is a new record or commit to announce.
+    fn next_tick(&self) -> Instant {
+        let has_news =
+            self.ticked.log != self.checkpoint.log || self.ticked.committed != self.stream.committed();
+        let interval = if has_news { MIN_TICK_INTERVAL } else { self.beat_interval() };
+        self.ticked.at + interval
+    }
+
+    /// Handles a standby's ack. If it reveals a later term, this node must step down, and the result says
+    /// what it does next.
+    fn handle_standby_ack(&mut self, message: &async_nats::Message) -> Option<Next> {
+        let reveals_later_term = Ack::decode(&message.payload).is_some_and(|ack| !self.handle_ack(ack));
+        if reveals_later_term { Some(self.after_end()) } else { None }
     }
 
     /// Handles a leader's heartbeat. If it comes from a later term, this node must step down, and the result
@@ -446,43 +480,50 @@ impl<'a> Leading<'a> {
     /// Handles a command. If that ends the leadership at once, returns what this node does next. `command` is
     /// `None` if the channel is closed.
     fn handle_command(&mut self, command: Option<Command>) -> Option<Next> {
-        let next_leader = None;
+        let Some(command) = command else { return Some(Next::Stop) };
+        // No command names the leader that takes over.
+        let successor = None;
         match command {
-            Some(Command::Promote(_) | Command::Scrub) => {}
-            Some(Command::Stop(limit) | Command::Restart(limit)) => {
-                self.begin_end(next_leader, limit, Next::Stop);
+            Command::Promote(_) | Command::Scrub => {}
+            Command::Stop(limit) | Command::Restart(limit) => self.begin_end(successor, limit, Next::Stop),
+            Command::Leave(limit) => {
+                // The node remembers the request, while this leader begins to step down.
+                self.node.handle_command(Some(command));
+                self.begin_end(successor, limit, Next::Open);
             }
-            Some(Command::Leave(limit)) => {
-                self.node.handle_command(command);
-                self.begin_end(next_leader, limit, Next::Open);
-            }
-            Some(Command::Resolve(_)) | None => {
-                let stops = self.node.handle_command(command);
-                return Some(if stops { Next::Stop } else { self.after_end() });
+            Command::Resolve(_) => {
+                // The node remembers the request, and this leader steps down at once.
+                self.node.handle_command(Some(command));
+                return Some(self.after_end());
             }
         }
         None
     }
 
-    /// Does one of the two jobs that are safe only while no record is in flight: changing the voters, or
-    /// moving the log's leadership away from the local NATS server.
-    async fn use_quiet_moment(&mut self, timeout: Duration) {
-        let is_check_due = Instant::now() >= self.next_leader_check;
-        if !is_check_due {
-            // The waiting job is then a change of the voters, which takes a new epoch.
-            return self.begin_epoch().await;
+    /// Runs the job that has waited until no record is in flight: the check of which NATS server leads the
+    /// log if that is due, and otherwise the change of the voters.
+    async fn run_waiting_job(&mut self) {
+        if self.is_leader_check_due() {
+            self.keep_log_leader_away().await;
+        } else {
+            // A change of the voters takes a new epoch.
+            self.begin_epoch().await;
         }
+    }
+
+    /// Moves the log's leadership away from the local NATS server. Otherwise, one machine failure would take
+    /// down both the pipeline's leader and the log's leader.
+    async fn keep_log_leader_away(&mut self) {
+        let timeout = self.beat_interval();
         self.next_leader_check = Instant::now() + LEADER_CHECK_INTERVAL;
         if let Some(server) = self.node.cluster.nearest_server() {
-            // The local NATS server shouldn't lead the log, or one machine failure would take down both the
-            // pipeline's leader and the log's leader. If moving the leadership fails, the next check retries.
+            // If this fails, the next check retries.
             let _ = tokio::time::timeout(timeout, self.log.keep_away_from(&server)).await;
         }
     }
 
-    /// Sends one record of the backlog. Only one is sent per turn, so that events keep flowing while a large
-    /// state is sent. Once all gathered notes are in the log, this tries to confirm them.
-    async fn send_backlog(&mut self) -> Result<(), Error> {
+    /// Sends the backlog's next record, if it has one and a record may be sent now.
+    async fn send_backlog_record(&mut self) -> Result<(), Error> {
         self.backlog.refill(self.source, self.record_size())?;
         if self.has_room()
             && let Some(update) = self.backlog.take(self.source.next_sequence())
@@ -491,12 +532,21 @@ impl<'a> Leading<'a> {
             let message = self.encoder.record(&record);
             self.send(message, Content::Consumers(record), None).await;
         }
-        let has_new_notes = self.sent_notes < self.gathered_notes;
-        // Wait until the earlier `logged_notes` are confirmed. Replacing them with a higher count would
-        // postpone their confirmation for as long as new notes arrive.
-        if has_new_notes && self.logged_notes.is_none() && self.is_backlog_in_log() {
-            self.sent_notes = self.gathered_notes;
-            self.logged_notes = Some(LoggedNotes { count: self.sent_notes, record: self.checkpoint.log });
+        Ok(())
+    }
+
+    /// Once the notes that were added to the backlog have all reached the log, tries to commit them.
+    async fn commit_gathered_notes(&mut self) -> Result<(), Error> {
+        if self.logged_notes.is_some() {
+            // Earlier notes still wait for their commit. Adding to them would postpone it for as long as new
+            // notes arrive.
+            return Ok(());
+        }
+        let count = self.gathered_notes;
+        let has_new_notes = count > self.sent_notes;
+        if has_new_notes && self.is_backlog_in_log() {
+            self.sent_notes = count;
+            self.logged_notes = Some(LoggedNotes { count, record: self.checkpoint.log });
             self.commit().await?;
         }
         Ok(())
@@ -537,12 +587,7 @@ impl<'a> Leading<'a> {
         }
         let message = self.encoder.events(&self.batch);
         let end = self.batch.end();
-        let exceeds_record_size = self.batch.size() > record_size && message.len() > record_size;
-        // Several events exceed the size only with a conditional append, which is always read whole.
-        let is_large_append = self.batch.ends().len() > 1 && exceeds_record_size;
-        // A single event is split only if it doesn't fit into a NATS message. That happens if NATS has
-        // lowered its limit since the event was accepted.
-        if is_large_append || message.len() + OVERHEAD_BYTES / 2 > self.max_message_bytes() {
+        if self.must_split_batch(message.len(), record_size) {
             self.event_parts = split_events(message.into(), end, record_size);
         } else {
             self.send(message, Content::Events(end), None).await;
@@ -553,6 +598,19 @@ impl<'a> Leading<'a> {
             self.encoder = Encoder::default();
         }
         Ok(())
+    }
+
+    /// Whether the batch, which is encoded in `message_bytes`, must be sent in chunks.
+    fn must_split_batch(&self, message_bytes: usize, record_size: usize) -> bool {
+        let has_several_events = self.batch.ends().len() > 1;
+        let exceeds_record_size = self.batch.size() > record_size && message_bytes > record_size;
+        // This happens only with a conditional append, which is always read whole.
+        if has_several_events && exceeds_record_size {
+            return true;
+        }
+        // A single event is split only if it doesn't fit into a NATS message. That happens if NATS has
+        // lowered its limit since the event was accepted.
+        message_bytes + OVERHEAD_BYTES / 2 > self.max_message_bytes()
     }
 
     /// Sends the next queued record of a batch of events that was too large for one record.
@@ -610,17 +668,31 @@ impl<'a> Leading<'a> {
         self.last_error = Some(error.to_string());
     }
 
-    /// Handles JetStream's response to the oldest record in flight. The checkpoint advances if the record was
-    /// stored under the expected number, and otherwise the record counts as lost. Returns true if the stored
-    /// record is the handover, which ends this node's leadership.
-    fn handle_publish_ack(&mut self, response: Result<PublishAck, PublishError>) -> bool {
+    /// Handles JetStream's response to the oldest record in flight. The record counts as lost unless it was
+    /// stored under the expected number. A stored handover record ends the leadership, and the result then
+    /// says what this node does next.
+    async fn handle_publish_ack(&mut self, response: Result<PublishAck, PublishError>) -> Option<Next> {
+        let is_handover = matches!(self.flights.front(), Some(Flight { content: Content::Handover, .. }));
         match response {
-            Ok(accepted) => self.is_lost = accepted.sequence != self.checkpoint.log + 1,
+            Ok(accepted) if accepted.sequence == self.checkpoint.log + 1 => self.finish_oldest_flight(),
+            Ok(_) => self.is_lost = true,
             Err(error) => self.mark_lost(&Error::nats("write to the log", error)),
         }
-        if self.is_lost {
-            return false;
+        if is_handover && !self.is_lost {
+            // Announce the record with a last heartbeat, so that the next leader reads it immediately.
+            self.beat_at(self.sent).await;
+            return Some(self.after_end());
         }
+        // The commit depends on the standbys' acks, so notify them now instead of at the next tick.
+        if self.node.is_quorum() && self.term.voters.len() > 1 {
+            self.beat().await;
+        }
+        None
+    }
+
+    /// Removes the oldest record in flight, which JetStream has stored, and advances the checkpoint past it
+    /// unless it is the handover record.
+    fn finish_oldest_flight(&mut self) {
         self.contact = Instant::now();
         self.last_error = None;
         let Flight { number, bytes, stamp, content, .. } = self.flights.pop_front().expect("it was answered");
@@ -639,9 +711,8 @@ impl<'a> Leading<'a> {
             Content::Consumers(record) | Content::Epoch(record) => self.advance_past(&record, &stamp),
             // After becoming a standby, this node rereads the handover record, which tells it not to take the
             // lead again.
-            Content::Handover => return true,
+            Content::Handover => {}
         }
-        false
     }
 
     /// Advances the checkpoint past a record of this term that has reached the log. If the record names other
@@ -666,23 +737,24 @@ impl<'a> Leading<'a> {
         self.backlog.gather(self.source, size, self.node.cluster.settings().keep)
     }
 
-    /// Sends a heartbeat, gathers the consumers' progress, and checks the other replicas.
+    /// Whether the consumers' progress may be added to the backlog now. It may once the backlog is empty,
+    /// unless the closed stream was read to its end.
+    fn may_gather(&self) -> bool {
+        // Until the backlog is empty, the source keeps just the latest state and position of each consumer,
+        // which bounds memory use.
+        self.backlog.is_empty() && !self.has_all
+    }
+
+    /// Does the leader's periodic work, which includes its heartbeat.
     async fn tick(&mut self) -> Result<(), Error> {
         self.ticked =
             Tick { at: Instant::now(), log: self.checkpoint.log, committed: self.stream.committed() };
-        // Gather only when the backlog is empty. Until then, the source keeps just the latest state and
-        // position of each consumer, which bounds memory use.
-        if self.backlog.is_empty() && !self.has_all {
+        if self.may_gather() {
             self.gather()?;
         }
-        // If JetStream has sent no response for half a lease, check that the log is intact.
-        if self.probe.is_none() && !self.is_lost && self.contact.elapsed() >= self.node.lease() / 2 {
-            self.probe = Some(Probe { last: self.log.probe().boxed_local(), known: self.checkpoint.log });
-        }
+        self.probe_silent_log();
         self.downloads.forget_old();
-        self.memory.resize(self.bytes + self.backlog.bytes() + self.downloads.bytes());
-        let account = self.memory.account();
-        self.is_over_budget = account.used(Use::Replication) > account.share(Use::Replication);
+        self.account_for_memory();
         self.node.check_room();
         self.check_fitness();
         self.check_voters();
@@ -690,6 +762,20 @@ impl<'a> Leading<'a> {
         self.beat().await;
         self.store_if_due();
         Ok(())
+    }
+
+    /// Begins to check that the log is intact, if JetStream has sent no response for half a lease.
+    fn probe_silent_log(&mut self) {
+        if self.probe.is_none() && !self.is_lost && self.contact.elapsed() >= self.node.lease() / 2 {
+            self.probe = Some(Probe { last: self.log.probe().boxed_local(), known: self.checkpoint.log });
+        }
+    }
+
+    /// Counts this leader's buffers against the memory budget, and notes if replication exceeds its share.
+    fn account_for_memory(&mut self) {
+        self.memory.resize(self.bytes + self.backlog.bytes() + self.downloads.bytes());
+        let account = self.memory.account();
+        self.is_over_budget = account.used(Use::Replication) > account.share(Use::Replication);
     }
 
     /// Stores the checkpoint now.

@@ -31,38 +31,61 @@ pub(crate) enum Need {
 ///
 /// `lost` is `None` if the part has no journal, or its journal has no gap.
 pub(crate) fn decide(part: &Part, lost: Option<Lost>, checkpoint: &Checkpoint) -> Need {
-    // The log has the events from this sequence on. Without an applied entry, the stream may have events that
-    // no log has brought.
-    let log_start = if checkpoint.applied.last.is_some() { Some(checkpoint.applied.next) } else { None };
     match (part, lost) {
         (Part::Consumer(name), _) => Need::Files(name.clone()),
         (Part::Timers, _) => Need::LastResort,
-        (_, None) => Need::Nothing,
-        (Part::Events, Some(lost)) => match log_start {
-            // The log still has every event that a cut removes.
-            Some(log_start) if lost.events.start >= log_start => Need::Cut,
-            // No event follows the gap, so the journal must be filled up to where the log takes over.
-            Some(log_start) if lost.is_at_end => Need::Patch(log_start),
-            _ => Need::Patch(lost.events.end),
-        },
-        // No later letter shows whether another replica has numbered its letters alike.
-        (Part::DeadLetters, Some(lost)) if lost.is_at_end && !lost.events.is_empty() => Need::LastResort,
-        (Part::DeadLetters, Some(lost)) => Need::Patch(lost.events.end),
+        (Part::Events, Some(lost)) => need_for_events(&lost, checkpoint),
+        (Part::DeadLetters, Some(lost)) => need_for_dead_letters(&lost),
+        (Part::Events | Part::DeadLetters, None) => Need::Nothing,
     }
 }
 
+/// Returns what would repair a gap in the journal of events: cutting the journal off at the gap if Raft's log
+/// can bring those events back, and otherwise filling the gap.
+fn need_for_events(lost: &Lost, checkpoint: &Checkpoint) -> Need {
+    // Without an applied entry, the stream may have events that no log has brought.
+    if checkpoint.applied.last.is_none() {
+        return Need::Patch(lost.events.end);
+    }
+    // The log has the events from this sequence on.
+    let log_start = checkpoint.applied.next;
+    if lost.events.start >= log_start {
+        Need::Cut
+    } else if lost.is_at_end {
+        // No event follows the gap, so the journal must be filled up to where the log takes over.
+        Need::Patch(log_start)
+    } else {
+        Need::Patch(lost.events.end)
+    }
+}
+
+/// Returns what would repair a gap in the journal of dead letters.
+fn need_for_dead_letters(lost: &Lost) -> Need {
+    let has_lost_last_letters = lost.is_at_end && !lost.events.is_empty();
+    if has_lost_last_letters {
+        // No later letter shows whether another replica has numbered its letters alike.
+        return Need::LastResort;
+    }
+    Need::Patch(lost.events.end)
+}
+
 /// Whether a damaged replica with the history `own` may give up its data and its vote. It may if one of the
-/// `others` is a ready leader of the same history or of one that replaces it, and that leader has a majority
-/// among the `others`.
+/// `others` is a ready leader that continues this history, and has a majority among the `others`.
 pub(crate) fn is_dispensable(own: Option<History>, others: &[Standing]) -> bool {
-    let continues_own_history = |leader: &Standing| {
-        own.zip(leader.history).is_none_or(|(own, theirs)| theirs == own || theirs.supersedes(own))
-    };
-    let has_majority = |leader: &Standing| {
-        let voters = others.iter().filter(|it| it.is_voter && it.history == leader.history);
-        2 * voters.count() > leader.voters
-    };
-    others.iter().any(|it| it.is_leader && it.is_ready && continues_own_history(it) && has_majority(it))
+    let mut ready_leaders = others.iter().filter(|it| it.is_leader && it.is_ready);
+    ready_leaders.any(|leader| continues_history(leader, own) && has_majority(leader, others))
+}
+
+/// Whether the leader's history is `own`, or replaces it. Also true if either side has no history yet.
+fn continues_history(leader: &Standing, own: Option<History>) -> bool {
+    let (Some(theirs), Some(own)) = (leader.history, own) else { return true };
+    theirs == own || theirs.supersedes(own)
+}
+
+/// Whether more than half of the leader's voters are among `replicas`, and share its history.
+fn has_majority(leader: &Standing, replicas: &[Standing]) -> bool {
+    let voters = replicas.iter().filter(|it| it.is_voter && it.history == leader.history);
+    2 * voters.count() > leader.voters
 }
 
 /// Whether both batches have the dead letter with this number, with the same payload. The times aren't

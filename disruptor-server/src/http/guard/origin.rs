@@ -27,15 +27,23 @@ pub(in crate::http) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> boo
 
 /// Whether `origin` is the server's own origin, or is listed in `server.origins`.
 fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
-    let is_own = site(origin).is_some_and(|site| {
-        // Behind a proxy, `Host` doesn't match the page's origin, so trust the browser's `Sec-Fetch-Site:
-        // same-origin` instead. If the server has no tokens, trust that header only for a local origin,
-        // because DNS rebinding can make a foreign page same-origin with the proxy.
-        let is_proxied = text(headers, "sec-fetch-site").is_some_and(|site| site == "same-origin")
-            && (!settings.tokens.is_empty() || is_local(site));
-        is_proxied || text(headers, HOST).is_some_and(|host| host == site)
-    });
+    let is_own = site(origin).is_some_and(|site| is_own_site(settings, site, headers));
     is_own || settings.origins.iter().any(|allowed| allowed == origin)
+}
+
+/// Whether `site`, the host and port of the page that sent a request, is this server or a proxy before it.
+fn is_own_site(settings: &Settings, site: &str, headers: &HeaderMap) -> bool {
+    if text(headers, HOST).is_some_and(|host| host == site) {
+        return true;
+    }
+    // Behind a proxy, `Host` doesn't match the page's site, so rely on what the browser says.
+    let is_same_origin = text(headers, "sec-fetch-site").is_some_and(|value| value == "same-origin");
+    if !is_same_origin {
+        return false;
+    }
+    // DNS rebinding can make a foreign page same-origin with the proxy. So a server without tokens believes
+    // the browser only for a local site.
+    !settings.tokens.is_empty() || is_local(site)
 }
 
 /// Rejects cross-site requests, which a foreign page could make through the browser of a user who can reach
@@ -50,17 +58,25 @@ pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(
     }
     // Without tokens, a page could reach the server by pointing its own DNS name at this machine (DNS
     // rebinding).
-    let host = text(headers, HOST).unwrap_or_default();
-    let is_listed = || settings.origins.iter().any(|origin| site(origin) == Some(&host));
-    if settings.tokens.is_empty() && !is_local(&host) && !is_listed() {
-        let detail = format!(
-            "the server has no tokens, so it accepts only requests addressed to localhost, not to {}",
-            host.escape_debug()
-        );
-        return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, detail)
-            .help("call it as localhost or 127.0.0.1, or add the proxy's origin to `server.origins`"));
+    if settings.tokens.is_empty() {
+        check_host(settings, headers)?;
     }
     Ok(())
+}
+
+/// Accepts a request only if its `Host` is safe from DNS rebinding, or belongs to one of `server.origins`.
+fn check_host(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
+    let host = text(headers, HOST).unwrap_or_default();
+    let is_listed = || settings.origins.iter().any(|origin| site(origin) == Some(&host));
+    if is_local(&host) || is_listed() {
+        return Ok(());
+    }
+    let detail = format!(
+        "the server has no tokens, so it accepts only requests addressed to localhost, not to {}",
+        host.escape_debug()
+    );
+    Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, detail)
+        .help("call it as localhost or 127.0.0.1, or add the proxy's origin to `server.origins`"))
 }
 
 /// Whether a `Host` header is safe from DNS rebinding: it is empty, `localhost`, a name below `.localhost`,

@@ -28,57 +28,87 @@ pub(super) enum Layout {
     Table(Options),
 }
 
-/// Returns the events of a body, or `None` if decoding needs more than `max_bytes` of additional memory.
-fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Option<Result<Events, Error>> {
+/// Why an attempt to decode a body has failed.
+enum Undecoded {
+    /// An attempt with a higher memory limit may succeed.
+    NeedsMoreMemory,
+    /// More memory wouldn't help.
+    Invalid(Error),
+}
+
+impl Undecoded {
+    /// Classifies the error of a decoder whose size limit was derived from the memory limit.
+    fn under_memory_limit(error: Error) -> Self {
+        if error.kind == ErrorKind::TooLarge { Self::NeedsMoreMemory } else { Self::Invalid(error) }
+    }
+}
+
+/// Splits a body into events, with at most `max_bytes` of additional memory.
+fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Result<Events, Undecoded> {
     let max_events = max_bytes / INDEX_BYTES_PER_EVENT;
-    let unless_too_large = |decoded: Result<Events, Error>| match decoded {
-        Err(error) if error.kind == ErrorKind::TooLarge => None,
-        decoded => Some(decoded),
-    };
     match layout {
-        Layout::Bytes => Some(Ok(Events::one(body.clone()))),
+        Layout::Bytes => Ok(Events::one(body.clone())),
         Layout::Json { takes_text } => {
-            unless_too_large(Events::find_at_most(body.clone(), *takes_text, max_events))
+            Events::find_at_most(body.clone(), *takes_text, max_events).map_err(Undecoded::under_memory_limit)
         }
-        Layout::Lines => {
-            let has_too_many_lines = memchr::memchr2_iter(b'\n', b'\r', body).nth(max_events).is_some();
-            if has_too_many_lines {
-                return None;
-            }
-            Some(disruptor_decode::decode(body.clone(), Options::new(Format::Ndjson)))
-        }
-        Layout::Table(options) => {
-            let mut options = options.clone();
-            let has_lowered_limit = options.limit_json_bytes(max_bytes / CSV_FACTOR);
-            let decoded = disruptor_decode::decode(body.clone(), options);
-            // Unless the limit was lowered, `TooLarge` refers to a limit of the format, and is final.
-            if has_lowered_limit { unless_too_large(decoded) } else { Some(decoded) }
-        }
+        Layout::Lines => decode_lines(body, max_events),
+        Layout::Table(options) => decode_table(body, options.clone(), max_bytes),
+    }
+}
+
+/// Splits NDJSON into events, unless it has more than `max_events` line breaks.
+fn decode_lines(body: &Bytes, max_events: usize) -> Result<Events, Undecoded> {
+    let has_too_many_lines = memchr::memchr2_iter(b'\n', b'\r', body).nth(max_events).is_some();
+    if has_too_many_lines {
+        return Err(Undecoded::NeedsMoreMemory);
+    }
+    disruptor_decode::decode(body.clone(), Options::new(Format::Ndjson)).map_err(Undecoded::Invalid)
+}
+
+/// Converts the rows of a table to events, with at most `max_bytes` of additional memory.
+fn decode_table(body: &Bytes, mut options: Options, max_bytes: usize) -> Result<Events, Undecoded> {
+    let has_lowered_limit = options.limit_json_bytes(max_bytes / CSV_FACTOR);
+    let decoded = disruptor_decode::decode(body.clone(), options);
+    if has_lowered_limit {
+        decoded.map_err(Undecoded::under_memory_limit)
+    } else {
+        // Here, `TooLarge` refers to a limit of the format, and is final.
+        decoded.map_err(Undecoded::Invalid)
     }
 }
 
 /// Splits a body into events. `memory` must already cover the body, and grows by what the events need in
-/// addition. Decoding is repeated with a higher memory limit until it fits, and fails if the request may not
-/// use that much.
+/// addition. Fails if the body is invalid, or the request can't get that much memory.
 pub(super) async fn decode(
     body: Bytes,
     layout: &Layout,
     memory: &mut BodyMemory<'_>,
 ) -> Result<Events, ApiError> {
-    let before = memory.bytes();
-    let mut max_bytes = UNRESERVED_BYTES;
+    let body_memory = memory.bytes();
+    let mut extra_memory = UNRESERVED_BYTES;
+    // Try again with a higher limit, until the events fit.
     let events = loop {
-        if let Some(decoded) = decode_within(&body, layout, max_bytes) {
-            break decoded?;
+        match decode_within(&body, layout, extra_memory) {
+            Ok(events) => break events,
+            Err(Undecoded::Invalid(error)) => return Err(error.into()),
+            Err(Undecoded::NeedsMoreMemory) => {}
         }
-        let available = memory.max_bytes().saturating_sub(before);
-        if max_bytes >= available {
-            return Err(memory.too_large());
-        }
-        max_bytes = (2 * max_bytes).max(body.len()).min(available);
-        memory.reserve(before + max_bytes).await?;
+        let available = memory.max_bytes().saturating_sub(body_memory);
+        extra_memory = raise_limit(extra_memory, body.len(), available).ok_or_else(|| memory.too_large())?;
+        memory.reserve(body_memory + extra_memory).await?;
     };
+    // From now on, count what the events really add, instead of the limit.
     let added_bytes = events.held_bytes().saturating_sub(body.len());
-    memory.charge(before + COPIES * added_bytes);
+    memory.charge(body_memory + COPIES * added_bytes);
     Ok(events)
+}
+
+/// Returns the memory limit for the next attempt to decode a body, or `None` if `limit` already covers all
+/// that is `available`.
+fn raise_limit(limit: usize, body_bytes: usize, available: usize) -> Option<usize> {
+    if limit >= available {
+        return None;
+    }
+    let wanted = (2 * limit).max(body_bytes);
+    Some(wanted.min(available))
 }

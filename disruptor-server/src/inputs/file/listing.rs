@@ -1,7 +1,7 @@
 //! Finds the files of an input: those that match its path, and their rotated versions.
 
 use std::collections::{BTreeSet, HashSet};
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirEntryExt, FileTypeExt};
@@ -45,6 +45,38 @@ pub(super) struct Unreadable {
 pub(super) struct Listing {
     pub(super) entries: Vec<Entry>,
     pub(super) unreadable: Vec<Unreadable>,
+}
+
+impl Listing {
+    /// Adds the file at `path` as an entry, or else as an unreadable file. A missing file is left out.
+    /// `is_allowed` says whether the server may read it.
+    fn add_file(&mut self, path: PathBuf, role: Role, is_allowed: bool) {
+        let metadata = match fs::metadata(&path) {
+            Ok(metadata) => metadata,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return,
+            Err(error) => {
+                self.unreadable.push(Unreadable { path, reason: error.to_string(), is_file: true });
+                return;
+            }
+        };
+        if !is_allowed {
+            let reason = "it is a link to a file that this server may not read".to_owned();
+            self.unreadable.push(Unreadable { path, reason, is_file: true });
+        } else if metadata.is_file() {
+            self.entries.push(Entry::new(path, role, &metadata));
+        } else {
+            let reason = describe_special_file(&metadata).to_owned();
+            self.unreadable.push(Unreadable { path, reason, is_file: false });
+        }
+    }
+
+    /// Keeps one entry for each file, to which links can give several names. It prefers a name that matches
+    /// the input's path.
+    fn keep_one_name_per_file(&mut self) {
+        self.entries.sort_by_cached_key(|entry| (!entry.is_named(), entry.path.clone()));
+        let mut ids = HashSet::new();
+        self.entries.retain(|entry| ids.insert(entry.id));
+    }
 }
 
 /// A rotated file that a [search](Selector::search) has found.
@@ -100,26 +132,32 @@ impl Selector {
     /// Searches the directory of the input's path for the files with these ids, whatever their names are now.
     /// Returns the files that it can open, as entries with the role `Held`.
     pub(super) fn find_moved(&self, ids: &[FileId]) -> Vec<Entry> {
-        let mut listing = Listing::default();
+        // Narrow the search by inode first, which needs no file's metadata.
+        let names = self.names_with_inodes_of(ids);
+        if names.is_empty() {
+            return Vec::new();
+        }
+        let candidates = self.entries_in(&self.directory, |name| names.contains(OsStr::new(name)));
+        // An inode can be reused, so compare the whole id.
+        let moved = candidates.into_iter().filter(|entry| ids.iter().any(|id| id.is_same(&entry.id)));
+        moved.filter_map(open_and_hold).collect()
+    }
+
+    /// Returns the names of the files in the input's directory that have the inode of one of `ids`.
+    fn names_with_inodes_of(&self, ids: &[FileId]) -> HashSet<OsString> {
         let files = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let inodes: HashSet<_> = ids.iter().map(|id| id.inode).collect();
-        let names: HashSet<_> =
-            files.filter(|it| inodes.contains(&it.ino())).map(|it| it.file_name()).collect();
-        if !names.is_empty() {
-            // This role is a placeholder, which `hold` replaces.
-            let role = |name: &str| names.contains(OsStr::new(name)).then_some(Role::Rotated { since: 0 });
-            // If the directory can't be listed, the file is reported as gone.
-            let _ = self.add(&self.directory, role, &mut listing);
-        }
-        let hold = |entry: Entry| {
-            Some(Entry { role: Role::Held { file: entry.open().ok()?.file, is_deleted: false }, ..entry })
-        };
-        listing
-            .entries
-            .into_iter()
-            .filter(|it| ids.iter().any(|id| id.is_same(&it.id)))
-            .filter_map(hold)
-            .collect()
+        files.filter(|file| inodes.contains(&file.ino())).map(|file| file.file_name()).collect()
+    }
+
+    /// Returns the allowed regular files in `directory` whose names `is_wanted` accepts, as entries with the
+    /// role `Rotated`.
+    fn entries_in(&self, directory: &Path, is_wanted: impl Fn(&str) -> bool) -> Vec<Entry> {
+        let role = |name: &str| is_wanted(name).then_some(Role::Rotated { since: 0 });
+        let mut listing = Listing::default();
+        // A directory that can't be listed counts as empty.
+        let _ = self.add(directory, role, &mut listing);
+        listing.entries
     }
 
     /// Whether `directory` is the directory of the input's path, or a direct subdirectory of it.
@@ -132,34 +170,46 @@ impl Selector {
     /// only if the input's own directory can't be read.
     pub(super) fn list(&self, archives: &[Archive], origins: &HashSet<&str>) -> Result<Listing, String> {
         let mut listing = Listing::default();
-        let role_in_own_directory = |name: &str| {
-            if self.matches(name) {
-                Some(Role::Named)
-            } else if self.pattern.is_none() && without_suffix(name) == self.name {
-                // With `since: 0`, no file counts as older than the input.
-                Some(Role::Rotated { since: 0 })
-            } else {
-                self.role_in_archive(&self.directory, name, archives, origins)
-            }
-        };
-        self.add(&self.directory, role_in_own_directory, &mut listing)
+        let role = |name: &str| self.role_in_own_directory(name, archives, origins);
+        self.add(&self.directory, role, &mut listing)
             .map_err(|error| format!("cannot read {}: {error}", self.directory.display()))?;
+        self.add_other_directories(archives, origins, &mut listing);
+        listing.keep_one_name_per_file();
+        Ok(listing)
+    }
+
+    /// Returns the role of the file `name` in the input's directory, if the file belongs to the input.
+    fn role_in_own_directory(
+        &self,
+        name: &str,
+        archives: &[Archive],
+        origins: &HashSet<&str>,
+    ) -> Option<Role> {
+        if self.matches(name) {
+            return Some(Role::Named);
+        }
+        let is_rotation_of_single_file = self.pattern.is_none() && without_suffix(name) == self.name;
+        if is_rotation_of_single_file {
+            // With `since: 0`, no file counts as older than the input.
+            return Some(Role::Rotated { since: 0 });
+        }
+        self.role_in_archive(&self.directory, name, archives, origins)
+    }
+
+    /// Adds the rotated files in the directories of `archives`, other than the input's own. A directory that
+    /// exists but can't be listed is added as unreadable.
+    fn add_other_directories(&self, archives: &[Archive], origins: &HashSet<&str>, listing: &mut Listing) {
         let other_directories: HashSet<_> =
             archives.iter().map(|it| &it.directory).filter(|it| **it != self.directory).collect();
         for directory in other_directories {
             let role = |name: &str| self.role_in_archive(directory, name, archives, origins);
-            if let Err(error) = self.add(directory, role, &mut listing)
+            if let Err(error) = self.add(directory, role, listing)
                 && error.kind() != io::ErrorKind::NotFound
             {
                 let reason = error.to_string();
                 listing.unreadable.push(Unreadable { path: directory.clone(), reason, is_file: false });
             }
         }
-        // Links can give a file several names. Keep only one, and prefer one that matches the input's path.
-        listing.entries.sort_by_cached_key(|entry| (!entry.is_named(), entry.path.clone()));
-        let mut ids = HashSet::new();
-        listing.entries.retain(|entry| ids.insert(entry.id));
-        Ok(listing)
     }
 
     /// Returns the role of the file `name` in `directory`, if one of `archives` has that directory and the
@@ -192,26 +242,28 @@ impl Selector {
         foreign: &mut BTreeSet<PathBuf>,
     ) -> Vec<RotatedFile> {
         let mut found = Vec::new();
-        let mut seen = HashSet::new();
-        for directory in self.searched_directories() {
-            let is_new = directory.canonicalize().is_ok_and(|real| seen.insert(real));
-            if !is_new || foreign.contains(&directory) {
+        for directory in distinct_directories(self.searched_directories()) {
+            if foreign.contains(&directory) {
                 continue;
             }
-            // Remember that this directory belongs to another program. The directory then stays excluded even
-            // while that program's current log file is briefly missing.
             if self.is_foreign(&directory) {
+                // Remember it, so that it stays excluded while that program's log file is briefly missing.
                 foreign.insert(directory);
                 continue;
             }
             for entry in self.unlisted_rotated_files(&directory, archives, origins) {
-                let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
-                let is_obvious = self.is_near(&directory) && self.is_rotation_of_existing_file(&entry.name);
-                let archive = Archive { directory: directory.clone(), naming, since: entry.version.modified };
-                found.push(RotatedFile { entry, archive, is_obvious });
+                found.push(self.describe_rotated_file(entry, &directory, origins));
             }
         }
         found
+    }
+
+    /// Describes a rotated file that a search has found in `directory`.
+    fn describe_rotated_file(&self, entry: Entry, directory: &Path, origins: &HashSet<&str>) -> RotatedFile {
+        let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
+        let is_obvious = self.is_near(directory) && self.is_rotation_of_existing_file(&entry.name);
+        let archive = Archive { directory: directory.to_owned(), naming, since: entry.version.modified };
+        RotatedFile { entry, archive, is_obvious }
     }
 
     /// Returns the rotated files in one directory that `list` doesn't find. An unreadable directory has none.
@@ -222,20 +274,20 @@ impl Selector {
         archives: &[Archive],
         origins: &HashSet<&str>,
     ) -> Vec<Entry> {
-        let is_own_directory = self.directory == directory;
-        let role = |name: &str| {
-            let naming = self.own_naming(name, origins)?;
-            // The three ways in which `list` finds a file.
-            let is_named = is_own_directory && self.matches(name);
-            let is_beside_single_file =
-                is_own_directory && self.pattern.is_none() && naming == Naming::Suffix;
-            let is_in_archive = archives.iter().any(|it| it.directory == directory && it.naming == naming);
-            let is_listed = is_named || is_beside_single_file || is_in_archive;
-            if is_listed { None } else { Some(Role::Rotated { since: 0 }) }
-        };
-        let mut listing = Listing::default();
-        let _ = self.add(directory, role, &mut listing);
-        listing.entries
+        self.entries_in(directory, |name| {
+            let Some(naming) = self.own_naming(name, origins) else { return false };
+            !self.is_listed(directory, name, naming, archives)
+        })
+    }
+
+    /// Whether `list` finds the file `name` in `directory`, which was rotated with this `naming`.
+    fn is_listed(&self, directory: &Path, name: &str, naming: Naming, archives: &[Archive]) -> bool {
+        let is_in_archive = archives.iter().any(|it| it.directory == directory && it.naming == naming);
+        if self.directory != directory {
+            return is_in_archive;
+        }
+        let is_rotation_of_single_file = self.pattern.is_none() && naming == Naming::Suffix;
+        self.matches(name) || is_rotation_of_single_file || is_in_archive
     }
 
     /// Whether `name` is that of an existing file of the input, plus a rotation suffix.
@@ -259,17 +311,27 @@ impl Selector {
         directories
     }
 
-    /// Whether a directory belongs to another program. It does if the directory or its parent has a live
-    /// file: one whose name matches this input's path and isn't a rotated name.
+    /// Whether a directory belongs to another program, because it or its parent has a current log file that
+    /// isn't this input's.
     fn is_foreign(&self, directory: &Path) -> bool {
-        let has_live_file = |directory: &Path| {
-            let is_live = |name: &str| self.matches(name) && self.naming(name).is_none();
-            let mut files = fs::read_dir(directory).into_iter().flatten().flatten();
-            files.any(|file| is_live(&file.file_name().to_string_lossy()))
-        };
         let directory_and_parent = directory.ancestors().take(2);
-        // Stop at the input's own directory, whose live files belong to the input.
-        directory_and_parent.take_while(|it| *it != self.directory).any(has_live_file)
+        for candidate in directory_and_parent {
+            // The files in the input's own directory belong to the input.
+            if self.directory == candidate {
+                return false;
+            }
+            if self.has_current_file(candidate) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Whether `directory` has a file whose name matches the input's path, and isn't a rotated name.
+    fn has_current_file(&self, directory: &Path) -> bool {
+        let is_current = |name: &str| self.matches(name) && self.naming(name).is_none();
+        let mut files = fs::read_dir(directory).into_iter().flatten().flatten();
+        files.any(|file| is_current(&file.file_name().to_string_lossy()))
     }
 
     /// Adds the files of a directory to a listing, as entries or as unreadable files. `role` returns the role
@@ -284,64 +346,93 @@ impl Selector {
         for file in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
             let Some(role) = role(&file.file_name().to_string_lossy()) else { continue };
             let path = file.path();
-            // `is_file` is false for directories and special files, which a pattern may match by accident.
-            let mut refuse = |reason: &str, is_file| {
-                into.unreadable.push(Unreadable { path: path.clone(), reason: reason.to_owned(), is_file });
-            };
-            // A link may lead out of its directory. For a broken link, `fs::metadata` decides below.
             let is_allowed = match file.file_type() {
                 Ok(kind) if !kind.is_symlink() => is_directory_allowed,
-                _ => path.canonicalize().map_or(true, |real| self.sources.may_read_real(&real)),
+                // A link may lead out of its directory.
+                _ => self.may_follow_link(&path),
             };
-            match fs::metadata(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => refuse(&error.to_string(), true),
-                Ok(_) if !is_allowed => refuse("it is a link to a file that this server may not read", true),
-                Ok(metadata) if metadata.is_file() => into.entries.push(Entry::new(path, role, &metadata)),
-                Ok(metadata) if metadata.is_dir() => refuse("it is a directory", false),
-                Ok(metadata) if metadata.file_type().is_fifo() => refuse("it is a named pipe", false),
-                Ok(_) => refuse("it isn't a regular file", false),
-            }
+            into.add_file(path, role, is_allowed);
         }
         Ok(())
+    }
+
+    /// Whether the server may read the file to which a link leads.
+    fn may_follow_link(&self, link: &Path) -> bool {
+        match link.canonicalize() {
+            Ok(real) => self.sources.may_read_real(&real),
+            // For a broken link, reading its metadata in `Listing::add_file` decides.
+            Err(_) => true,
+        }
+    }
+}
+
+/// Opens an entry's file, and returns the entry with the role `Held`. Returns `None` if opening fails.
+fn open_and_hold(entry: Entry) -> Option<Entry> {
+    let file = entry.open().ok()?.file;
+    Some(Entry { role: Role::Held { file, is_deleted: false }, ..entry })
+}
+
+/// Leaves out the paths that can't be resolved, or that lead to the same directory as an earlier one.
+fn distinct_directories(paths: Vec<PathBuf>) -> impl Iterator<Item = PathBuf> {
+    let mut seen = HashSet::new();
+    paths.into_iter().filter(move |path| path.canonicalize().is_ok_and(|real| seen.insert(real)))
+}
+
+/// Says why something that isn't a regular file can't be read.
+fn describe_special_file(metadata: &fs::Metadata) -> &'static str {
+    if metadata.is_dir() {
+        "it is a directory"
+    } else if metadata.file_type().is_fifo() {
+        "it is a named pipe"
+    } else {
+        "it isn't a regular file"
     }
 }
 
 /// Returns the rotation scheme that would produce `name` from a name that `is_original` accepts, or `None` if
 /// `name` isn't a rotated form of such a name.
 pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<Naming> {
-    let base = without_suffix(name);
-    if base != name && is_original(base) {
+    // As in `app.log.1`.
+    if is_suffixed_original(name, is_original) {
         return Some(Naming::Suffix);
     }
     let name = without_compression(name);
-    // logrotate's option `addextension` adds an extension after the rotation suffix, as in `app.log.1.old`.
-    let stem = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
-    let stem_base = without_suffix(stem);
-    if stem_base != stem && is_original(stem_base) {
+    // As in `app.log.1.old`. logrotate's option `addextension` adds an extension after the suffix.
+    let without_extension = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
+    if is_suffixed_original(without_extension, is_original) {
         return Some(Naming::Other);
     }
+    // As in `app-2026-12-20.log`.
     is_stamped_original(name, is_original).then_some(Naming::Other)
 }
 
-/// Whether removing a stamp from `name` leaves a name that `is_original` accepts. A stamp is a number or a
-/// date with the separator before it, such as `-2026-12-20` in `app-2026-12-20.log`. It ends at a dot or at
-/// the end of the name.
+/// Whether `name` is a name that `is_original` accepts, followed by a suffix such as `.1` or `.gz`.
+fn is_suffixed_original(name: &str, is_original: &dyn Fn(&str) -> bool) -> bool {
+    let base = without_suffix(name);
+    base != name && is_original(base)
+}
+
+/// Whether `name` is a name that `is_original` accepts, with a number or a date inserted. For example,
+/// `app-2026-12-20.log` is `app.log` with the stamp `-2026-12-20`.
 fn is_stamped_original(name: &str, is_original: &dyn Fn(&str) -> bool) -> bool {
-    let is_stamp = |stamp: &str| {
-        matches!(stamp.as_bytes(), [_separator, b'0'..=b'9', ..])
-            && stamp.bytes().all(|byte| byte.is_ascii_digit() || b"-._:T".contains(&byte))
-    };
+    // A stamp begins at a separator, and ends before a dot or at the end of the name. Try every such piece.
     for (start, _) in name.match_indices(['-', '.', '_']) {
-        let ends = name.match_indices('.').map(|(at, _)| at).chain([name.len()]);
-        for end in ends {
-            let has_stamp = name.get(start..end).is_some_and(is_stamp);
-            if has_stamp && is_original(&[&name[..start], &name[end..]].concat()) {
+        let (before, rest) = name.split_at(start);
+        let dots = rest.match_indices('.').map(|(at, _)| at);
+        for end in dots.chain([rest.len()]) {
+            let (piece, after) = rest.split_at(end);
+            if is_stamp(piece) && is_original(&[before, after].concat()) {
                 return true;
             }
         }
     }
     false
+}
+
+/// Whether `piece` is a separator followed by a number or a date, such as `.1` or `-2026-12-20T10`.
+fn is_stamp(piece: &str) -> bool {
+    matches!(piece.as_bytes(), [_separator, b'0'..=b'9', ..])
+        && piece.bytes().all(|byte| byte.is_ascii_digit() || b"-._:T".contains(&byte))
 }
 
 pub(super) fn has_pattern(name: &str) -> bool {
@@ -352,21 +443,28 @@ pub(super) fn without_compression(name: &str) -> &str {
     name.strip_suffix(".gz").or(name.strip_suffix(".zst")).unwrap_or(name)
 }
 
-/// Returns `orders.log` for `orders.log.2.gz` and `orders.log-20261220`.
+/// Removes the suffixes that rotation adds: first that of compression, and then a number or a date. Returns
+/// `orders.log` for `orders.log.2.gz` and `orders.log-20261220`.
 pub(super) fn without_suffix(name: &str) -> &str {
     let name = without_compression(name);
+    let Some(base) = before_trailing_number(name) else { return name };
+    // In a name such as `-1`, the number is the name itself.
+    let has_only_separators = base.chars().all(|char| matches!(char, '.' | '-'));
+    if has_only_separators { name } else { base }
+}
+
+/// If `name` ends in a number or a date, such as `.2` or `-2026-12-20`, returns the part before that.
+fn before_trailing_number(name: &str) -> Option<&str> {
     let stem = name.trim_end_matches(|char: char| char.is_ascii_digit() || char == '-');
-    let suffix = &name[stem.len()..];
-    let has_base = !stem.trim_end_matches(['.', '-']).is_empty();
-    if suffix.is_empty() || !has_base {
-        return name;
+    let number = &name[stem.len()..];
+    if number.is_empty() {
+        return None;
     }
-    match stem.strip_suffix('.') {
-        Some(base) => base,
-        None if suffix.starts_with('-') => stem,
-        // Digits without a separator belong to the name, as in `orders2`.
-        None => name,
+    if let Some(before_dot) = stem.strip_suffix('.') {
+        return Some(before_dot);
     }
+    // Digits without a separator belong to the name, as in `orders2`.
+    if number.starts_with('-') { Some(stem) } else { None }
 }
 
 #[cfg(test)]

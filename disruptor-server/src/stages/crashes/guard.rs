@@ -32,7 +32,8 @@ pub(crate) struct CrashGuard {
     id: StageId,
     pipeline: String,
     backlog_end: Sequence,
-    marked_events: Cell<u32>,
+    /// How many events and activities the stage has begun after a crash, apart from the crash's retry.
+    begun_tasks: Cell<u32>,
     /// The sequence of the stage's last crash. `None` once the stage has advanced beyond that sequence.
     suspect: Cell<Option<Sequence>>,
 }
@@ -48,7 +49,7 @@ impl PipelineCrashes {
             id,
             pipeline: self.pipeline.clone(),
             backlog_end: committed,
-            marked_events: Cell::new(0),
+            begun_tasks: Cell::new(0),
             suspect: Cell::new(suspect),
         }
     }
@@ -91,11 +92,9 @@ impl CrashGuard {
         run()
     }
 
-    /// Fails if the verdict on the stage's last crash forbids the event or activity at `place`. Otherwise, it
-    /// may set a marker, which tells the next process what the stage was doing if this one is killed.
-    ///
-    /// It sets a marker if the stage has crashed at `place`, or is still working off its backlog after a
-    /// crash. `None` means that the stage may run without a marker.
+    /// Prepares the stage to run the event or activity at `place` after a crash, or fails if the verdict on
+    /// that crash forbids it. Returns a marker if one is needed. A marker tells the next process what the
+    /// stage was doing if this one is killed.
     fn admit<'a>(
         &self,
         open: &'a Open,
@@ -107,34 +106,36 @@ impl CrashGuard {
                 return Err(refusal);
             }
             if record.place == place {
+                // This is the retry of what has crashed.
                 self.suspect.set(None);
-                let is_suspect = true;
-                return Ok(Some(open.mark(place, is_suspect, stopper)));
+                return Ok(Some(open.mark_suspect(place, stopper)));
             }
         }
-        let count = self.marked_events.get();
-        self.marked_events.set(count.saturating_add(1));
-        let is_in_backlog = place.sequence < self.backlog_end;
-        let is_marked = match open.crashes {
-            0 => false,
-            1 => is_in_backlog && count < MAX_MARKED_EVENTS,
-            _ => is_in_backlog || count < MIN_MARKED_EVENTS,
-        };
-        let is_suspect = false;
-        if is_marked { Ok(Some(open.mark(place, is_suspect, stopper))) } else { Ok(None) }
+        Ok(self.mark_if_needed(open, place, stopper))
     }
 
-    /// Returns the record of the stage's last crash, if its verdict applies at `place`. It applies where the
-    /// crash happened. If that was outside an event, such as while saving a snapshot, it also applies when
-    /// the stage starts.
+    /// Sets a marker if the stage is still working off its backlog after a crash. Repeated crashes make it
+    /// mark more events.
+    fn mark_if_needed<'a>(&self, open: &'a Open, place: Place, stopper: &Stopper) -> Option<Marker<'a>> {
+        let earlier_tasks = self.begun_tasks.get();
+        self.begun_tasks.set(earlier_tasks.saturating_add(1));
+        let is_in_backlog = place.sequence < self.backlog_end;
+        let needs_marker = match open.crashes {
+            0 => false,
+            1 => is_in_backlog && earlier_tasks < MAX_MARKED_EVENTS,
+            // On a replica, the backlog may be longer than it seemed when the stage started.
+            _ => is_in_backlog || earlier_tasks < MIN_MARKED_EVENTS,
+        };
+        if needs_marker { Some(open.mark(place, stopper)) } else { None }
+    }
+
+    /// Returns the record of the stage's last crash, if its verdict applies at `place`.
     fn due_record(&self, open: &Open, place: Place) -> Option<Record> {
         let crashed_at = self.suspect.get()?;
-        let starts_after_crash_in_activity = crashed_at < 0 && place.sequence == Activity::Start as Sequence;
-        if place.sequence == crashed_at || starts_after_crash_in_activity {
-            lock(&open.state).pending(self.id).cloned()
-        } else {
-            None
+        if !verdict_applies(crashed_at, place.sequence) {
+            return None;
         }
+        lock(&open.state).pending(self.id).cloned()
     }
 
     /// Returns why the stage must not retry the event or activity at which it last crashed, or `None` if it
@@ -161,6 +162,15 @@ impl CrashGuard {
             ))),
         }
     }
+}
+
+/// Whether the verdict on a crash at `crashed_at` applies at `sequence`. It applies where the crash happened.
+/// If that was outside an event, such as while saving a snapshot, it also applies when the stage starts.
+fn verdict_applies(crashed_at: Sequence, sequence: Sequence) -> bool {
+    // An `Activity` is stored as a negative sequence.
+    let was_outside_event = crashed_at < 0;
+    let is_starting = sequence == Activity::Start as Sequence;
+    sequence == crashed_at || (was_outside_event && is_starting)
 }
 
 /// Says what a stage does at a place with this sequence, which is an event or an activity.

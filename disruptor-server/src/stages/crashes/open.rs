@@ -56,6 +56,34 @@ impl State {
     pub(super) fn pending(&mut self, id: StageId) -> Option<&mut Record> {
         self.records.iter_mut().find(|record| record.place.id == id && record.verdict != Verdict::Cleared)
     }
+
+    /// Whether a stage that retries its crash has the right to run alone now. That right expires.
+    fn is_turn_taken(&self) -> bool {
+        self.turn.is_some_and(|turn| turn.began.elapsed() < ISOLATION_TIMEOUT)
+    }
+
+    fn has_markers(&self) -> bool {
+        self.slots.contains(&true)
+    }
+
+    /// Marks the first free slot as used, and returns it. Adds a slot if none is free.
+    fn take_slot(&mut self) -> usize {
+        if let Some(free) = self.slots.iter().position(|is_used| !is_used) {
+            self.slots[free] = true;
+            return free;
+        }
+        self.slots.push(true);
+        self.slots.len() - 1
+    }
+
+    /// Notes that a stage has got past the place of its last crash, and lets the other stages run again.
+    fn clear_suspect(&mut self, id: StageId) {
+        // If the stage was slow, another one may have the turn by now.
+        self.turn.take_if(|turn| turn.suspect == id);
+        if let Some(record) = self.pending(id) {
+            record.verdict = Verdict::Cleared;
+        }
+    }
 }
 
 impl Open {
@@ -95,31 +123,39 @@ impl Open {
         }
     }
 
-    /// Writes a marker for `place`, after waiting until no suspect is running. A suspect is a stage that
-    /// retries the place of its last crash. With `is_suspect`, this also waits until the other stages have
-    /// cleared their markers, so that another crash can have only one cause. Each wait has a time limit.
-    pub(super) fn mark(&self, place: Place, is_suspect: bool, stopper: &Stopper) -> Marker<'_> {
-        let is_recent = |began: Instant| began.elapsed() < ISOLATION_TIMEOUT;
-        let is_turn_taken = |state: &State| state.turn.is_some_and(|turn| is_recent(turn.began));
-        let mut state = self.wait(stopper, is_turn_taken);
-        if is_suspect {
-            let claimed_at = Instant::now();
-            // Claim the turn now. Postdate its start, so that the turn can't expire during the wait below.
-            state.turn = Some(Turn { suspect: place.id, began: claimed_at + ISOLATION_TIMEOUT });
-            drop(state);
-            let has_markers = |state: &State| state.slots.contains(&true);
-            state = self.wait(stopper, |state| has_markers(state) && is_recent(claimed_at));
-            state.turn = Some(Turn { suspect: place.id, began: Instant::now() });
-        }
-        Marker { open: self, place, slot: self.set_marker(&mut state, place), is_suspect }
+    /// Writes a marker for `place`. If another stage is retrying its crash, this first waits for that stage,
+    /// for a limited time.
+    pub(super) fn mark(&self, place: Place, stopper: &Stopper) -> Marker<'_> {
+        let mut state = self.wait(stopper, State::is_turn_taken);
+        let slot = self.set_marker(&mut state, place);
+        Marker { open: self, place, slot, is_suspect: false }
+    }
+
+    /// Writes a marker for a stage that retries the place of its last crash. It first waits, for a limited
+    /// time, until the stage can run alone, so that another crash can have only one cause.
+    pub(super) fn mark_suspect(&self, place: Place, stopper: &Stopper) -> Marker<'_> {
+        let claimed_at = self.claim_turn(place.id, stopper);
+        // Let the stages that are already running finish.
+        let mut state =
+            self.wait(stopper, |state| state.has_markers() && claimed_at.elapsed() < ISOLATION_TIMEOUT);
+        state.turn = Some(Turn { suspect: place.id, began: Instant::now() });
+        let slot = self.set_marker(&mut state, place);
+        Marker { open: self, place, slot, is_suspect: true }
+    }
+
+    /// Waits until no other stage has the turn to run alone, and claims it, which holds back new markers.
+    /// Returns the time of the claim.
+    fn claim_turn(&self, suspect: StageId, stopper: &Stopper) -> Instant {
+        let mut state = self.wait(stopper, State::is_turn_taken);
+        let now = Instant::now();
+        // Postdate the start, so that the turn can't expire while the caller waits for the running stages.
+        state.turn = Some(Turn { suspect, began: now + ISOLATION_TIMEOUT });
+        now
     }
 
     /// Writes a marker to a free slot, and returns the slot.
     pub(super) fn set_marker(&self, state: &mut State, place: Place) -> usize {
-        let slot = state.slots.iter().position(|is_used| !is_used).unwrap_or(state.slots.len());
-        let length = state.slots.len().max(slot + 1);
-        state.slots.resize(length, false);
-        state.slots[slot] = true;
+        let slot = state.take_slot();
         // A stopped server's file is already unlinked, so this write can't affect another server.
         log::mark(&self.log, slot, Some(place));
         slot
@@ -158,11 +194,8 @@ impl Drop for Marker<'_> {
         let mut state = lock(&self.open.state);
         self.open.clear_marker(&mut state, self.slot);
         if self.is_suspect {
-            // The process has survived the retry, so the suspect's turn ends, and it is cleared.
-            state.turn.take_if(|turn| turn.suspect == self.place.id);
-            if let Some(record) = state.pending(self.place.id) {
-                record.verdict = Verdict::Cleared;
-            }
+            // The stage has retried the place of its last crash, and the process has survived.
+            state.clear_suspect(self.place.id);
             self.open.store(&state);
         }
     }

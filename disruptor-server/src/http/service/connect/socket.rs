@@ -242,27 +242,37 @@ impl Socket {
         Ok(())
     }
 
-    /// Tells the client why the connection ends.
+    /// Tells the client why the connection ends, and closes it.
     pub(super) async fn close(mut self, end: End) {
-        let close = async {
-            let (code, reason) = match end {
-                // This sends the confirmation if the client has sent a close frame.
-                End::Gone => return self.stream.flush().await.ok(),
-                End::Idle => (CloseCode::Normal, "the connection was idle"),
-                End::Failed(failure) => {
-                    Frame::Error { problem: failure.to_line().as_bytes() }.encode(&mut self.outgoing);
-                    ((STATUS_CODES + failure.status()).into(), "the last frame has the reason")
-                }
-            };
-            poll_fn(|context| self.poll_send(context)).await.ok()?;
-            self.stream.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await.ok()?;
-            // Closing a socket with unread input resets the connection, and the client may miss the reason.
-            let stream = &mut self.stream.get_mut().stream;
-            stream.shutdown().await.ok()?;
-            tokio::io::copy(stream, &mut tokio::io::sink()).await.ok().map(drop)
-        };
         // Ignore errors and timeouts, because the connection is dropped next anyway.
-        let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.send_close(end)).await;
+    }
+
+    /// Sends the remaining frames and a close frame with the reason, and waits for the client to close its
+    /// side. If the client is gone, this only flushes.
+    async fn send_close(&mut self, end: End) -> Result<(), End> {
+        let frame = match end {
+            // Flushing sends the confirmation if the client has sent a close frame.
+            End::Gone => return self.stream.flush().await.map_err(|_| End::Gone),
+            End::Idle => CloseFrame { code: CloseCode::Normal, reason: "the connection was idle".into() },
+            End::Failed(failure) => {
+                Frame::Error { problem: failure.to_line().as_bytes() }.encode(&mut self.outgoing);
+                let code = CloseCode::from(STATUS_CODES + failure.status());
+                CloseFrame { code, reason: "the last frame has the reason".into() }
+            }
+        };
+        poll_fn(|context| self.poll_send(context)).await?;
+        self.stream.send(Message::Close(Some(frame))).await.map_err(|_| End::Gone)?;
+        // Closing a socket with unread input resets the connection, and the client may miss the reason.
+        self.discard_remaining_input().await.map_err(|_| End::Gone)
+    }
+
+    /// Closes the sending side, and discards what arrives until the client has closed its side.
+    async fn discard_remaining_input(&mut self) -> io::Result<()> {
+        let stream = &mut self.stream.get_mut().stream;
+        stream.shutdown().await?;
+        tokio::io::copy(stream, &mut tokio::io::sink()).await?;
+        Ok(())
     }
 }
 
@@ -301,6 +311,22 @@ struct Metered {
     memory: Reservation,
 }
 
+impl Metered {
+    /// Makes the reservation cover the buffer for what has arrived of the current message. Fails with
+    /// `OutOfMemory` if the budget has no room.
+    #[inline]
+    fn reserve_for_message(&mut self) -> io::Result<()> {
+        // The connection's base memory covers the first `READ_BYTES`.
+        let uncovered = self.message_bytes.saturating_sub(READ_BYTES);
+        // The library's buffer grows by doubling.
+        let needed = (2 * uncovered).next_multiple_of(STEP_BYTES);
+        if needed <= self.memory.bytes() {
+            return Ok(());
+        }
+        if self.memory.try_resize(needed) { Ok(()) } else { Err(ErrorKind::OutOfMemory.into()) }
+    }
+}
+
 impl AsyncRead for Metered {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -312,10 +338,7 @@ impl AsyncRead for Metered {
         let new_bytes = into.filled().len() - before;
         self.message_bytes += new_bytes;
         self.received_bytes += new_bytes as u64;
-        // The library's buffer grows by doubling. The connection's base memory covers its first `READ_BYTES`.
-        let needed = (2 * self.message_bytes.saturating_sub(READ_BYTES)).next_multiple_of(STEP_BYTES);
-        let fits = needed <= self.memory.bytes() || self.memory.try_resize(needed);
-        Poll::Ready(if fits { Ok(()) } else { Err(ErrorKind::OutOfMemory.into()) })
+        Poll::Ready(self.reserve_for_message())
     }
 }
 
