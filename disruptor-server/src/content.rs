@@ -66,15 +66,34 @@ fn is_cloud_event(data: &[u8]) -> bool {
 /// letter replaces the data but keeps the attributes.
 pub(crate) fn content_type<'a>(event: &Event<'a>) -> Option<&'a str> {
     let declared = event.attribute(Attributes::CONTENT_TYPE)?;
-    let is_former_cloud_event = declared == CLOUD_EVENT && !is_cloud_event(event.payload());
-    if !event.is_json() {
-        return if is_former_cloud_event { None } else { Some(declared) };
+    if declared == CLOUD_EVENT && !is_cloud_event(event.payload()) {
+        // The data was replaced, so its type is known only if it is JSON.
+        return if event.is_json() { Some(JSON) } else { None };
     }
-    if is_former_cloud_event || !declares_json(declared) {
-        return Some(JSON);
+    Some(if event.is_json() { type_of_json(declared) } else { declared })
+}
+
+/// Returns the media type of data that is known to be JSON, and was declared with this type.
+fn type_of_json(declared: &str) -> &str {
+    if !declares_json(declared) {
+        return JSON;
     }
     // JSON is converted to UTF-8 when it is published, so another charset no longer applies.
-    Some(if has_foreign_charset(declared) { essence(declared) } else { declared })
+    if has_foreign_charset(declared) { essence(declared) } else { declared }
+}
+
+/// Whether a declared media type says nothing certain about the data: data that is declared as JSON may not
+/// be JSON, and `curl -d` declares any body as a form.
+fn is_unreliable(media: &str) -> bool {
+    declares_json(media) || essence(media).eq_ignore_ascii_case(FORM)
+}
+
+/// Whether an event's data may be JSON although another type is declared. `fetch` and `sendBeacon` label even
+/// JSON as `text/plain`.
+fn may_be_mislabelled_json(event: &Event<'_>) -> bool {
+    let looks_like_json = matches!(event.payload().trim_ascii_start(), [b'{' | b'[', ..]);
+    // The sender of an event with attributes, such as a CloudEvent, has chosen its type on purpose.
+    looks_like_json && !has_attributes(event)
 }
 
 impl<'a> Data<'a> {
@@ -93,17 +112,15 @@ impl<'a> Data<'a> {
     #[cold]
     pub(crate) fn of_unmarked(event: &Event<'a>) -> Self {
         let bytes = event.payload();
-        // Data that is declared as JSON may not be JSON, and `curl -d` declares any body as a form.
-        let is_reliable = |media: &&str| !declares_json(media) && !essence(media).eq_ignore_ascii_case(FORM);
-        let Some(media) = content_type(event).filter(is_reliable) else { return Self::guess(bytes) };
+        let Some(media) = content_type(event) else { return Self::guess(bytes) };
+        if is_unreliable(media) {
+            return Self::guess(bytes);
+        }
         // Text in another charset can be read as UTF-8 only if it is ASCII. Zero bytes are a sign of UTF-16.
         if has_foreign_charset(media) && (!bytes.is_ascii() || bytes.contains(&0)) {
             return Self::Binary(bytes);
         }
-        let looks_like_json = matches!(bytes.trim_ascii_start(), [b'{' | b'[', ..]);
-        // `fetch` and `sendBeacon` label even JSON as `text/plain`, so ignore the declared type. But trust
-        // the type of an event with attributes, such as a CloudEvent, whose sender has chosen it on purpose.
-        if looks_like_json && !has_attributes(event) {
+        if may_be_mislabelled_json(event) {
             return Self::guess(bytes);
         }
         str::from_utf8(bytes).map_or(Self::Binary(bytes), Self::Text)

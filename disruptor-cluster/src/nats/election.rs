@@ -90,19 +90,27 @@ impl Candidate {
     /// Collects responses from the other replicas until the result of the poll is certain or `timeout` has
     /// passed.
     pub(super) async fn poll(&self, rpc: &Rpc, timeout: Duration) -> Vec<Standing> {
-        let mut responses: Vec<Standing> = Vec::new();
-        let collect = async {
-            let mut inbox = rpc.poll().await?;
-            while !self.is_decided(&responses) {
-                // NATS itself responds, with a status, if nobody listens.
-                let message = inbox.next().await.filter(|message| message.status.is_none())?;
-                responses.extend(Standing::decode(&message.payload).filter(|it| it.node != self.own.node));
-            }
-            Some(())
-        };
+        let mut responses = Vec::new();
         // Replicas that haven't responded by the timeout count as absent.
-        let _ = tokio::time::timeout(timeout, collect).await;
+        let _ = tokio::time::timeout(timeout, self.collect_responses(rpc, &mut responses)).await;
         responses
+    }
+
+    /// Sends a poll, and adds the other replicas' responses until the result is certain or no more can come.
+    async fn collect_responses(&self, rpc: &Rpc, responses: &mut Vec<Standing>) {
+        let Some(mut inbox) = rpc.poll().await else { return };
+        while !self.is_decided(responses) {
+            let Some(message) = inbox.next().await else { return };
+            // NATS itself responds, with a status, if nobody listens.
+            if message.status.is_some() {
+                return;
+            }
+            if let Some(standing) = Standing::decode(&message.payload)
+                && standing.node != self.own.node
+            {
+                responses.push(standing);
+            }
+        }
     }
 
     /// Whether the poll can end early: every voter has responded or exited, or a majority already lets the
@@ -126,25 +134,39 @@ impl Candidate {
 
     /// Decides from the responses to a poll whether the candidate may stand for election.
     pub(super) fn judge(&self, responses: &[Standing]) -> Verdict {
-        let own = &self.own;
-        let is_overruled = responses.iter().any(|it| it.ballot.generation > own.ballot.generation);
-        let would_begin_second_history = own.is_blank() && responses.iter().any(|it| it.end() > 0);
-        if is_overruled || would_begin_second_history {
+        if responses.iter().any(|it| self.is_ruled_out_by(it)) {
             return Verdict::Defer;
         }
-        // Of two replicas that are equally far, one that is attached to the log is the better.
-        let is_better = |it: &Standing| self.compare(it).then(it.is_attached.cmp(&own.is_attached)).is_gt();
-        let has_better_rival = responses.iter().any(|it| it.can_lead && is_better(it));
+        let has_better_rival = responses.iter().any(|it| self.is_better_rival(it));
         if has_better_rival && self.is_patient {
             return Verdict::Defer;
         }
+        // A candidate that has waited long enough stands even against a better rival, if it has the votes.
         let missing = self.missing(responses);
         if self.count_votes(responses, &missing) >= self.needed_votes(responses) {
-            Verdict::Stand
-        } else if has_better_rival {
-            Verdict::Defer
-        } else {
-            Verdict::Missing(missing)
+            return Verdict::Stand;
+        }
+        if has_better_rival { Verdict::Defer } else { Verdict::Missing(missing) }
+    }
+
+    /// Whether the other replica's response forbids the candidate to stand, whatever votes it has.
+    fn is_ruled_out_by(&self, other: &Standing) -> bool {
+        // The generation grows whenever an operator resolves the stream.
+        let has_missed_resolve = other.ballot.generation > self.own.ballot.generation;
+        let would_begin_second_history = self.own.is_blank() && other.end() > 0;
+        has_missed_resolve || would_begin_second_history
+    }
+
+    /// Whether the other replica could take over, and would be a better leader than the candidate.
+    fn is_better_rival(&self, other: &Standing) -> bool {
+        if !other.can_lead {
+            return false;
+        }
+        match self.compare(other) {
+            Ordering::Greater => true,
+            // Of two replicas that are equally far, the better is one whose history the log continues.
+            Ordering::Equal => other.is_attached && !self.own.is_attached,
+            Ordering::Less => false,
         }
     }
 
@@ -185,75 +207,97 @@ impl Candidate {
         other.history.cmp(&self.own.history).then(records)
     }
 
-    /// Returns the standing of the replica that holds this voter's vote, which may be the candidate's own. A
-    /// vote belongs to a disk, so the replica may be on a node with another name now. Returns `None` if that
-    /// replica hasn't responded.
+    /// Returns the standing of the replica that holds this voter's vote, which may be the candidate's own.
+    /// Returns `None` if that replica hasn't responded.
     fn holder<'a>(&'a self, voter: &str, responses: &'a [Standing]) -> Option<&'a Standing> {
-        let all = || responses.iter().chain([&self.own]);
-        let named = all().find(|it| it.node == voter && self.voters.has(voter, it.instance));
-        named.or_else(|| all().find(|it| self.voters.former_name(&it.node, it.instance) == Some(voter)))
+        let mut all = responses.iter().chain([&self.own]);
+        // A vote belongs to a disk, which `instance` identifies. Usually its node still has the voter's name.
+        let under_same_name = all.clone().find(|it| it.node == voter && self.voters.has(voter, it.instance));
+        if under_same_name.is_some() {
+            return under_same_name;
+        }
+        // Otherwise the disk may be on a node with another name now.
+        all.find(|it| self.voters.former_name(&it.node, it.instance) == Some(voter))
     }
 
-    /// Returns the voters that don't confirm that the candidate has everything that they have acknowledged.
-    /// Such a voter hasn't responded, is ahead of the candidate, has lost its events, or has notes that the
-    /// candidate lacks.
+    /// Returns the voters that haven't responded, or whose responses don't support the candidate.
     fn missing(&self, responses: &[Standing]) -> Vec<String> {
-        let agrees = |it: &Standing| {
-            // Every voter has caught up once, so a replica without a rank has lost its events since.
-            let has_forgotten = self.has_quorum() && it.history.ballot == Ballot::default();
-            let has_later_notes = self.needs_snapshot
-                && it.history.ballot == self.own.history.ballot
-                && it.record > self.own.record;
-            self.compare(it).is_le() && !has_forgotten && !has_later_notes
-        };
-        let is_missing = |voter: &&String| !self.holder(voter, responses).is_some_and(agrees);
-        self.voters.names.iter().filter(is_missing).cloned().collect()
+        let supports = |voter: &str| self.holder(voter, responses).is_some_and(|it| self.is_supported_by(it));
+        self.voters.names.iter().filter(|voter| !supports(voter.as_str())).cloned().collect()
+    }
+
+    /// Whether a voter's standing confirms that the candidate has everything that the voter has acknowledged.
+    fn is_supported_by(&self, voter: &Standing) -> bool {
+        let is_ahead = self.compare(voter).is_gt();
+        if is_ahead {
+            return false;
+        }
+        // Every voter has caught up with a term once, so one without a term has lost its events since.
+        if self.has_quorum() && voter.history.ballot == Ballot::default() {
+            return false;
+        }
+        // A candidate in the middle of a snapshot has events without the notes between them. So a later
+        // record of the same term may be a note that the candidate lacks.
+        let is_same_term = voter.history.ballot == self.own.history.ballot;
+        let has_later_notes = self.needs_snapshot && is_same_term && voter.record > self.own.record;
+        !has_later_notes
     }
 
     /// Whether the log's last record, whose headers are `last`, shows that the stream may have moved on
     /// without the replicas in this poll. The candidate must then not rebuild the log from its replica.
     /// `is_unread` says that the record comes after the candidate's last record.
     pub(super) fn is_outrun(&self, responses: &[Standing], last: &Stamp, is_unread: bool) -> bool {
-        // A later generation means that an operator has resolved the stream in favor of another replica, so
-        // this replica's list of voters is obsolete.
-        if last.generation != self.own.ballot.generation {
-            return last.generation > self.own.ballot.generation;
+        match last.generation.cmp(&self.own.ballot.generation) {
+            // An operator has resolved the stream in favor of another replica, so this replica's list of
+            // voters is obsolete.
+            Ordering::Greater => true,
+            // The record is from before an operator's last resolve, so it no longer counts.
+            Ordering::Less => false,
+            Ordering::Equal => {
+                let lacks_acknowledged_events = last.commit.is_some_and(|it| it.next > self.own.end());
+                lacks_acknowledged_events || (is_unread && self.may_be_acknowledged(responses, last))
+            }
         }
-        let lacks_acknowledged_events = last.commit.is_some_and(|commit| commit.next > self.own.end());
-        if lacks_acknowledged_events {
-            return true;
-        }
-        if !is_unread {
-            return false;
-        }
+    }
+
+    /// Whether the records up to `last`, which the candidate hasn't read, may have been acknowledged.
+    fn may_be_acknowledged(&self, responses: &[Standing], last: &Stamp) -> bool {
         // With fewer than three voters, the others may have continued without a majority.
         if self.voters.len() < MIN_QUORUM_VOTERS {
             return true;
         }
-        // A voter whose disk was restored from a backup no longer has records that it has confirmed. So the
-        // unread records are known to be unacknowledged only if no voter is missing.
-        let may_be_acknowledged = last.commit.is_some_and(|commit| commit.has_majority);
-        may_be_acknowledged && !self.missing(responses).is_empty()
+        // Nothing is acknowledged before a majority has caught up with the term.
+        let had_majority = last.commit.is_some_and(|commit| commit.has_majority);
+        if !had_majority {
+            return false;
+        }
+        // A voter whose disk was restored from a backup no longer has records that it has confirmed. So it
+        // takes all voters, and not only a majority, to show that the records are unacknowledged.
+        !self.missing(responses).is_empty()
     }
 
-    /// Returns the voters of the new term, under their current names. With fewer than three voters, no quorum
-    /// is required: voters that didn't respond to the poll or are detached from the log are dropped, and the
-    /// candidate is added.
+    /// Returns the voters of the new term, under their current names.
     pub(super) fn next_voters(&self, responses: &[Standing]) -> Roster {
-        if self.voters.len() >= MIN_QUORUM_VOTERS {
-            let next = self.voters.renamed(|voter| Some(&self.holder(voter, responses)?.node));
-            assert!(next.len() == self.voters.len(), "an election must not change the majority");
-            return next;
+        if self.voters.len() < MIN_QUORUM_VOTERS {
+            // No quorum is required, so the election may drop voters, and add the candidate.
+            return self.attached_voters(responses).with(&self.own.node, self.own.instance);
         }
-        let attached_holder = |voter: &str| self.holder(voter, responses).filter(|it| it.is_attached);
+        let next = self.voters.renamed(|voter| Some(&self.holder(voter, responses)?.node));
+        assert!(next.len() == self.voters.len(), "an election must not change the majority");
+        next
+    }
+
+    /// Returns the voters that took part in the poll and whose histories the log continues, under their
+    /// current names.
+    fn attached_voters(&self, responses: &[Standing]) -> Roster {
         let mut kept = self.voters.clone();
         for voter in &self.voters.names {
-            if attached_holder(voter).is_none() {
+            let is_attached = self.holder(voter, responses).is_some_and(|it| it.is_attached);
+            if !is_attached {
                 kept = kept.without(voter);
             }
         }
-        let next = kept.renamed(|voter| Some(&attached_holder(voter)?.node));
-        next.with(&self.own.node, self.own.instance)
+        kept.renamed(|voter| Some(&self.holder(voter, responses)?.node))
     }
 }
 

@@ -72,6 +72,26 @@ struct Probed {
     recent_latency: Option<Latency>,
 }
 
+/// The problems of the last two rounds of checks, so that each is reported once, and again only if it clears
+/// and recurs. A problem is an agent's index and a reason.
+#[derive(Default)]
+struct Problems {
+    last_round: BTreeSet<(usize, AlertReason)>,
+    this_round: BTreeSet<(usize, AlertReason)>,
+}
+
+impl Problems {
+    fn begin_round(&mut self) {
+        self.last_round = std::mem::take(&mut self.this_round);
+    }
+
+    /// Adds a problem to this round. Returns true if neither round had it yet.
+    fn insert(&mut self, agent: usize, reason: AlertReason) -> bool {
+        let is_first_in_round = self.this_round.insert((agent, reason));
+        is_first_in_round && !self.last_round.contains(&(agent, reason))
+    }
+}
+
 impl Probe {
     fn read(&self) -> Vec<Probed> {
         let statuses = self.lags.statuses(&self.agents);
@@ -90,16 +110,16 @@ impl Probe {
     /// Evaluates the alert rules every second, until the sender of the `stops` channel is dropped.
     pub(super) fn watch(&self, limits: AlertLimits, mut hook: Hook, stops: &Receiver<()>) {
         let mut trackers = vec![Tracker::new(Reading::default(), Instant::now()); self.agents.len()];
-        let mut problems = BTreeSet::new();
+        let mut problems = Problems::default();
         while stops.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            let earlier_problems = std::mem::take(&mut problems);
+            problems.begin_round();
             let now = Instant::now();
-            for (index, probed) in self.read().into_iter().enumerate() {
-                trackers[index].record(probed.reading, now);
-                for reason in trackers[index].violations(&limits).into_iter().map(|it| it.reason) {
-                    // Each problem is reported once, and again only if it clears and recurs.
-                    let problem = (index, reason);
-                    let is_new = problems.insert(problem) && !earlier_problems.contains(&problem);
+            for (agent, probed) in self.read().into_iter().enumerate() {
+                let tracker = &mut trackers[agent];
+                tracker.record(probed.reading, now);
+                for violation in tracker.violations(&limits) {
+                    let reason = violation.reason;
+                    let is_new = problems.insert(agent, reason);
                     if is_new {
                         hook(&Alert { reason, agent: probed.status.clone(), latency: probed.recent_latency });
                     }
@@ -112,14 +132,16 @@ impl Probe {
 impl<M: MessageType> Engine<M> {
     /// Returns a probe for all workers, which can read their status without borrowing the engine.
     pub(super) fn probe(&self) -> Probe {
-        let upstream = |worker: &Arc<Shared>| {
-            let own_entry = self.order.iter().filter(|(name, _)| *name == worker.agent);
-            let upstream_agents: Vec<_> = own_entry.flat_map(|(_, upstream)| upstream).collect();
-            let is_upstream = |other: &usize| upstream_agents.contains(&&self.agents[*other].agent);
-            (0..self.agents.len()).filter(is_upstream).collect()
-        };
-        let upstream = self.agents.iter().map(upstream).collect();
+        let upstream = self.agents.iter().map(|worker| self.upstream_workers(&worker.agent)).collect();
         Probe { lags: self.backend.lags(), agents: self.agents.clone(), upstream }
+    }
+
+    /// Returns the workers of the agents directly upstream of this agent, as indices into `self.agents`.
+    fn upstream_workers(&self, agent: &str) -> Vec<usize> {
+        let is_upstream = |worker: &Shared| {
+            self.order.iter().any(|(name, upstream)| name == agent && upstream.contains(&worker.agent))
+        };
+        (0..self.agents.len()).filter(|index| is_upstream(&self.agents[*index])).collect()
     }
 
     /// Returns each agent's status, its input for the alert rules, and its direct upstream agents.

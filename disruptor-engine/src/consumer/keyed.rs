@@ -9,6 +9,7 @@ use super::Consumer;
 use crate::ConsumeError;
 use crate::envelope::Event;
 use crate::index::{Hit, HitReader};
+use crate::stream::batch::Batch;
 
 /// The key of a consumer, and the events that the index has found for it.
 #[derive(Debug, Default)]
@@ -56,15 +57,20 @@ impl Consumer {
         self.key.is_some()
     }
 
-    /// Moves to the next event that may have the key, and returns true. That is simply the next event if the
-    /// index isn't used. Returns false if no such event was found, after moving past the events that were
-    /// searched.
+    /// Moves to the next event that may have the key. Returns false if it has found none yet.
     pub(super) fn skip_to_key(&mut self) -> Result<bool, ConsumeError> {
         let limit = self.limit();
         let uses_index = self.update_hits(limit)?;
         if !uses_index {
+            // Without the index, any event may have the key, so stay at the next one.
             return Ok(true);
         }
+        self.skip_to_hit(limit)
+    }
+
+    /// Moves to the next event that the index has found, and loads it. If there is none below `limit`, this
+    /// moves past the events that were searched, and returns false.
+    fn skip_to_hit(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
         let Some(filter) = &mut self.key else { return Ok(true) };
         let Some(hit) = filter.hits.front().copied() else {
             self.next = filter.end;
@@ -72,45 +78,70 @@ impl Consumer {
             return Ok(false);
         };
         if hit.sequence >= limit {
-            // An upstream consumer was moved back after the lookup.
+            // An upstream consumer was moved back after the lookup. Keep the hit for later.
             self.next = self.next.max(limit);
             return Ok(false);
         }
         let stored = filter.reader.read(&self.core.tail(), &hit)?;
-        let mut batch = Arc::try_unwrap(std::mem::take(&mut self.batch)).unwrap_or_default();
-        batch.begin(hit.sequence);
-        batch.push(stored);
+        replace_with_one_event(&mut self.batch, hit.sequence, stored);
         filter.hits.pop_front();
-        self.batch = Arc::new(batch);
         self.next = hit.sequence;
         Ok(true)
     }
 
-    /// Looks up the key's events below `limit`, unless the last lookup still covers the next event. Returns
-    /// false if the next event is to be read without the index.
+    /// Makes the hits cover the next event, by a new lookup below `limit` if necessary. Returns false if that
+    /// event is to be read without the index instead.
     fn update_hits(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
-        let Some(filter) = &mut self.key else { return Ok(false) };
+        let Some(filter) = &self.key else { return Ok(false) };
+        // The last lookup still covers the event.
         if self.next < filter.end {
             return Ok(true);
         }
-        // A live consumer has the new events in memory, and filtering them is faster than a lookup.
-        let is_in_memory = self.batch.get(self.next).is_some()
-            || (self.is_live && self.core.window.find(self.next).is_some());
-        if is_in_memory || self.next < filter.scans_until {
+        // Filtering events in memory is faster than a lookup.
+        if self.has_next_in_memory() {
             return Ok(false);
         }
+        // An earlier lookup has shown that the index lacks the event.
+        if self.next < filter.scans_until {
+            return Ok(false);
+        }
+        self.look_up_hits(limit)
+    }
+
+    /// Whether the next event is in the consumer's batch or, for a live consumer, in the stream's memory.
+    #[inline]
+    fn has_next_in_memory(&self) -> bool {
+        self.batch.get(self.next).is_some() || (self.is_live && self.core.window.find(self.next).is_some())
+    }
+
+    /// Asks the index for the key's events from the next event up to `limit`, and stores them as the hits.
+    /// Returns false if the index doesn't reach the next event. Fails if that event was removed.
+    fn look_up_hits(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
+        let Some(filter) = &mut self.key else { return Ok(false) };
         let lookup = self.core.find_hits(&filter.key, self.next..limit)?;
+        // The indexed range begins with the oldest retained event.
         let first = lookup.indexed.start.max(self.core.first_visible());
         if self.next < first {
             return Err(ConsumeError::Gone { wanted: self.next, first });
         }
         if self.next >= lookup.indexed.end {
+            // The index couldn't be written, so read every event up to `limit` before trying again.
             filter.scans_until = limit;
             return Ok(false);
         }
         filter.hits = lookup.found.into();
         filter.end = lookup.indexed.end;
+        // The hits have their own reader, so close the one that reads the journal in order.
         self.follow = None;
         Ok(true)
     }
+}
+
+/// Replaces a batch by one with only this event. Reuses the batch's memory, unless it is shared.
+#[inline]
+fn replace_with_one_event(batch: &mut Arc<Batch>, sequence: Sequence, stored: &[u8]) {
+    let mut reused = Arc::try_unwrap(std::mem::take(batch)).unwrap_or_default();
+    reused.begin(sequence);
+    reused.push(stored);
+    *batch = Arc::new(reused);
 }

@@ -119,25 +119,28 @@ impl Translation<'_> {
         }
     }
 
-    /// Removes BadBatch's keys that turn clustering on or off (`SWITCHES`). A key that is true becomes an
-    /// empty table `server.cluster`, which turns clustering on here. If that table exists, it stays as it is.
+    /// Removes BadBatch's keys that turn clustering on or off, and turns it on here if one of them is true.
     fn apply_switches(&mut self) -> Result<(), ConfigError> {
+        let has_cluster_table = self.written.pointer(CLUSTER).is_some();
         for key in SWITCHES {
             match self.written.pointer(key) {
-                Some(Value::Bool(true)) => {
-                    self.document.replace(key, "{}")?;
-                    self.document.rename(key, CLUSTER);
-                }
-                Some(Value::Bool(false)) if self.written.pointer(CLUSTER).is_some() => {
-                    self.ignore(key, "`server.cluster` is set");
-                }
-                None | Some(Value::Bool(false)) => {}
+                Some(Value::Bool(true)) => self.turn_into_cluster_table(key)?,
+                Some(Value::Bool(false)) if has_cluster_table => self.ignore(key, "`server.cluster` is set"),
+                Some(Value::Bool(false)) | None => {}
                 Some(_) => {
                     self.errors.push(Problem::new(format!("{} must be true or false", name(key))).at(key))
                 }
             }
             self.document.remove(key);
         }
+        Ok(())
+    }
+
+    /// Turns a key into an empty table `server.cluster`, which is how this server turns clustering on. If
+    /// that table exists, it stays as it is.
+    fn turn_into_cluster_table(&mut self, key: &str) -> Result<(), ConfigError> {
+        self.document.replace(key, "{}")?;
+        self.document.rename(key, CLUSTER);
         Ok(())
     }
 
@@ -198,20 +201,21 @@ impl Translation<'_> {
     }
 }
 
-/// Turns `server.host` into a whole address. `server.port` alone stands for a port on the loopback address.
+/// Replaces `server.host` and `server.port`, if the file has either, by a `server.host` with the whole
+/// address. Changes nothing if one of them has the wrong type.
 fn join_host_and_port(document: &mut Document, written: &Value) -> Result<(), ConfigError> {
-    let host = &written["server"]["host"];
-    let port = &written["server"]["port"];
-    let has_right_types = (host.is_null() || host.is_string()) && (port.is_null() || port.is_u64());
-    if !has_right_types {
-        return Ok(());
-    }
-    // This removes the key `port`, and leaves a key `host` if the file has either. If it has neither,
-    // `replace` finds nothing to change.
+    let server = &written["server"];
+    let Some(address) = join_address(&server["host"], &server["port"]) else { return Ok(()) };
+    // If the file has both keys, this only removes `port`.
     document.rename("/server/port", "/server/host");
-    let host = host.as_str().unwrap_or("127.0.0.1");
-    let port = port.as_u64().unwrap_or(8080);
-    let is_ipv6 = host.parse::<std::net::Ipv6Addr>().is_ok();
-    let address = if is_ipv6 { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    // If the file has neither, this finds nothing to replace.
     document.replace("/server/host", &json!(address).to_string())
+}
+
+/// Returns `HOST:PORT`, with a default for each value that is null, or `None` if one has the wrong type.
+fn join_address(host: &Value, port: &Value) -> Option<String> {
+    let host = if host.is_null() { "127.0.0.1" } else { host.as_str()? };
+    let port = if port.is_null() { 8080 } else { port.as_u64()? };
+    let is_ipv6 = host.parse::<std::net::Ipv6Addr>().is_ok();
+    Some(if is_ipv6 { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
 }

@@ -216,10 +216,9 @@ fn caller(request: &Request) -> Caller {
 
 /// Streams the records of an export. A standby forwards the request to the leader.
 async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response, ApiError> {
-    // The stages of a service's outputs run on the leader of the service's log.
-    let service = find(&app, name)?.pipeline.spec().service.clone();
-    let is_replicated = |log: &&str| app.cluster.as_ref().is_some_and(|cluster| cluster.has(log));
-    let owner = service.as_deref().filter(is_replicated).unwrap_or(name);
+    // The leader of `owner` must answer. The stages of a service's outputs run on the leader of its log.
+    let service = replicated_service(&app, name)?;
+    let owner = service.as_deref().unwrap_or(name);
     let caller = caller(&request);
     let (head, _) = request.into_parts();
     // A standby may lag, and doesn't know which of its events are committed.
@@ -236,15 +235,33 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     hosted.flush().await;
     if matches!(export, Export::State) {
         // A new leader may not yet have committed all events that the previous leader acknowledged.
-        let stream = hosted.pipeline.stream();
-        let published = stream.next_sequence();
-        wait_for_commit(stream, || published.min(stream.next_sequence())).await?;
+        wait_for_published(&hosted).await?;
     }
+    let memory = reserve_for_export(&app, name, caller).await?;
+    stream_records(hosted, history, export, memory).await
+}
+
+/// Returns the service that this pipeline belongs to, if it has one and the service's log is replicated.
+fn replicated_service(app: &Shared, name: &str) -> Result<Option<String>, ApiError> {
+    let service = find(app, name)?.pipeline.spec().service.clone();
+    Ok(service.filter(|log| app.cluster.as_ref().is_some_and(|cluster| cluster.has(log))))
+}
+
+/// Waits until the events that were published so far are committed.
+async fn wait_for_published(hosted: &Hosted) -> Result<(), ApiError> {
+    let stream = hosted.pipeline.stream();
+    let published = stream.next_sequence();
+    // If the stream becomes shorter meanwhile, wait only for the events that it still has.
+    wait_for_commit(stream, || published.min(stream.next_sequence())).await
+}
+
+/// Reserves the memory for sending a pipeline's records. Fails if it isn't free within `MEMORY_TIMEOUT`.
+async fn reserve_for_export(app: &Shared, name: &str, caller: Caller) -> Result<Reservation, ApiError> {
     let mut memory = app.memory.account(name).with_client(caller.address).empty(Use::Requests);
     if tokio::time::timeout(MEMORY_TIMEOUT, memory.resize_async(COPIES * RECORD_BYTES)).await.is_err() {
-        return Err(refuse(&app, "the server has no memory for a backup now"));
+        return Err(refuse(app, "the server has no memory for a backup now"));
     }
-    stream_records(hosted, history, export, memory).await
+    Ok(memory)
 }
 
 /// Begins an export, and returns the response that streams its records. The response holds `memory`.
@@ -423,12 +440,7 @@ async fn unpack(
     let mut unpacker = Unpacker::new(app.pipelines.directory(), name);
     let mut buffer = Vec::new();
     while let Some(part) = memory.next_part(body, app.settings().limits.pause.0).await? {
-        let bytes = memory.bytes().max(COPIES * (buffer.len() + part.len()));
-        if bytes > memory.max_bytes() {
-            let help = "restore with `--data` while the server is stopped, or raise `server.memory`";
-            return Err(memory.too_large().help(help));
-        }
-        memory.reserve(bytes).await?;
+        reserve_for_buffer(memory, buffer.len() + part.len()).await?;
         buffer.extend_from_slice(&part);
         while let Some(record) = take_record(&mut buffer) {
             if app.is_stopping() {
@@ -444,6 +456,16 @@ async fn unpack(
         return Err(ApiError::bad_request("the backup ends in the middle of a record"));
     }
     Ok(unpacker)
+}
+
+/// Grows a body's memory, if necessary, to hold the copies of the records in a buffer of this size.
+async fn reserve_for_buffer(memory: &mut BodyMemory<'_>, buffer_bytes: usize) -> Result<(), ApiError> {
+    let bytes = memory.bytes().max(COPIES * buffer_bytes);
+    if bytes > memory.max_bytes() {
+        let help = "restore with `--data` while the server is stopped, or raise `server.memory`";
+        return Err(memory.too_large().help(help));
+    }
+    memory.reserve(bytes).await
 }
 
 /// Removes the first record from a buffer, and returns it. Returns `None` if that record is incomplete.
@@ -477,14 +499,19 @@ async fn add_record(
     blocking(add).await?
 }
 
-/// Learns from the cluster whether the pipeline exists. A client that skips existing pipelines relies on a
-/// 409, so a replica counts only if the list confirms it. Without a replica, a restore needs no list.
+/// Applies any creation, change or deletion of this pipeline that this server has missed in the cluster's
+/// list of pipelines, so that a restore can tell whether the pipeline exists.
 fn catch_up_for_restore(app: &Shared, definition: &Definition, is_local: bool) -> Result<(), ApiError> {
     const ACTION: &str = "restore the pipeline";
     let Some(cluster) = &app.cluster else { return Ok(()) };
-    if cluster.has(&definition.name) {
+    let has_replica = cluster.has(&definition.name);
+    if has_replica {
+        // The replica would cause a 409, on which a client that skips existing pipelines relies. But the
+        // pipeline may have been deleted, so fail if the list can't be read.
         cluster.catch_up(&definition.name, ACTION)?;
     } else if definition.is_replicated() && !is_local {
+        // Another server may have created the pipeline. Ignore errors, because without a replica, a restore
+        // must work even if the list can't be read.
         let _ = cluster.catch_up(&definition.name, ACTION);
     }
     Ok(())

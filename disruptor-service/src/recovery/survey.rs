@@ -10,7 +10,7 @@ use super::routes;
 use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
 use crate::config::Config;
-use crate::snapshot::{NOTES, Snapshot};
+use crate::snapshot::{NOTES, Saved, Snapshot};
 use crate::stages::wiring::Recipe;
 use crate::stored::decisions::Decisions;
 use crate::stored::entry::Entry;
@@ -97,8 +97,7 @@ pub(crate) fn survey<D: Declaration>(
     })
 }
 
-/// Returns the snapshots, the newest first. It leaves out a damaged one, and describes that in `problem`.
-/// With `ignore_snapshots`, it also leaves out one whose format this build doesn't know.
+/// Returns the usable snapshots, the newest first. A damaged one is described in `problem`.
 fn read_snapshots(
     log: &impl Source,
     log_end: Sequence,
@@ -107,27 +106,44 @@ fn read_snapshots(
 ) -> Result<Vec<Candidate>, Failure> {
     let mut snapshots = Vec::new();
     for name in NOTES {
-        let bytes = match log.note(name) {
-            Ok(Some(bytes)) => bytes,
-            Ok(None) => continue,
-            Err(error @ Error::Damaged { .. }) => {
-                *problem = Some(format!("recovery ignored a damaged snapshot: {error}"));
-                continue;
-            }
-            Err(error) => return Err(Failure::storage(error)),
-        };
+        let Some(bytes) = read_snapshot_note(log, name, problem)? else { continue };
         let snapshot = match Snapshot::decode(&bytes) {
+            Ok(snapshot) => snapshot,
+            // With `ignore_snapshots`, a format that this build doesn't know is no failure.
             Err(failure) if failure.kind == FailureKind::Version && config.ignores_snapshots => continue,
-            decoded => decoded?,
+            Err(failure) => return Err(failure),
         };
-        let is_change = |_, entry: Entry<'_>| entry.can_change_state();
-        let snapshot_end = snapshot.cursor.next;
-        let next_change = if snapshot_end < log_end { log.find(snapshot_end, is_change)? } else { None };
+        let next_change = find_change(log, snapshot.cursor.next..log_end)?;
         snapshots.push(Candidate { snapshot: snapshot.into(), bytes: bytes.len(), next_change });
     }
     // Despite its name, `age` is greater for a newer snapshot.
     snapshots.sort_by_key(|it| std::cmp::Reverse(it.snapshot.age()));
     Ok(snapshots)
+}
+
+/// Returns the bytes of a snapshot's note, or `None` if it is missing or damaged. Damage is described in
+/// `problem`.
+fn read_snapshot_note(
+    log: &impl Source,
+    name: &str,
+    problem: &mut Option<String>,
+) -> Result<Option<Vec<u8>>, Failure> {
+    match log.note(name) {
+        Ok(bytes) => Ok(bytes),
+        Err(error @ Error::Damaged { .. }) => {
+            *problem = Some(format!("recovery ignored a damaged snapshot: {error}"));
+            Ok(None)
+        }
+        Err(error) => Err(Failure::storage(error)),
+    }
+}
+
+/// Returns the sequence of the first entry that can change a state, in `tail`, the last part of the log.
+fn find_change(log: &impl Source, tail: Range<Sequence>) -> Result<Option<Sequence>, Failure> {
+    if tail.is_empty() {
+        return Ok(None);
+    }
+    log.find(tail.start, |_, entry: Entry<'_>| entry.can_change_state())
 }
 
 /// Returns the newest manifest. The manifest is stored in a note, and snapshots hold copies of it. If the
@@ -155,27 +171,40 @@ fn read_manifest(
 /// Reconstructs a manifest for data that was stored without one. The stateful stages follow from the snapshot
 /// and from the recorded `new_stages`, and `effects` has the names of the effects.
 fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
-    let stateful_stage = |name: &str, first_sequence: Sequence| Stage::new(name, false, first_sequence);
-    let mut stages = Vec::new();
-    let mut retired = Vec::new();
     let saved = snapshot.map_or(&[][..], |it| &it.states);
+    let mut stages = infer_saved_stages(saved, decisions);
+    let mut retired = Vec::new();
+    // Add the new stages that have no state in the snapshot.
+    for (name, &first_sequence) in &decisions.new_stages {
+        if saved.iter().any(|state| state.stage == *name) {
+            continue;
+        }
+        // A stage that had started before the snapshot would have a state in it, unless it was removed.
+        let was_removed = snapshot.is_some_and(|snapshot| first_sequence < snapshot.cursor.next);
+        if was_removed {
+            retired.push(name.clone());
+        } else {
+            stages.push(stateful_stage(name, first_sequence));
+        }
+    }
+    let is_effect = true;
+    stages.extend(effects.iter().map(|name| Stage::new(name, is_effect, 0)));
+    Manifest::unrecorded(stages, retired)
+}
+
+/// Returns the stages whose states a snapshot has saved.
+fn infer_saved_stages(saved: &[Saved], decisions: &Decisions) -> Vec<Stage> {
+    let mut stages = Vec::new();
     // A snapshot has one state for each worker of a stage.
     for workers in saved.chunk_by(|one, other| one.stage == other.stage) {
         let name = &workers[0].stage;
         let first_sequence = decisions.new_stages.get(name).copied().unwrap_or(0);
         stages.push(Stage { workers: Some(workers.len()), ..stateful_stage(name, first_sequence) });
     }
-    for (name, &first_sequence) in &decisions.new_stages {
-        if saved.iter().any(|saved| saved.stage == *name) {
-            continue;
-        }
-        // If the stage had started before the snapshot, but has no state in it, then it was removed.
-        if snapshot.is_some_and(|snapshot| first_sequence < snapshot.cursor.next) {
-            retired.push(name.clone());
-        } else {
-            stages.push(stateful_stage(name, first_sequence));
-        }
-    }
-    stages.extend(effects.iter().map(|name| Stage::new(name, true, 0)));
-    Manifest::unrecorded(stages, retired)
+    stages
+}
+
+fn stateful_stage(name: &str, first_sequence: Sequence) -> Stage {
+    let is_effect = false;
+    Stage::new(name, is_effect, first_sequence)
 }

@@ -36,7 +36,8 @@ use crate::ring::parts::Part;
 use crate::ring::ports::QueuedRecord;
 use crate::ring::sequencer::Sequencer;
 use crate::stages::wiring::Feed;
-use crate::stored::entry::{Entry, Origin};
+use crate::stored::cause::Cause;
+use crate::stored::entry::{Entry, Origin, SnapshotHash};
 use crate::stored::hashes::SnapshotHashes;
 
 /// How often a feeder that waits for the stages checks whether the run is ending.
@@ -66,6 +67,16 @@ pub(super) struct Feeder<D: Declaration> {
     pub(super) effects_version: Option<u64>,
 }
 
+/// What the feeder must do about its requests in this round.
+enum Asked {
+    Nothing,
+    Stop,
+    /// Publish a marker that carries these requests.
+    Marker(Requests),
+    /// A marker is wanted, but must wait until all earlier slots are committed.
+    MarkerLater,
+}
+
 /// Where the stage `replicate` stands.
 #[derive(Default)]
 pub(super) struct Replicate {
@@ -90,17 +101,27 @@ impl Replicate {
         half_ring - self.ahead.len()
     }
 
+    /// Returns true if the entry with this sequence would be the first that is ahead of the commit.
+    #[inline(always)]
+    fn would_begin_running_ahead(&self, sequence: Sequence) -> bool {
+        sequence >= self.committed && self.ahead.is_empty()
+    }
+
     /// Returns true if the entry with this sequence may enter the ring only as the first of a batch. `entry`
     /// is `None` if this build can't decode it.
     #[inline]
     fn must_begin_batch(&self, sequence: Sequence, entry: Option<Entry<'_>>) -> bool {
         if sequence < self.committed {
-            // A tentative call needs the results of all earlier entries.
+            // A scheduled call that earlier entries may cancel needs the results of all of them.
             return entry.is_some_and(|entry| entry.tentative_timer().is_some());
         }
-        // Only the first entry of a batch may begin to run ahead, and only calls of clients may follow it.
+        // Whether to run ahead of the commit is decided only between batches.
+        if self.would_begin_running_ahead(sequence) {
+            return true;
+        }
+        // Only calls of clients may follow the slots that are ahead.
         let is_from_client = entry.is_some_and(|entry| entry.is_from_client());
-        self.ahead.is_empty() || !is_from_client
+        !is_from_client
     }
 
     /// Lets the stage `replicate` pass the slots whose entries are below `committed`, and then runs `guests`,
@@ -149,7 +170,11 @@ impl<D: Declaration> Feeder<D> {
     /// the log was closed.
     #[inline]
     fn wait_for_log(&mut self, holds: impl Fn((Sequence, Sequence)) -> bool) -> bool {
-        self.consumer.wait_until(self.wait, holds) || self.handle.stopper.is_stopped()
+        if self.consumer.wait_until(self.wait, holds) {
+            return true;
+        }
+        // A request interrupts the wait by setting the stopper. Without one, the log was closed.
+        self.handle.stopper.is_stopped()
     }
 
     /// Returns the sequence of the first entry that isn't in the ring.
@@ -173,67 +198,93 @@ impl<D: Declaration> Feeder<D> {
             self.handle.stopper.resume();
             let (committed, synced) = self.consumer.ends();
             self.replicate.advance(committed, guests);
-            if self.handle.ports.is_live.get() {
-                // Tell the standbys which calls' outputs are known to read back, so that they skip that
-                // check.
-                self.consumer.set_checked(self.checked_from..self.shared.gate.processed());
-            }
-            let mut requests = lock(&self.handle.requests);
-            if requests.stop {
-                return Ok(());
-            }
-            // A marker waits until all earlier slots are committed, so that markers can't fill the ring.
-            let wants_marker = requests.marker || requests.snapshot || requests.due_calls.is_some();
-            let sends_marker = wants_marker && self.replicate.ahead.is_empty();
-            let marker = if sends_marker { Some(std::mem::take(&mut *requests)) } else { None };
-            drop(requests);
-            if let Some(requests) = marker
-                && !self.publish_marker(feed, requests)
-            {
-                return Ok(());
-            }
-            if !self.holds_entry {
-                self.holds_entry = self.consumer.try_next().map_err(unreadable)?.is_some();
-            }
-            let count = self.count_publishable((committed, synced), wants_marker, half_ring)?;
-            if count > 0 {
-                if sends_marker {
-                    // Release the marker's slot first, because the batch may have to wait for room.
+            self.report_checked_calls();
+            let count = match self.take_requests() {
+                Asked::Stop => return Ok(()),
+                Asked::Nothing => self.peek_publishable(committed, synced, half_ring)?,
+                // The marker waits for the slots that are ahead of the commit, so add no more of those.
+                Asked::MarkerLater => self.peek_committed(committed)?,
+                Asked::Marker(requests) => {
+                    if !self.publish_marker(feed, requests) {
+                        return Ok(());
+                    }
+                    let count = self.peek_committed(committed)?;
+                    if count == 0 {
+                        // Don't wait for work, because only the next round releases the marker's slot.
+                        continue;
+                    }
+                    // Release the marker's slot now, because the batch may have to wait for room.
                     self.replicate.advance(committed, guests);
+                    count
                 }
-                if !self.publish_turn(feed, &mut pace, count, half_ring)? {
-                    return Ok(());
-                }
-            } else if !sends_marker {
-                // After a marker, the feeder must not wait, because only the next round releases that slot.
+            };
+            if count == 0 {
                 pace.note_caught_up();
                 self.wait_for_work(committed)?;
+            } else if !self.publish_turn(feed, &mut pace, count, half_ring)? {
+                return Ok(());
             }
         }
     }
 
-    /// Returns how many entries may enter the ring, given the log's committed and synced ends. These are the
-    /// committed entries. If there are none, and no marker is wanted, calls that are only synced may run
-    /// ahead.
+    /// On the live leader, tells the standbys which calls' outputs are known to read back, so that they skip
+    /// that check.
     #[inline]
-    fn count_publishable(
-        &self,
-        (committed, synced): (Sequence, Sequence),
-        wants_marker: bool,
-        half_ring: usize,
-    ) -> Result<usize, Failure> {
+    fn report_checked_calls(&self) {
+        if self.handle.ports.is_live.get() {
+            self.consumer.set_checked(self.checked_from..self.shared.gate.processed());
+        }
+    }
+
+    /// Returns what the requests ask for. Clears them only if their marker can be published now.
+    #[inline]
+    fn take_requests(&self) -> Asked {
+        let mut requests = lock(&self.handle.requests);
+        if requests.stop {
+            return Asked::Stop;
+        }
+        let wants_marker = requests.marker || requests.snapshot || requests.due_calls.is_some();
+        if !wants_marker {
+            return Asked::Nothing;
+        }
+        // A marker waits until all earlier slots are committed, so that markers can't fill the ring.
+        if !self.replicate.ahead.is_empty() {
+            return Asked::MarkerLater;
+        }
+        Asked::Marker(std::mem::take(&mut *requests))
+    }
+
+    /// Reads the next entry, unless the feeder holds it already. Returns how many committed entries wait to
+    /// enter the ring, beginning with that one.
+    #[inline]
+    fn peek_committed(&mut self, committed: Sequence) -> Result<usize, Failure> {
+        if !self.holds_entry {
+            self.holds_entry = self.consumer.try_next().map_err(unreadable)?.is_some();
+        }
         if !self.holds_entry {
             return Ok(0);
         }
-        let next = self.next_unpublished();
-        let committed_entries = usize::try_from(committed - next).unwrap_or(0);
+        Ok(usize::try_from(committed - self.next_unpublished()).unwrap_or(0))
+    }
+
+    /// Like `peek_committed`. But if no committed entry waits, this returns how many entries that are only
+    /// synced may enter the ring ahead of the commit.
+    #[inline]
+    fn peek_publishable(
+        &mut self,
+        committed: Sequence,
+        synced: Sequence,
+        half_ring: usize,
+    ) -> Result<usize, Failure> {
+        let committed_entries = self.peek_committed(committed)?;
         if committed_entries > 0 {
             return Ok(committed_entries);
         }
-        if wants_marker || !self.may_run_ahead()? {
+        if !self.holds_entry || !self.may_run_ahead()? {
             return Ok(0);
         }
-        let synced_entries = (synced - next).max(1) as usize;
+        // The entry that the feeder holds counts even if it was synced after `synced` was read.
+        let synced_entries = (synced - self.next_unpublished()).max(1) as usize;
         Ok(synced_entries.min(self.replicate.room(half_ring)))
     }
 
@@ -290,10 +341,7 @@ impl<D: Declaration> Feeder<D> {
     /// Publishes one slot without an entry, which carries these requests. Returns false if the run is ending.
     fn publish_marker(&mut self, feed: &mut dyn Feed<D::Event>, requests: Requests) -> bool {
         assert!(self.replicate.ahead.is_empty(), "a marker follows only committed entries");
-        // Catch up with the consumer, which may have skipped sequences. It skips timer events that someone
-        // has published directly to the log.
-        let next = self.next_unpublished();
-        self.sequencer.cursor.next = self.sequencer.cursor.next.max(next.min(self.replicate.committed));
+        self.pass_skipped_events();
         let mut header = self.sequencer.marker();
         if requests.snapshot {
             let is_logged = false;
@@ -308,38 +356,58 @@ impl<D: Declaration> Feeder<D> {
                 slot.header = header;
             }
         });
-        self.replicate.published += Sequence::from(is_open);
+        if is_open {
+            self.replicate.published += 1;
+        }
         is_open
     }
 
-    /// Publishes a batch of at most `count` entries that begins with the consumer's current entry. A batch
-    /// that begins with a scheduled call has only that call. Returns false if the run is ending.
-    fn publish(&mut self, feed: &mut dyn Feed<D::Event>, mut count: usize) -> Result<bool, RunError> {
-        let ports = &self.handle.ports;
-        let next = self.sequencer.cursor.next;
-        let is_side_run = !ports.is_live.get() && ports.side_run.is_aside();
-        if is_side_run {
-            let Some(processed_entries) = self.wait_for_main_run() else { return Ok(false) };
-            count = count.min(processed_entries);
-        } else if !ports.is_live.get() {
-            let Some(log) = self.shared.log() else { return Ok(false) };
-            self.follow_notes(&log)?;
-            self.sequencer.checked = self.consumer.checked();
-        }
+    /// Moves the sequencer past the committed events that the consumer has skipped. The consumer skips timer
+    /// events that someone has published directly to the log.
+    fn pass_skipped_events(&mut self) {
+        let skipped_to = self.next_unpublished().min(self.replicate.committed);
+        let cursor = &mut self.sequencer.cursor;
+        cursor.next = cursor.next.max(skipped_to);
+    }
+
+    /// Publishes a batch of at most `wanted` entries that begins with the consumer's current entry. Returns
+    /// false if the run is ending.
+    fn publish(&mut self, feed: &mut dyn Feed<D::Event>, wanted: usize) -> Result<bool, RunError> {
+        let Some(mut count) = self.prepare_batch(wanted)? else { return Ok(false) };
         self.sequencer.strict_from = self.handle.ports.strict_from.get();
-        let entry = Entry::decode(&self.consumer.current().map_err(unreadable)?);
-        let is_scheduled = matches!(entry, Some(Entry::Call { origin: Origin::Timer { .. }, .. }));
-        // A tentative scheduled call counts only if its timer is still the first after all earlier entries,
-        // so wait until those are processed.
-        let is_tentative = entry.is_some_and(|entry| entry.tentative_timer().is_some());
-        if is_tentative && !self.wait_until(|| self.processed() >= next) {
-            return Ok(false);
+        let first = Entry::decode(&self.consumer.current().map_err(unreadable)?);
+        if let Some(Entry::Call { origin: Origin::Timer { is_tentative, .. }, .. }) = first {
+            // A batch that begins with a scheduled call has only that call.
+            count = 1;
+            // Earlier entries may cancel a tentative call, or set an earlier timer, so wait for them.
+            let next = self.sequencer.cursor.next;
+            if is_tentative && !self.wait_until(|| self.processed() >= next) {
+                return Ok(false);
+            }
         }
         let mut filled = Ok(());
-        let count = if is_scheduled { 1 } else { count };
         let is_open = feed.publish(count, &mut |slots| filled = self.fill(slots));
         filled?;
         Ok(is_open)
+    }
+
+    /// Does what a run that isn't live must do before each batch. Returns how many of the `wanted` entries
+    /// the batch may have, or `None` if the run is ending.
+    #[inline]
+    fn prepare_batch(&mut self, wanted: usize) -> Result<Option<usize>, RunError> {
+        let ports = &self.handle.ports;
+        // A side run only lets stuck effects catch up, and stays behind the main run.
+        let is_side_run = !ports.is_live.get() && ports.side_run.is_aside();
+        if is_side_run {
+            return Ok(self.wait_for_main_run().map(|processed_entries| wanted.min(processed_entries)));
+        }
+        if !ports.is_live.get() {
+            // A standby or a recovery follows what the leader has decided and checked.
+            let Some(log) = self.shared.log() else { return Ok(None) };
+            self.follow_notes(&log)?;
+            self.sequencer.checked = self.consumer.checked();
+        }
+        Ok(Some(wanted))
     }
 
     /// In a side run, waits until the main run has processed the consumer's current entry, so that no effect
@@ -382,49 +450,79 @@ impl<D: Declaration> Feeder<D> {
         true
     }
 
-    /// Fills the slots, starting with the consumer's current entry, and marks the calls at which an effect's
-    /// batch ends. Unused slots become markers, also after an entry has failed.
+    /// Fills the slots, starting with the consumer's current entry. Unused slots become markers, also after
+    /// an entry has failed.
     fn fill(&mut self, mut slots: Batch<'_, Slot<D::Event>>) -> Result<(), Failure> {
-        let mut last_call: Option<&mut Header> = None;
-        let mut filled = Ok(());
-        let mut is_first = true;
         self.holds_entry = false;
         self.replicate.published += slots.len() as Sequence;
-        for slot in slots.by_ref() {
-            let is_first = std::mem::take(&mut is_first);
-            let mut fail = |failure| {
-                filled = Err(failure);
-                false
-            };
-            let has_entry = match self.fill_plain_call(slot, is_first) {
-                Ok(true) => true,
-                Ok(false) => self.fill_slot(slot, is_first).unwrap_or_else(fail),
-                Err(failure) => fail(failure),
-            };
-            if !has_entry {
-                slot.header = self.sequencer.marker();
-                self.note_slot();
-                break;
-            }
-            self.note_slot();
-            if slot.header.is_call() {
-                let previous = last_call.replace(&mut slot.header);
-                // An effect that skips this call must see the end of its batch at the call before.
-                if self.skipped_effects.contains(&(self.sequencer.cursor.next - 1)) {
-                    end_batch(previous);
-                }
-            } else if slot.header.has(Header::SNAPSHOT) {
-                // End the batch before a snapshot, so that effects complete their work. A recovery from the
-                // snapshot won't replay the earlier calls.
-                end_batch(last_call.take());
-            }
-        }
+        let mut last_call = None;
+        let filled = self.fill_with_entries(&mut slots, &mut last_call);
         for slot in slots {
-            slot.header = self.sequencer.marker();
-            self.note_slot();
+            self.fill_with_marker(slot);
         }
         end_batch(last_call);
         filled
+    }
+
+    /// Takes slots and fills them, until an entry fails or the batch has no further one. The slot that was
+    /// taken for that entry becomes a marker. `last_call` is the call at which the effects' batch would end.
+    #[inline(always)]
+    fn fill_with_entries<'s>(
+        &mut self,
+        slots: &mut Batch<'s, Slot<D::Event>>,
+        last_call: &mut Option<&'s mut Header>,
+    ) -> Result<(), Failure> {
+        for (index, slot) in slots.enumerate() {
+            let is_first = index == 0;
+            match self.fill_with_entry(slot, is_first) {
+                Ok(true) => {
+                    self.note_slot();
+                    self.track_effect_batch(&mut slot.header, last_call);
+                }
+                Ok(false) => {
+                    self.fill_with_marker(slot);
+                    break;
+                }
+                Err(failure) => {
+                    self.fill_with_marker(slot);
+                    return Err(failure);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fills a slot with the next entry. Returns false if the log has no further entry for this batch.
+    #[inline(always)]
+    fn fill_with_entry(&mut self, slot: &mut Slot<D::Event>, is_first: bool) -> Result<bool, Failure> {
+        // The fast path reads a new entry, but the consumer already holds the first one of a batch.
+        if !is_first && self.fill_plain_call(slot)? {
+            return Ok(true);
+        }
+        self.fill_slot(slot, is_first)
+    }
+
+    #[inline(always)]
+    fn fill_with_marker(&mut self, slot: &mut Slot<D::Event>) {
+        slot.header = self.sequencer.marker();
+        self.note_slot();
+    }
+
+    /// Ends the effects' batch at `last_call` if the slot that was just filled, whose header this is, must
+    /// not belong to that batch. If the slot is a call, it becomes `last_call`.
+    #[inline(always)]
+    fn track_effect_batch<'s>(&self, header: &'s mut Header, last_call: &mut Option<&'s mut Header>) {
+        if header.is_call() {
+            // An effect that skips this call must see the end of its batch at the call before.
+            if self.skipped_effects.contains(&(self.sequencer.cursor.next - 1)) {
+                end_batch(last_call.take());
+            }
+            *last_call = Some(header);
+        } else if header.has(Header::SNAPSHOT) {
+            // End the batch before a snapshot, so that effects complete their work. A recovery from the
+            // snapshot won't replay the earlier calls.
+            end_batch(last_call.take());
+        }
     }
 
     /// Makes `replicate` hold back the slot that was just filled, unless its entry is committed.
@@ -436,69 +534,57 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// The fast path of [`fill_slot`](Self::fill_slot), for a call that has no id and doesn't name its
-    /// client. Returns false, and consumes nothing, if `fill_slot` must decide: for any other entry, for the
-    /// first entry of a batch, and for the first entry that would run ahead of the commit.
+    /// client. Returns false, and consumes nothing, if the fast path doesn't apply to the next entry.
     #[inline(always)]
-    fn fill_plain_call(&mut self, slot: &mut Slot<D::Event>, is_first: bool) -> Result<bool, Failure> {
-        let Replicate { committed, ahead, .. } = &self.replicate;
+    fn fill_plain_call(&mut self, slot: &mut Slot<D::Event>) -> Result<bool, Failure> {
+        let replicate = &self.replicate;
         let call = self.consumer.next_if(|event| {
-            let may_enter = !is_first && (event.sequence < *committed || !ahead.is_empty());
             let call = Entry::decode_plain(&event)?;
-            if may_enter { Some((call, Stamp::of(&event))) } else { None }
+            if replicate.would_begin_running_ahead(event.sequence) {
+                // `fill_slot` keeps this entry for the next batch.
+                return None;
+            }
+            Some((call, Stamp::of(&event)))
         });
         let Some((call, stamp)) = call else { return Ok(false) };
         self.sequencer.fill(slot, stamp, call)?;
         Ok(true)
     }
 
-    /// Fills a slot with the next entry, and queues what the collector needs for it. Returns false if the log
-    /// has no further entry for this batch.
+    /// Fills a slot with the next entry, and does what else that kind of entry needs. Returns false if the
+    /// log has no further entry for this batch.
     #[inline(never)]
     fn fill_slot(&mut self, slot: &mut Slot<D::Event>, is_first: bool) -> Result<bool, Failure> {
+        // The consumer already holds the first entry of a batch.
         let event = if is_first { self.consumer.current().map(Some) } else { self.consumer.try_next() };
         let Some(event) = event.map_err(unreadable)? else { return Ok(false) };
+        let sequence = event.sequence;
         let entry = Entry::decode(&event);
-        if !is_first && self.replicate.must_begin_batch(event.sequence, entry) {
+        if !is_first && self.replicate.must_begin_batch(sequence, entry) {
+            // Keep the entry for the next batch.
             self.holds_entry = true;
             return Ok(false);
         }
-        let Some(entry) = entry else { return Err(Failure::unknown_entry(event.sequence)) };
+        let Some(entry) = entry else { return Err(Failure::unknown_entry(sequence)) };
         let ports = &self.handle.ports;
         self.sequencer.fill(slot, Stamp::of(&event), ports.confirm(entry))?;
         match entry {
+            // These two queue details for the collector, and the flag tells it to take them.
             Entry::Call { origin: Origin::Connection(Some(call)), .. } => {
                 lock(&ports.client_calls).push_back(call);
                 slot.header.flags |= Header::NAMES_CLIENT;
-            }
-            Entry::Call { origin: Origin::Effect(effect, cause), .. } => {
-                if let Some(index) = self.effect_origins.iter().position(|known| *known == effect) {
-                    // A side run reads the entry later, and shares the port.
-                    let logged = &mut lock(&ports.effects[index].outbox).logged;
-                    *logged = Some(cause).max(*logged);
-                }
             }
             Entry::Hashes(record) => {
                 let queued = QueuedRecord { bytes: record.bytes.to_vec(), scheduled: record.scheduled };
                 lock(&ports.hash_records).push_back(queued);
                 slot.header.flags |= Header::HASHES;
             }
-            // Standbys and the live leader take the snapshot. A leader that is still replaying ignores the
-            // entry, because it is an old request.
-            Entry::Snapshot if ports.is_live.get() || !ports.signals.leads.get() => {
-                let is_logged = true;
-                slot.header.flags |= self.begin_snapshot(is_logged);
-            }
-            Entry::SnapshotHash(hash)
-                if event.sequence >= self.accepted_below
-                    && hash.next > lock(&self.handle.watch).first_compared_snapshot() =>
-            {
-                lock(&self.snapshot_hashes).verify(hash)?;
-            }
+            Entry::Call { origin: Origin::Effect(effect, cause), .. } => self.note_follow_up(effect, cause),
+            Entry::Snapshot => slot.header.flags |= self.begin_logged_snapshot(),
+            Entry::SnapshotHash(hash) => self.verify_snapshot_hash(sequence, hash)?,
             // The sequencer has done all that these need.
             Entry::Call { .. }
             | Entry::Tick
-            | Entry::Snapshot
-            | Entry::SnapshotHash(_)
             | Entry::Version(_)
             | Entry::Session(..)
             | Entry::Received(_)
@@ -507,19 +593,52 @@ impl<D: Declaration> Feeder<D> {
         Ok(true)
     }
 
+    /// Tells an effect that the log has its follow-up call with this cause. Does nothing if this build
+    /// doesn't have the effect.
+    #[inline]
+    fn note_follow_up(&self, effect: u64, cause: Cause) {
+        let Some(index) = self.effect_origins.iter().position(|known| *known == effect) else { return };
+        let logged = &mut lock(&self.handle.ports.effects[index].outbox).logged;
+        // Never move back: a side run reads the entry later, and shares the port.
+        *logged = Some(cause).max(*logged);
+    }
+
+    /// Fails if the snapshot hash at this sequence shows a divergence. Ignores the hash if divergences are
+    /// accepted there, or if this run's snapshot needn't equal the leader's.
+    fn verify_snapshot_hash(&self, sequence: Sequence, hash: SnapshotHash) -> Result<(), Failure> {
+        if sequence < self.accepted_below {
+            return Ok(());
+        }
+        let compared_after = lock(&self.handle.watch).first_compared_snapshot();
+        if hash.next <= compared_after {
+            return Ok(());
+        }
+        lock(&self.snapshot_hashes).verify(hash)
+    }
+
+    /// Acts on an `Entry::Snapshot`. Returns the header flag that its slot needs, or 0 if no snapshot starts.
+    fn begin_logged_snapshot(&self) -> u32 {
+        let ports = &self.handle.ports;
+        let is_replaying_leader = !ports.is_live.get() && ports.signals.leads.get();
+        if is_replaying_leader {
+            // The entry is an old request. Only standbys and the live leader take the snapshot.
+            return 0;
+        }
+        let is_logged = true;
+        self.begin_snapshot(is_logged)
+    }
+
     /// Starts a snapshot after the entry that was read last, and returns the header flag that its slot needs.
     /// Does nothing, and returns 0, if the previous snapshot is still in progress. `is_logged` is true if an
     /// `Entry::Snapshot` has requested the snapshot.
     fn begin_snapshot(&self, is_logged: bool) -> u32 {
         let ports = &self.handle.ports;
-        if ports.is_snapshotting.set(true) {
+        let was_snapshotting = ports.is_snapshotting.set(true);
+        if was_snapshotting {
             return 0;
         }
-        // A replay only serves to keep calls from pausing. A standby answers no calls, so it clones its
-        // states, and compares them with the leader's snapshot. A snapshot without an entry is taken while no
-        // call is accepted.
-        let may_replay = is_logged && ports.is_live.get() && ports.peers.get().is_none();
-        ports.is_snapshot_replayed.set(may_replay && lock(&ports.clone_cost).needs_replay(ports.usage()));
+        // A snapshot without an entry is taken while no call is accepted, so cloning can't pause any.
+        ports.is_snapshot_replayed.set(is_logged && self.prefers_replay_to_clone());
         ports.contribute(Part::Begin {
             cursor: self.sequencer.cursor,
             continued: self.sequencer.continued(),
@@ -527,6 +646,18 @@ impl<D: Declaration> Feeder<D> {
             is_logged,
         });
         Header::SNAPSHOT
+    }
+
+    /// Returns true if a snapshot should compute its states by replaying the log, because cloning them would
+    /// pause the calls.
+    fn prefers_replay_to_clone(&self) -> bool {
+        let ports = &self.handle.ports;
+        // A standby answers no calls, so it clones its states, and compares them with the leader's snapshot.
+        if !ports.is_live.get() {
+            return false;
+        }
+        let has_one_process = ports.peers.get().is_none();
+        has_one_process && lock(&ports.clone_cost).needs_replay(ports.usage())
     }
 }
 

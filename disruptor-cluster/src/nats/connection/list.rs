@@ -10,7 +10,7 @@
 //! keys with a delete marker. All reads go to the NATS server that leads the bucket. A lagging NATS replica
 //! could return a stale value, which would look as if the list had been rolled back.
 
-use async_nats::jetstream::context::PublishErrorKind;
+use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
 use async_nats::jetstream::stream::{Info, LastRawMessageErrorKind};
 use async_nats::jetstream::{self, ErrorCode};
@@ -32,29 +32,24 @@ const TOMBSTONE: &str = "deleted/";
 const OPERATION: &str = "KV-Operation";
 
 const READ: &str = "read the list of pipelines";
+const DELETE: &str = "delete the pipeline";
 
 impl Nats {
     /// Reads the list, and creates its bucket if that is missing. With `only`, the slots of other names may
-    /// be left out. The last complete list is cached, and is returned again while its version is current.
+    /// be left out.
     pub(crate) fn list(&self, only: Option<&str>) -> Result<List, Error> {
         self.block_on(async || {
             let stream = list_name(self.settings());
-            let Some(Info { created, state, .. }) = self.stream_info(READ, &stream).await? else {
-                return self.add_list().await.map(|()| List::default());
+            let Some(bucket) = self.stream_info::<Info>(READ, &stream).await? else {
+                self.add_list().await?;
+                return Ok(List::default());
             };
-            let mut list = List {
-                created_micros: (created.unix_timestamp_nanos() / 1000) as u64,
-                version: Version {
-                    keys: state.messages,
-                    revision: state.last_sequence,
-                    written_nanos: state.last_timestamp.unix_timestamp_nanos(),
-                },
-                ..List::default()
-            };
-            if let Some(last) = lock(&self.last_list).as_ref().filter(|last| last.version == list.version) {
-                return Ok(List { created_micros: list.created_micros, ..last.clone() });
+            let mut list = unread_list(&bucket);
+            if let Some(cached) = self.cached_list(list.version) {
+                return Ok(List { created_micros: list.created_micros, ..cached });
             }
             self.read_slots(&mut list, only).await?;
+            // Only a complete list is cached.
             if only.is_none() {
                 *lock(&self.last_list) = Some(list.clone());
             }
@@ -62,22 +57,28 @@ impl Nats {
         })
     }
 
+    /// Returns the last complete list that was read, if it has this version.
+    fn cached_list(&self, version: Version) -> Option<List> {
+        lock(&self.last_list).as_ref().filter(|last| last.version == version).cloned()
+    }
+
     /// Reads the slots and the tombstones into `list`. With `only`, it reads no slot of another name.
     async fn read_slots(&self, list: &mut List, only: Option<&str>) -> Result<(), Error> {
+        // A tombstone's key says everything, so only the keys that are pipelines' names must be read.
         let mut names = Vec::new();
         for key in self.keys().await? {
-            if let Some((name, id)) = key.strip_prefix(TOMBSTONE).and_then(|rest| rest.rsplit_once('/')) {
-                list.tombstones.extend(id.parse().map(|id| (name.to_owned(), id)));
+            if let Some((name, id)) = split_tombstone_key(&key) {
+                let Ok(id) = id.parse::<u64>() else { continue };
+                list.tombstones.insert((name.to_owned(), id));
             } else if only.is_none_or(|name| name == key) {
                 names.push(key);
             }
         }
         let slots = stream::iter(names).map(|name| async { self.slot(&name).await.map(|it| (name, it)) });
         list.slots = slots.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
+        // If a pipeline was deleted after the keys were listed, only its slot shows the tombstone.
         for (name, slot) in &list.slots {
             if let Content::Deleted(Some(id)) = slot.content {
-                // Add the tombstone from the slot too, because the pipeline may have been deleted after we
-                // listed the keys.
                 list.tombstones.insert((name.clone(), id));
             }
         }
@@ -95,26 +96,29 @@ impl Nats {
     /// Deletes the pipeline with this id: first writes its tombstone, then frees its name, then removes its
     /// log.
     pub(crate) fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
-        const ACTION: &str = "delete the pipeline";
-        let marker = || PublishMessage::build().header(OPERATION, "DEL");
         self.block_on(async || {
-            self.write(ACTION, &tombstone_key(name, id), marker()).await?;
-            loop {
-                let slot = self.slot(name).await?;
-                let holds_name = slot.listing().is_some_and(|listing| listing.id == id);
-                if !holds_name {
-                    break;
-                }
-                let message = marker().payload(json!({"id": id}).to_string().into());
-                // If a concurrent write changes the key first, the slot is read again.
-                if self.write(ACTION, name, message.expected_last_subject_sequence(slot.revision)).await? {
-                    break;
-                }
-            }
+            self.write(DELETE, &tombstone_key(name, id), delete_marker()).await?;
+            self.free_name(name, id).await?;
             // Ignore errors, because a leftover log only wastes space.
             let _ = self.delete_log(name, id).await;
             Ok(())
         })
+    }
+
+    /// Replaces the listing under this name with a delete marker, if the listing has this id.
+    async fn free_name(&self, name: &str, id: u64) -> Result<(), Error> {
+        loop {
+            let slot = self.slot(name).await?;
+            let holds_name = slot.listing().is_some_and(|listing| listing.id == id);
+            if !holds_name {
+                return Ok(());
+            }
+            let marker = delete_marker().payload(json!({"id": id}).to_string().into());
+            if self.write(DELETE, name, marker.expected_last_subject_sequence(slot.revision)).await? {
+                return Ok(());
+            }
+            // A concurrent write has changed the key first, so read it again.
+        }
     }
 
     /// Whether the pipeline list shows that the pipeline with this id was deleted or replaced. Returns false
@@ -171,23 +175,57 @@ impl Nats {
     /// Writes a key, and notifies the other nodes. Returns false if a concurrent write changed the key first.
     async fn write(&self, action: &'static str, key: &str, message: PublishMessage) -> Result<bool, Error> {
         self.connected(action).await?;
-        let subject = list_subject(self.settings(), key);
-        // The first `await` sends the message, and the second one waits for JetStream's response.
-        let Err(error) = async { self.context().send_publish(subject, message).await?.await }.await else {
-            self.announce().await;
-            return Ok(true);
-        };
-        if error.kind() == PublishErrorKind::WrongLastSequence {
-            return Ok(false);
+        if let Err(error) = self.send_confirmed(key, message).await {
+            if is_conflict(&error) {
+                return Ok(false);
+            }
+            if let Some(refusal) = refusal_of(&error) {
+                return Err(explain(action, refusal));
+            }
+            return Err(self.unanswered(action, error));
         }
-        let refusal = std::error::Error::source(&error).and_then(|it| it.downcast_ref::<jetstream::Error>());
-        match refusal {
-            // A NATS cluster returns this code if a concurrent write to the key is still in flight.
-            Some(it) if it.error_code() == ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT => Ok(false),
-            Some(refusal) => Err(explain(action, refusal)),
-            None => Err(self.unanswered(action, error)),
-        }
+        self.announce().await;
+        Ok(true)
     }
+
+    /// Sends a message to a key of the bucket, and waits until JetStream confirms it.
+    async fn send_confirmed(&self, key: &str, message: PublishMessage) -> Result<(), PublishError> {
+        let subject = list_subject(self.settings(), key);
+        let confirmation = self.context().send_publish(subject, message).await?;
+        confirmation.await?;
+        Ok(())
+    }
+}
+
+/// Returns a list that has the bucket's time of creation and version, but no slots or tombstones yet.
+fn unread_list(bucket: &Info) -> List {
+    List {
+        created_micros: (bucket.created.unix_timestamp_nanos() / 1000) as u64,
+        version: Version {
+            keys: bucket.state.messages,
+            revision: bucket.state.last_sequence,
+            written_nanos: bucket.state.last_timestamp.unix_timestamp_nanos(),
+        },
+        ..List::default()
+    }
+}
+
+fn delete_marker() -> PublishMessage {
+    PublishMessage::build().header(OPERATION, "DEL")
+}
+
+/// Whether a write has failed because of a concurrent write to the same key.
+fn is_conflict(error: &PublishError) -> bool {
+    if error.kind() == PublishErrorKind::WrongLastSequence {
+        return true;
+    }
+    // A NATS cluster returns this code if the other write is still in flight.
+    refusal_of(error).is_some_and(|it| it.error_code() == ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT)
+}
+
+/// Returns JetStream's error response, if that is why a write has failed.
+fn refusal_of(error: &PublishError) -> Option<&jetstream::Error> {
+    std::error::Error::source(error)?.downcast_ref::<jetstream::Error>()
 }
 
 /// Decodes the message under a key of the bucket: a listing, or a delete marker. A listing of an earlier
@@ -210,4 +248,9 @@ fn read_slot(message: &StreamMessage) -> Result<Slot, serde_json::Error> {
 
 fn tombstone_key(name: &str, id: u64) -> String {
     format!("{TOMBSTONE}{name}/{id}")
+}
+
+/// Returns the name and the id in a key that `tombstone_key` has made, or `None` if the key has another form.
+fn split_tombstone_key(key: &str) -> Option<(&str, &str)> {
+    key.strip_prefix(TOMBSTONE)?.rsplit_once('/')
 }

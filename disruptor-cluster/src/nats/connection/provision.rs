@@ -31,6 +31,13 @@ struct Expected {
     bytes: i64,
 }
 
+/// What is wrong with a stream.
+struct Problem {
+    /// What a warning calls the stream.
+    title: String,
+    cause: String,
+}
+
 impl Nats {
     /// Opens a pipeline's log. Creates the log if it is missing, unless the pipeline list shows that the
     /// pipeline was deleted or replaced.
@@ -48,28 +55,37 @@ impl Nats {
         const ACTION: &str = "open the log";
         let name = log_name(self.settings(), pipeline, id);
         if let Some(mut info) = self.stream_info::<Value>(ACTION, &name).await? {
-            // Only raise the limit, or nodes with different settings would keep shrinking the log and losing
-            // records.
-            let config = &mut info["config"];
-            if has_limit_below(config, self.keep_bytes()) {
-                config["max_bytes"] = self.keep_bytes().into();
-                // Ignore errors. The log still works with its old limit, and `check_streams` warns about it.
-                let _ = self.update_stream("enlarge the log", &name, config).await;
-            }
+            self.raise_size_limit(&name, &mut info["config"]).await;
         } else {
-            let deleted = || Error::Deleted { pipeline: pipeline.to_owned() };
-            if self.is_gone(pipeline, id).await? {
-                return Err(deleted());
-            }
-            self.add_log(pipeline, id).await?;
-            // Check again after creating the log. If another node deleted the pipeline in the meantime, we
-            // must delete the new log ourselves.
-            if self.has_tombstone(pipeline, id).await? {
-                self.delete_log(pipeline, id).await?;
-                return Err(deleted());
-            }
+            self.add_log_unless_deleted(pipeline, id).await?;
         }
         self.context().get_stream(name).await.map_err(|error| self.unanswered(ACTION, error))
+    }
+
+    /// Raises a log's size limit to the setting `keep`. It never lowers the limit, or nodes with different
+    /// settings would keep shrinking the log and losing records.
+    async fn raise_size_limit(&self, name: &str, config: &mut Value) {
+        if has_limit_below(config, self.keep_bytes()) {
+            config["max_bytes"] = self.keep_bytes().into();
+            // Ignore errors. The log still works with its old limit, and `check_streams` warns about it.
+            let _ = self.update_stream("enlarge the log", name, config).await;
+        }
+    }
+
+    /// Creates a pipeline's log. Fails with `Error::Deleted` if the pipeline was deleted or replaced.
+    async fn add_log_unless_deleted(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        let deleted = || Error::Deleted { pipeline: pipeline.to_owned() };
+        if self.is_gone(pipeline, id).await? {
+            return Err(deleted());
+        }
+        self.add_log(pipeline, id).await?;
+        // Check again after creating the log. If another node deleted the pipeline in the meantime, we must
+        // delete the new log ourselves.
+        if self.has_tombstone(pipeline, id).await? {
+            self.delete_log(pipeline, id).await?;
+            return Err(deleted());
+        }
+        Ok(())
     }
 
     pub(crate) fn create_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
@@ -98,47 +114,34 @@ impl Nats {
             bytes: self.keep_bytes(),
         });
         let checks = stream::iter([list].into_iter().chain(logs)).map(|expected| async move {
-            self.check_stream(&expected.name, expected.bytes).await.map(|cause| (cause, expected.title))
+            let cause = self.check_stream(&expected.name, expected.bytes).await;
+            cause.map(|cause| Problem { title: expected.title, cause })
         });
         let found: Vec<_> = self.block_on(async || checks.buffered(PARALLEL_REQUESTS).collect().await);
-        let mut causes = BTreeMap::<_, Vec<_>>::new();
-        for (cause, title) in found.into_iter().flatten() {
-            causes.entry(cause).or_default().push(title);
-        }
-        let warning = |(cause, titles): (String, Vec<String>)| match titles.len() {
-            1 => format!("{}: {cause}", titles[0]),
-            count => format!("{} and {} more: {cause}", titles[0], count - 1),
-        };
-        causes.into_iter().map(warning).collect()
+        warn_once_per_cause(found.into_iter().flatten())
     }
 
-    /// Raises a stream's replica count, or its size limit to `bytes`, if that is too low. Returns what is
-    /// still wrong with the stream, or `None` if nothing is known to be wrong.
+    /// Raises a stream's replica count, or else its size limit to `bytes`, if that is too low. Returns what
+    /// is still wrong with the stream, or `None` if nothing is known to be wrong.
     async fn check_stream(&self, name: &str, bytes: i64) -> Option<String> {
-        // A missing or unresponsive stream is reported by the code that uses it.
-        let mut info: Value = self.stream_info("check a stream", name).await.ok()??;
+        let Ok(Some(mut info)) = self.stream_info::<Value>("check a stream", name).await else {
+            // A missing or unresponsive stream is reported by the code that uses it.
+            return None;
+        };
         let configured = info["config"]["num_replicas"].as_u64()? as usize;
         let wanted = self.replicas();
         let config = &mut info["config"];
         if configured < wanted {
             config["num_replicas"] = wanted.into();
-            let Err(error) = self.update_stream("add replicas", name, config).await else { return None };
-            return Some(format!("NATS keeps {configured} of {wanted} replicas; {error}"));
+            let failure = self.update_stream("add replicas", name, config).await.err();
+            return failure.map(|error| format!("NATS keeps {configured} of {wanted} replicas; {error}"));
         }
         if has_limit_below(config, bytes) {
             config["max_bytes"] = bytes.into();
-            let updated = self.update_stream("enlarge it to `keep`", name, config).await;
-            return updated.err().map(|error| error.to_string());
+            let failure = self.update_stream("enlarge it to `keep`", name, config).await.err();
+            return failure.map(|error| error.to_string());
         }
-        // This list excludes the replica that responded.
-        let others = info["cluster"]["replicas"].as_array().map_or(&[][..], Vec::as_slice);
-        let online = 1 + others.iter().filter(|other| is_online(other)).count();
-        (online < wanted).then(|| {
-            format!(
-                "{online} of {wanted} replicas in NATS are online; start the missing nats-server, or add a \
-                 new nats-server and remove the lost server from JetStream's peers"
-            )
-        })
+        describe_offline_replicas(&info, wanted)
     }
 
     async fn add_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
@@ -224,11 +227,46 @@ fn has_limit_below(config: &Value, bytes: i64) -> bool {
     config["max_bytes"].as_i64().is_some_and(|limit| (0..bytes).contains(&limit))
 }
 
-/// Whether this NATS replica is in contact with the stream's leader. NATS is slow to mark a killed server as
-/// offline, and reports an inactive time of 0 for a server that has never responded.
+/// Returns one warning for each cause, which names the first stream with that cause and counts the others.
+fn warn_once_per_cause(problems: impl Iterator<Item = Problem>) -> Vec<String> {
+    let mut titles_by_cause = BTreeMap::<String, Vec<String>>::new();
+    for Problem { title, cause } in problems {
+        titles_by_cause.entry(cause).or_default().push(title);
+    }
+    let warning = |(cause, titles): (String, Vec<String>)| match titles.len() {
+        1 => format!("{}: {cause}", titles[0]),
+        count => format!("{} and {} more: {cause}", titles[0], count - 1),
+    };
+    titles_by_cause.into_iter().map(warning).collect()
+}
+
+/// Returns a warning if a stream's `info` shows that fewer than `wanted` of its replicas are online.
+fn describe_offline_replicas(info: &Value, wanted: usize) -> Option<String> {
+    // This list excludes the replica that responded.
+    let others = info["cluster"]["replicas"].as_array().into_iter().flatten();
+    let online = 1 + others.filter(|other| is_online(other)).count();
+    if online >= wanted {
+        return None;
+    }
+    Some(format!(
+        "{online} of {wanted} replicas in NATS are online; start the missing nats-server, or add a new \
+         nats-server and remove the lost server from JetStream's peers"
+    ))
+}
+
+/// Whether this NATS replica is in contact with the stream's leader.
 fn is_online(replica: &Value) -> bool {
-    let silence = replica["active"].as_u64().unwrap_or(0);
-    replica["offline"] != true && silence < SILENCE_NANOS && (silence > 0 || replica["current"] == true)
+    if replica["offline"] == true {
+        return false;
+    }
+    // `active` is the time since the replica was last heard from.
+    let silent_nanos = replica["active"].as_u64().unwrap_or(0);
+    if silent_nanos == 0 {
+        // NATS also reports 0 for a server that has never responded.
+        return replica["current"] == true;
+    }
+    // NATS is slow to mark a killed server as offline.
+    silent_nanos < SILENCE_NANOS
 }
 
 /// Returns the name of a pipeline's log in JetStream.

@@ -101,6 +101,22 @@ fn check_choice(key: &Key, all: &[Standing], best: &Standing) -> io::Result<()> 
     )))
 }
 
+/// Whether a node's copy of the list of pipelines has committed less than another of the `lists`. Such a
+/// node has missed new pipelines, and still has deleted ones.
+fn is_list_behind(lists: &[Standing], node: &str) -> bool {
+    let max_committed = lists.iter().map(|it| it.committed).max().unwrap_or(0);
+    lists.iter().any(|it| it.member.name == node && it.committed < max_committed)
+}
+
+/// Makes the group's leader, if it has one, rank as if it had no log.
+fn disregard_leaders_log(all: &mut [Standing]) {
+    if is_led(all) {
+        for leader in all.iter_mut().filter(|it| it.is_leader) {
+            leader.last = None;
+        }
+    }
+}
+
 /// The names of the other nodes that take part in a recovery.
 type Survivors = BTreeSet<String>;
 
@@ -115,20 +131,23 @@ impl Node {
     /// Sends a request to each survivor, and returns the replies that aren't refusals, each with its sender's
     /// name. Fails if any survivor doesn't respond.
     async fn ask_all(&self, survivors: &Survivors, request: &Request) -> io::Result<Vec<(String, Reply)>> {
-        let ask = async |name: &String| {
-            let silent = || {
-                io::Error::other(format!(
-                    "`{name}` doesn't respond, and may have the most events; repeat this once it responds, or count \
-                     it as lost"
-                ))
-            };
-            let peer = self.endpoint.peers.named(name).ok_or_else(silent)?;
-            let Ok(Ok(reply)) = timeout(REPLY_TIMEOUT, peer.link.call(request).raw()).await else {
-                return Err(silent());
-            };
-            Ok(decode_reply(&reply).ok().map(|reply| (name.clone(), reply)))
+        let replies = try_join_all(survivors.iter().map(|name| self.ask_survivor(name, request))).await?;
+        Ok(replies.into_iter().flatten().collect())
+    }
+
+    /// Returns a survivor's name and its reply, or `None` if it refuses. Fails if it doesn't respond.
+    async fn ask_survivor(&self, name: &str, request: &Request) -> io::Result<Option<(String, Reply)>> {
+        let silent = || {
+            io::Error::other(format!(
+                "`{name}` doesn't respond, and may have the most events; repeat this once it responds, or \
+                 count it as lost"
+            ))
         };
-        Ok(try_join_all(survivors.iter().map(ask)).await?.into_iter().flatten().collect())
+        let peer = self.endpoint.peers.named(name).ok_or_else(silent)?;
+        let Ok(Ok(reply)) = timeout(REPLY_TIMEOUT, peer.link.call(request).raw()).await else {
+            return Err(silent());
+        };
+        Ok(decode_reply(&reply).ok().map(|reply| (name.to_owned(), reply)))
     }
 
     /// Returns the standings of a group's open replicas, on the survivors and on this node. Replicas of
@@ -168,20 +187,24 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the names of the other nodes that may have data: the connected peers, and the absent voters of
-    /// any open replica. Until this node has joined a cluster, all peers in its settings count too.
+    /// Returns the names of the other nodes that may have data.
     fn other_servers(&self) -> BTreeSet<String> {
-        let replicas = self.replicas.all();
         let mut names = BTreeSet::new();
+        // The absent voters of any open replica.
+        let replicas = self.replicas.all();
         for members in replicas.iter().map(|replica| replica.members()) {
-            // A connected voter may have been renamed, so it is added below, under its current name.
-            let is_away =
-                |disk| disk != self.endpoint.identity.id() && self.endpoint.peers.get(disk).is_err();
-            names.extend(members.voting().filter(|(_, it)| is_away(it.disk)).map(|(_, it)| it.name.clone()));
+            for (_, voter) in members.voting() {
+                let is_this_node = voter.disk == self.endpoint.identity.id();
+                if !is_this_node && self.endpoint.peers.get(voter.disk).is_err() {
+                    names.insert(voter.name.clone());
+                }
+            }
         }
+        // All peers in the settings, until this node has joined a cluster.
         if self.cluster_id().is_none() {
             names.extend(self.endpoint.settings.peers.keys().cloned());
         }
+        // The connected peers. This adds the other voters under their current names, which may be new.
         names.extend(self.endpoint.peers.all().iter().map(|peer| peer.member.name.clone()));
         names.remove(&self.endpoint.settings.node);
         names
@@ -215,25 +238,20 @@ impl Node {
         (lost, survivors)
     }
 
-    /// Returns the groups that will exist once the list of pipelines is recovered. If that list has a leader,
-    /// they are this node's groups. Otherwise this node and the survivors each add their groups, unless their
-    /// copy of the list is behind.
+    /// Returns the groups that will exist once the list of pipelines is recovered.
     async fn surviving_groups(&self, survivors: &Survivors) -> io::Result<BTreeSet<Key>> {
         let lists = self.open_replicas(&Key::REGISTRY, survivors).await?;
-        let mut groups = BTreeSet::from_iter(self.undeleted_groups().await);
+        let own_groups = BTreeSet::from_iter(self.undeleted_groups().await);
+        // If the list has a leader, or nobody has it open, this node's groups count.
         if lists.is_empty() || is_led(&lists) {
-            return Ok(groups);
+            return Ok(own_groups);
         }
-        let max_committed = lists.iter().map(|it| it.committed).max().unwrap_or(0);
-        // A node whose list is behind has missed new pipelines, and still has deleted ones.
-        let is_behind =
-            |name: &str| lists.iter().any(|it| it.member.name == name && it.committed < max_committed);
-        if is_behind(&self.endpoint.settings.node) {
-            groups = BTreeSet::from([Key::REGISTRY]);
-        }
+        // Otherwise each node adds its groups, unless its copy of the list is behind. The list itself stays.
+        let is_own_list_behind = is_list_behind(&lists, &self.endpoint.settings.node);
+        let mut groups = if is_own_list_behind { BTreeSet::from([Key::REGISTRY]) } else { own_groups };
         for (name, reply) in self.ask_all(survivors, &Request::Groups).await? {
             if let Reply::Groups(theirs) = reply
-                && !is_behind(&name)
+                && !is_list_behind(&lists, &name)
             {
                 groups.extend(theirs);
             }
@@ -249,45 +267,50 @@ impl Node {
         members.is_empty() || members.values().any(|member| member.is_same_server(&peer.member))
     }
 
-    /// Tells the survivors to open their replicas even if they must drop damaged parts, because a damaged
-    /// replica may still have the most events. Returns their standings once they have had time for an
-    /// election. Fails if a replica stays closed, or an elected one can't serve.
+    /// Has the survivors open their replicas, and returns their standings once they have had time for an
+    /// election. Fails if `describe_obstacle` still finds something after `HEALING_TIME`.
     async fn open_all_replicas(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<Standing>> {
-        site.let_give_up();
-        let accepted = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
-        // The nodes whose replicas must open.
-        let mut holders: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
-        holders.push(self.endpoint.settings.node.clone());
-        // Wait also for members that have refused the request. Such a member may not have started its replica
-        // yet, as after a disk error. If it has lost its replica, it opens an empty one once the list of
-        // pipelines has a leader.
-        holders.extend(survivors.iter().filter(|name| self.may_have_replica(&site.key, name)).cloned());
+        let holders = self.request_opening(site, survivors).await?;
         let deadline = Instant::now() + HEALING_TIME;
         sleep(ELECTION_TIME).await;
         loop {
             let all = self.open_replicas(&site.key, survivors).await?;
-            if self.is_served(&site.key, &all) {
-                return Ok(all);
-            }
-            let elected = if is_led(&all) { all.iter().find(|it| it.is_leader) } else { None };
-            let closed = holders.iter().find(|name| all.iter().all(|it| it.member.name != **name));
-            let obstacle = match (elected, closed) {
-                (Some(leader), _) => {
-                    format!("`{}` is elected for {}, but can't serve", leader.member.name, site.key)
-                }
-                (None, Some(closed)) => {
-                    format!(
-                        "`{closed}` can't open its replica of {}, or belongs to another cluster",
-                        site.key
-                    )
-                }
-                (None, None) => return Ok(all),
-            };
+            let Some(obstacle) = self.describe_obstacle(&site.key, &all, &holders) else { return Ok(all) };
             if Instant::now() >= deadline {
                 return Err(io::Error::other(format!("{obstacle}; follow its alerts, or count it as lost")));
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Tells this node and the survivors to open their replicas even if they must drop damaged parts, because
+    /// a damaged replica may still have the most events. Returns the nodes whose replicas must open.
+    async fn request_opening(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<String>> {
+        site.let_give_up();
+        let accepted = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
+        let mut holders: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
+        holders.push(self.endpoint.settings.node.clone());
+        // Members that have refused the request count too. Such a member may not have started its replica
+        // yet, as after a disk error. If it has lost its replica, it opens an empty one once the list of
+        // pipelines has a leader.
+        holders.extend(survivors.iter().filter(|name| self.may_have_replica(&site.key, name)).cloned());
+        Ok(holders)
+    }
+
+    /// Says what a group's recovery must still wait for: an elected replica that can't serve, or one of the
+    /// `holders` whose replica isn't open. A group whose leader serves waits for nothing.
+    fn describe_obstacle(&self, key: &Key, all: &[Standing], holders: &[String]) -> Option<String> {
+        if self.is_served(key, all) {
+            return None;
+        }
+        if is_led(all)
+            && let Some(leader) = all.iter().find(|it| it.is_leader)
+        {
+            return Some(format!("`{}` is elected for {key}, but can't serve", leader.member.name));
+        }
+        let is_open = |name: &str| all.iter().any(|it| it.member.name == name);
+        let closed = holders.iter().find(|name| !is_open(name.as_str()))?;
+        Some(format!("`{closed}` can't open its replica of {key}, or belongs to another cluster"))
     }
 
     /// Makes the best survivor begin a new history, waits until it leads, and returns which replica that is.
@@ -298,33 +321,39 @@ impl Node {
         lost: &[String],
         survivors: &Survivors,
     ) -> io::Result<Option<Recovered>> {
-        if self.is_served(&site.key, &self.open_replicas(&site.key, survivors).await?) {
+        let key = &site.key;
+        if self.is_served(key, &self.open_replicas(key, survivors).await?) {
             return Ok(None);
         }
         let all = self.open_all_replicas(site, survivors).await?;
+        // Once their damaged replicas are open too, the survivors may have elected a leader.
         if is_led(&all) {
             return Ok(None);
         }
-        self.check_lost(&site.key, lost).await?;
-        let this = self.replica(&site.key)?;
-        let best = best_survivor(&all).expect("this replica is one");
-        check_choice(&site.key, &all, best)?;
-        tracing::debug!(group = site.key.name, node = best.member.name, end = best.end, "chose a survivor");
+        self.check_lost(key, lost).await?;
+        let best = self.continue_from_best(key, &all).await?;
+        let name = &best.member.name;
+        if !self.wait_for_new_leader(key, survivors, &all).await? {
+            return Err(io::Error::other(format!(
+                "`{name}` has the best replica of {key}, but can't continue it; follow its alerts, \
+                 and repeat this"
+            )));
+        }
+        Ok(Some(Recovered { name: key.name.clone(), node: name.clone(), next: best.end }))
+    }
+
+    /// Tells the best of `all` survivors to begin a new history, and returns its standing.
+    async fn continue_from_best<'a>(&self, key: &Key, all: &'a [Standing]) -> io::Result<&'a Standing> {
+        let this = self.replica(key)?;
+        let best = best_survivor(all).expect("this replica is one");
+        check_choice(key, all, best)?;
+        tracing::debug!(group = key.name, node = best.member.name, end = best.end, "chose a survivor");
         if best.replica == this.id {
             this.resolve(self).await?;
         } else {
             this.call(&*self.endpoint.peers.get(best.member.disk)?, Call::Resolve).await?;
         }
-        drop(this);
-        let name = &best.member.name;
-        if !self.wait_for_new_leader(&site.key, survivors, &all).await? {
-            return Err(io::Error::other(format!(
-                "`{name}` has the best replica of {}, but can't continue it; follow its alerts, \
-                 and repeat this",
-                site.key
-            )));
-        }
-        Ok(Some(Recovered { name: site.key.name.clone(), node: name.clone(), next: best.end }))
+        Ok(best)
     }
 
     /// Returns whether, within `LEADING_TIMEOUT`, the group gets a leader whose generation is later than any
@@ -355,32 +384,32 @@ impl Node {
         let (lost, survivors) = self.divide(lost).await;
         let mut plan = RecoveryPlan { lost, ..RecoveryPlan::default() };
         for key in self.surviving_groups(&survivors).await? {
-            let mut all = self.open_replicas(&key, &survivors).await?;
-            if self.is_served(&key, &all) {
-                continue;
+            let all = self.open_replicas(&key, &survivors).await?;
+            if !self.is_served(&key, &all) {
+                self.plan_group(&key, all, &mut plan).await?;
             }
-            // A leader that can't serve would have to give up its log before it is replaced, so rank it as if
-            // it had no log.
-            if is_led(&all) {
-                for leader in all.iter_mut().filter(|it| it.is_leader) {
-                    leader.last = None;
-                }
-            }
-            self.check_lost(&key, &plan.lost).await?;
-            let Some(best) = best_survivor(&all) else {
-                // No replica of the group is open. Without this flag, the group would seem to have a leader.
-                plan.has_closed = true;
-                continue;
-            };
-            check_choice(&key, &all, best)?;
-            plan.survivors.extend(all.iter().map(|it| Survivor {
-                name: key.name.clone(),
-                node: it.member.name.clone(),
-                next: it.end,
-                is_chosen: it.replica == best.replica,
-            }));
         }
         Ok(plan)
+    }
+
+    /// Adds to the plan `all` open replicas of a group that has no serving leader, and marks the best one.
+    async fn plan_group(&self, key: &Key, mut all: Vec<Standing>, plan: &mut RecoveryPlan) -> io::Result<()> {
+        // A leader that can't serve would have to give up its log before it is replaced.
+        disregard_leaders_log(&mut all);
+        self.check_lost(key, &plan.lost).await?;
+        let Some(best) = best_survivor(&all) else {
+            // No replica is open. Without this flag, the plan would omit the group as if it had a leader.
+            plan.has_closed = true;
+            return Ok(());
+        };
+        check_choice(key, &all, best)?;
+        plan.survivors.extend(all.iter().map(|it| Survivor {
+            name: key.name.clone(),
+            node: it.member.name.clone(),
+            next: it.end,
+            is_chosen: it.replica == best.replica,
+        }));
+        Ok(())
     }
 
     /// Recovers each of this node's groups that survives, all at once, and returns those that needed a new

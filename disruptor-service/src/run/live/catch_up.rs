@@ -19,6 +19,7 @@ use crate::base::failure::{Failure, FailureKind, RunError};
 use crate::base::status::Phase;
 use crate::base::sync::{lock, nanos};
 use crate::recovery::pending_effect;
+use crate::recovery::watch::Watch;
 use crate::run::couriers::courier;
 use crate::run::effects;
 use crate::run::leader::Leading;
@@ -28,31 +29,17 @@ use crate::stored::source::Source;
 
 impl<D: Declaration> Run<D> {
     /// One turn of a run that isn't live. Once the replay has reached its target, the run goes live if this
-    /// replica leads, and otherwise becomes a standby. The target is what was committed when the run started,
-    /// or the end of the log when this replica became the leader. Returns how long the supervisor may sleep.
+    /// replica leads, and otherwise becomes a standby. Returns how long the supervisor may sleep.
     pub(super) fn catch_up(&mut self) -> Result<Duration, RunError> {
-        let ports = &self.handle.ports;
-        if !self.target.leads && ports.signals.leads.get() {
-            self.target = Target { leads: true, end: self.log.next_sequence() };
-            self.shared.update(|current| {
-                current.status.phase = Phase::Recovering;
-                current.status.recovery_to = self.target.end;
-            });
-        }
-        let mut watch = lock(&self.handle.watch);
-        effects::compare(&self.log, ports, &watch.planned);
-        watch.follow(&self.log, ports, self.log.committed())?;
-        drop(watch);
-        // If the log's disk has failed since the target was set, the log may now be shorter.
-        self.target.end = self.log.next_sequence().min(self.target.end);
-        ports.wake_at_sequence.set(self.target.end);
+        self.retarget_if_elected();
+        self.follow_notes()?;
+        self.renew_target();
         if self.shared.gate.processed() < self.target.end {
-            // The marker makes the collector check the new target, even if no further entry arrives.
+            // This empty slot makes the collector check the new target, even if no further entry arrives.
             self.handle.send_marker();
             return Ok(POLL_INTERVAL);
         }
-        ports.wake_at_sequence.set(Sequence::MAX);
-        ports.signals.with_isolation(|it| it.end_recovery());
+        self.end_replay();
         if self.target.leads {
             self.go_live()?;
             return Ok(Duration::ZERO);
@@ -64,26 +51,70 @@ impl<D: Declaration> Run<D> {
         Ok(POLL_INTERVAL)
     }
 
+    /// Moves the replay's target to the end of the log if this replica has just become the leader. Until
+    /// then, the target is what was committed when the run started.
+    fn retarget_if_elected(&mut self) {
+        if !self.target.leads && self.handle.ports.signals.leads.get() {
+            self.target = Target { leads: true, end: self.log.next_sequence() };
+            self.shared.update(|current| {
+                current.status.phase = Phase::Recovering;
+                current.status.recovery_to = self.target.end;
+            });
+        }
+    }
+
+    /// Checks the log's notes for a new list of effects, manifest or skip.
+    fn follow_notes(&self) -> Result<(), RunError> {
+        let ports = &self.handle.ports;
+        let mut watch = lock(&self.handle.watch);
+        effects::compare(&self.log, ports, &watch.planned);
+        watch.follow(&self.log, ports, self.log.committed())?;
+        Ok(())
+    }
+
+    /// Limits the target to the end of the log, and tells the collector to wake the supervisor there.
+    fn renew_target(&mut self) {
+        // If the log's disk has failed since the target was set, the log may now be shorter.
+        self.target.end = self.log.next_sequence().min(self.target.end);
+        self.handle.ports.wake_at_sequence.set(self.target.end);
+    }
+
+    /// Cancels the wake-up at the target, and tells the tracking of crashes that the recovery has ended.
+    fn end_replay(&self) {
+        let ports = &self.handle.ports;
+        ports.wake_at_sequence.set(Sequence::MAX);
+        ports.signals.with_isolation(|it| it.end_recovery());
+    }
+
     /// Ends a standby's run with [`RunError::Replan`] once the leader of a new build has stored a snapshot,
     /// so that the next run starts from the leader's states.
     fn adopt_snapshot(&mut self) -> Result<(), RunError> {
-        let config = &self.shared.config;
-        let build_from = lock(&self.handle.watch).adopts_snapshot_after(config.version);
-        let Some(build_from) = build_from else { return Ok(()) };
-        if config.ignores_snapshots {
+        let Some(new_build_from) = self.adopts_snapshot_after() else { return Ok(()) };
+        if self.shared.config.ignores_snapshots {
             return Ok(());
         }
-        let end = self.newest_snapshot_end()?;
-        let last_adopted = &mut lock(&self.shared.current).adopted_snapshot;
-        // Adopt only a snapshot that the new build has written, and only once this run has produced the
-        // outputs up to it.
-        let may_adopt = end > build_from && end <= self.shared.gate.processed();
+        let snapshot_end = self.newest_snapshot_end()?;
+        let mut current = lock(&self.shared.current);
+        // Only a snapshot that the new build has written will do.
+        if snapshot_end <= new_build_from {
+            return Ok(());
+        }
+        // This run must first produce the outputs up to the snapshot.
+        if self.shared.gate.processed() < snapshot_end {
+            return Ok(());
+        }
         // Try each snapshot once: if the next run can't use it, that run waits for another.
-        if !may_adopt || end == *last_adopted {
+        if current.adopted_snapshot == snapshot_end {
             return Ok(());
         }
-        *last_adopted = end;
+        current.adopted_snapshot = snapshot_end;
         Err(RunError::Replan)
+    }
+
+    /// Returns a sequence if the replicas may have different states since an upgrade to this build. Standbys
+    /// must then take their states from a snapshot that the leader writes after that sequence.
+    fn adopts_snapshot_after(&self) -> Option<Sequence> {
+        lock(&self.handle.watch).adopts_snapshot_after(self.shared.config.version)
     }
 
     /// Returns the sequence at which the newest stored snapshot ends. It reads the snapshots again only if
@@ -98,27 +129,39 @@ impl<D: Declaration> Run<D> {
         Ok(end)
     }
 
-    /// Makes the run live, in the order that this module's documentation lists.
+    /// Makes the run live. The module's documentation gives the reasons for the order of the steps.
     fn go_live(&mut self) -> Result<(), RunError> {
         let end = self.log.next_sequence();
         self.check_history(end)?;
         self.record_manifest(end)?;
+        self.allow_own_entries(end);
+        self.save_new_states();
+        // This empty slot moves the effects past the entries that aren't calls.
+        self.handle.send_marker();
+        self.write_first_entries()?;
+        self.start_sessions_and_channels()?;
+        self.shared.gate.accept_calls(true);
+        self.shared.update(|current| current.status.phase = Phase::Live);
+        Ok(())
+    }
+
+    /// Lets the service write its own entries to the log, which ends at `end`, and marks the run as live.
+    fn allow_own_entries(&self, end: Sequence) {
         let ports = &self.handle.ports;
+        // Stages in other processes may have reported when their next scheduled call is due.
         ports.receive();
         self.shared.gate.connect(&self.log, ports.due().call);
         let was_live = ports.is_live.set(true);
         assert!(!was_live, "a run goes live once");
         lock(&self.shared.current).live_from.get_or_insert(end);
-        self.save_new_states();
-        // The marker moves the effects past the entries that aren't calls.
-        self.handle.send_marker();
-        self.write_first_entries()?;
+    }
+
+    /// Begins the leader's work for the sessions, and starts to deliver the messages of the channels.
+    fn start_sessions_and_channels(&mut self) -> Result<(), Failure> {
         let ports = &self.handle.ports;
         lock(&ports.sessions).lead(nanos(SystemTime::now()), self.shared.config.grace_nanos());
         self.deliveries.write(&self.shared.gate, ports, self.shared.config.max_backlog);
         courier::start(&self.shared, ports).map_err(Failure::no_thread)?;
-        self.shared.gate.accept_calls(true);
-        self.shared.update(|current| current.status.phase = Phase::Live);
         Ok(())
     }
 
@@ -139,22 +182,11 @@ impl<D: Declaration> Run<D> {
     }
 
     /// Stores the manifest and the list of effects, and waits until the standbys have both, so that no call
-    /// depends on a note that a failover could lose. Ends the run with `RunError::Replan` if its plan doesn't
-    /// fit a log that ends at `end`.
+    /// depends on a note that a failover could lose. Fails if the run's plan doesn't fit the log.
     fn record_manifest(&self, end: Sequence) -> Result<(), RunError> {
         let mut watch = lock(&self.handle.watch);
-        if watch.is_premature(end) {
-            return Err(RunError::Replan);
-        }
-        // Only a leader can tell whether a removed effect still has calls, so a plan that was made as a
-        // standby gets that check now.
-        if watch.planned_at.is_none() {
-            pending_effect(&watch.stored, &watch.planned, &self.log.pending_effects()?, &self.shared.config)?;
-        }
-        let generation = watch.stored.generation;
-        watch.record(&self.log, &self.handle.ports, self.shared.config.version)?;
-        let has_other_effects = effects::announce(&self.log, &watch.planned)?;
-        let has_changed = has_other_effects || watch.stored.generation != generation;
+        self.check_plan(&watch, end)?;
+        let has_changed = self.store_plan(&mut watch)?;
         drop(watch);
         let must_wait = has_changed || lock(&self.shared.current).has_unreplicated_notes;
         if must_wait && !self.shared.wait_for_standbys(&self.log) {
@@ -164,18 +196,40 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Requests a snapshot if no stored snapshot has the run's states, or if the standbys must adopt the
-    /// states of this new build. After a reshard, it writes a snapshot at once and waits for it, because only
-    /// this build can compute those states again.
+    /// Fails unless the run may go live with its planned manifest, and a log that ends at `end`.
+    fn check_plan(&self, watch: &Watch, end: Sequence) -> Result<(), RunError> {
+        // A change such as a new stateful stage must be planned for the present end of the log.
+        if watch.is_premature(end) {
+            return Err(RunError::Replan);
+        }
+        let was_planned_as_standby = watch.planned_at.is_none();
+        if was_planned_as_standby {
+            // Only a leader can tell whether a removed effect still has calls, so check that now.
+            pending_effect(&watch.stored, &watch.planned, &self.log.pending_effects()?, &self.shared.config)?;
+        }
+        Ok(())
+    }
+
+    /// Stores the planned manifest and its list of effects. Returns true if either has changed.
+    fn store_plan(&self, watch: &mut Watch) -> Result<bool, Failure> {
+        let old_generation = watch.stored.generation;
+        watch.record(&self.log, &self.handle.ports, self.shared.config.version)?;
+        let has_other_effects = effects::announce(&self.log, &watch.planned)?;
+        Ok(has_other_effects || watch.stored.generation != old_generation)
+    }
+
+    /// Writes or requests a snapshot, if the states with which the run goes live need one.
     fn save_new_states(&mut self) {
-        let standbys_must_adopt =
-            lock(&self.handle.watch).adopts_snapshot_after(self.shared.config.version).is_some();
+        let standbys_must_adopt = self.adopts_snapshot_after().is_some();
         if self.preconditions.has_resharded {
+            // Only this build can compute these states again, so write them at once, and wait for that.
             self.write_snapshot(Instant::now().checked_add(self.shared.config.timeout));
         } else if self.preconditions.needs_snapshot {
+            // No stored snapshot has these states.
             lock(&self.shared.commands).snapshot = true;
         }
         if standbys_must_adopt {
+            // The standbys take the states of this new build from a later snapshot.
             lock(&self.shared.commands).snapshot = true;
         }
     }

@@ -130,17 +130,20 @@ pub fn encode_unchecked<F: Format, T: Serialize + DeserializeOwned>(
     value: &T,
     into: &mut Encoder<'_>,
 ) -> Result<(), BoxError> {
-    if MODE.get() == Mode::Checked && !CHECKS_ALL_TYPES.get() {
-        note_format::<F>();
-        if !F::IS_HUMAN_READABLE {
-            LAST_UNCHECKED_BINARY.set(type_name::<T>());
-        }
-        return F::write(value, into);
+    // Opting out matters only while values are checked, and a simulation checks all types anyway.
+    let skips_check = MODE.get() == Mode::Checked && !CHECKS_ALL_TYPES.get();
+    if !skips_check {
+        return encode::<F, T>(value, into);
     }
-    encode::<F, T>(value, into)
+    note_format::<F>();
+    if !F::IS_HUMAN_READABLE {
+        // The module `binary` reads this to learn that the type has opted out.
+        LAST_UNCHECKED_BINARY.set(type_name::<T>());
+    }
+    F::write(value, into)
 }
 
-/// Implements `Encode::encode`.
+/// Implements `Encode::encode`, in the mode that is set for this thread.
 #[inline]
 pub fn encode<F: Format, T: Serialize + DeserializeOwned>(
     value: &T,
@@ -148,24 +151,32 @@ pub fn encode<F: Format, T: Serialize + DeserializeOwned>(
 ) -> Result<(), BoxError> {
     match MODE.get() {
         Mode::Plain => F::write(value, into),
-        Mode::Checked => {
-            note_format::<F>();
-            // An `Encoder` can't be read, so the bytes pass through a buffer.
-            let mut buffer = BUFFER.take();
-            buffer.clear();
-            write_checked::<F, T>(value, &mut buffer)?;
-            into.put(&buffer);
-            if buffer.capacity() <= MAX_KEPT_BUFFER_BYTES {
-                BUFFER.set(buffer);
-            }
-            LAST_CHECKED.set(type_name::<T>());
-            Ok(())
-        }
+        Mode::Checked => encode_with_check::<F, T>(value, into),
         Mode::Fingerprint => {
             into.put(&Walk::new(F::IS_HUMAN_READABLE).keeping_order().fingerprint(value)?.to_le_bytes());
             Ok(())
         }
     }
+}
+
+/// Encodes a value, and fails unless it would read back the same.
+#[inline]
+fn encode_with_check<F: Format, T: Serialize + DeserializeOwned>(
+    value: &T,
+    into: &mut Encoder<'_>,
+) -> Result<(), BoxError> {
+    note_format::<F>();
+    // An `Encoder` can't be read, so the bytes pass through the thread's buffer.
+    let mut buffer = BUFFER.take();
+    buffer.clear();
+    write_checked::<F, T>(value, &mut buffer)?;
+    into.put(&buffer);
+    if buffer.capacity() <= MAX_KEPT_BUFFER_BYTES {
+        BUFFER.set(buffer);
+    }
+    // The module `input` reads this to learn that the type's `encode` has done the check.
+    LAST_CHECKED.set(type_name::<T>());
+    Ok(())
 }
 
 /// Encodes a reply. If `is_checked`, it fails unless the reply would read back the same.
@@ -208,9 +219,18 @@ fn write_checked<F: Format, T: Serialize + DeserializeOwned>(
 /// of `written`.
 #[cold]
 fn explain<F: Format, T: Serialize>(written: &T, read: Result<T, BoxError>) -> BoxError {
-    let trace = |value| Walk::new(F::IS_HUMAN_READABLE).trace(value);
-    let read = read.as_ref().map(trace).map_err(ToString::to_string);
-    F::explain(&trace(written), read.as_ref().map_err(String::as_str)).into()
+    let trace = |value: &T| Walk::new(F::IS_HUMAN_READABLE).trace(value);
+    let message = match &read {
+        Ok(other_value) => {
+            let read_trace = trace(other_value);
+            F::explain(&trace(written), Ok(&read_trace))
+        }
+        Err(error) => {
+            let reason = error.to_string();
+            F::explain(&trace(written), Err(reason.as_str()))
+        }
+    };
+    message.into()
 }
 
 #[cfg(test)]
