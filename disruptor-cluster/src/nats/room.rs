@@ -47,6 +47,19 @@ fn space(directory: &Path) -> Option<Space> {
     })
 }
 
+/// Whether the disk's free space is at least one and a half times the reserve, or is unknown.
+fn has_room(directory: &Path) -> bool {
+    space(directory).is_none_or(|it| it.free_bytes >= it.reserve_bytes + it.reserve_bytes / 2)
+}
+
+/// Asks the leader of this term for the sequence of its oldest event. Returns `None` if that fails.
+async fn oldest_event_of_leader(rpc: &Rpc, term: u64) -> Option<Sequence> {
+    // Ask for no events: a response names the leader's oldest event even then.
+    let response = download(rpc, &Ask::Stored { term, from: 0, to: 0 }).await?;
+    let Ok(Record::Events { first, .. }) = Record::decode(&response) else { return None };
+    Some(first)
+}
+
 impl Room {
     /// Adjusts the options for opening the stream after its disk was full. Retention may remove the events
     /// that the leader has removed. A replica that uses its reserve may fill most of the space that a stream
@@ -69,10 +82,8 @@ impl Room {
         let (serving, ()) = tokio::join!(rpc.serving_term(lease), tokio::time::sleep(RETRY_DELAY));
         match serving {
             Ok(Some(TermBeat { term, .. })) => {
-                // A response begins with the leader's oldest event, even if it has no events.
-                let response = download(rpc, &Ask::Stored { term, from: 0, to: 0 }).await;
-                if let Some(Ok(Record::Events { first, .. })) = response.map(|it| Record::decode(&it)) {
-                    self.released = first;
+                if let Some(oldest) = oldest_event_of_leader(rpc, term).await {
+                    self.released = oldest;
                 }
             }
             // NATS has failed, so it is unknown whether a leader serves.
@@ -81,14 +92,12 @@ impl Room {
         }
     }
 
-    /// Stops using the reserve once the disk's free space is at least one and a half times the reserve, or is
-    /// unknown. Returns true only if this call has stopped it.
+    /// Stops using the reserve if the disk has room again. Returns true only if this call has stopped it.
     pub(super) fn check(&mut self, directory: &Path) -> bool {
-        let has_room = self.uses_reserve
-            && space(directory).is_none_or(|it| it.free_bytes >= it.reserve_bytes + it.reserve_bytes / 2);
-        if has_room {
-            self.uses_reserve = false;
+        if !self.uses_reserve || !has_room(directory) {
+            return false;
         }
-        has_room
+        self.uses_reserve = false;
+        true
     }
 }

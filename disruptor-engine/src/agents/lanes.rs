@@ -49,6 +49,7 @@ impl Lanes {
     /// Rejects messages from outside the engine.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
+        // A publisher that bypasses the lanes doesn't look at `is_closed`, so make all of them use the lanes.
         self.are_used.store(true, Ordering::Relaxed);
     }
 
@@ -92,13 +93,21 @@ impl Lanes {
     /// Whether a publisher of this lane may try now. Urgent publishers go first, until a normal one has been
     /// overtaken too often.
     fn is_turn_of(&self, lane: Lane) -> bool {
-        let [normal, urgent] = &self.waiting;
-        let is_turn_of_normal =
-            self.in_a_row.load(Ordering::Relaxed) >= URGENT_IN_A_ROW && normal.load(Ordering::Relaxed) > 0;
         match lane {
-            Lane::Urgent => !is_turn_of_normal,
-            Lane::Normal => is_turn_of_normal || urgent.load(Ordering::Relaxed) == 0,
+            Lane::Urgent => !self.is_normal_overdue(),
+            Lane::Normal => self.is_normal_overdue() || !self.has_waiting(Lane::Urgent),
         }
+    }
+
+    /// Whether a normal publisher waits, and has been overtaken too often.
+    #[inline]
+    fn is_normal_overdue(&self) -> bool {
+        self.in_a_row.load(Ordering::Relaxed) >= URGENT_IN_A_ROW && self.has_waiting(Lane::Normal)
+    }
+
+    #[inline]
+    fn has_waiting(&self, lane: Lane) -> bool {
+        self.waiting[lane as usize].load(Ordering::Relaxed) > 0
     }
 
     /// Counts a published message towards the limit of urgent messages in a row.

@@ -34,8 +34,13 @@ impl Taken {
     fn take(&self, sequence: Sequence) -> bool {
         // Relaxed: the message itself is passed through the ring or the stream. Every worker sees all
         // messages in order, so the worker that advances the counter owns the message.
-        self.0.load(Ordering::Relaxed) <= sequence
-            && self.0.fetch_max(sequence + 1, Ordering::Relaxed) <= sequence
+        let is_taken = self.0.load(Ordering::Relaxed) > sequence;
+        if is_taken {
+            return false;
+        }
+        // Relaxed: as above. The old value shows whether another worker has been faster since the load.
+        let first_untaken = self.0.fetch_max(sequence + 1, Ordering::Relaxed);
+        first_untaken <= sequence
     }
 }
 

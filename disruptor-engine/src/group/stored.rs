@@ -1,6 +1,7 @@
 //! The stored format of a group's state. `docs/reference/formats.md` describes it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use disruptor_runtime::Sequence;
@@ -56,10 +57,14 @@ pub(super) struct Head {
     pub(super) frontier: Sequence,
 }
 
-/// Ends a run, and limits the leases of all runs to the events below `end`.
+/// Adds `run` to the runs that have ended (`sealed`), and limits the leases of all of them to the events
+/// below `end`.
 pub(super) fn seal(sealed: &mut Vec<SealedRun>, run: Run, end: Sequence) {
-    if !sealed.iter().any(|known| known.id == run.id) {
-        sealed.drain(..sealed.len().saturating_sub(MAX_SEALED_RUNS - 1));
+    let has_ended_before = sealed.iter().any(|known| known.id == run.id);
+    if !has_ended_before {
+        // The oldest runs make room for this one.
+        let surplus = (sealed.len() + 1).saturating_sub(MAX_SEALED_RUNS);
+        sealed.drain(..surplus);
         sealed.push(SealedRun { id: run.id, end });
     }
     for known in sealed {
@@ -67,56 +72,108 @@ pub(super) fn seal(sealed: &mut Vec<SealedRun>, run: Run, end: Sequence) {
     }
 }
 
-/// Encodes a state. The dispatcher's clock shows `now`, and the system clock shows `time`. Consecutive open
-/// events with equal states are written as one range: its gap to the previous range, its length, and the
-/// index of its state. A state is written only once, after the first range that has it.
+/// Encodes a state: the head, the runs that have ended, and then the open events. The dispatcher's clock
+/// shows `now`, and the system clock shows `time`.
 pub(super) fn encode(
     head: &Head,
     open: impl Iterator<Item = (Sequence, State)>,
     now: Millis,
     time: SystemTime,
 ) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(256);
-    put_head(&mut bytes, head, time);
-    // States and extensions are numbered together, in the order in which they are written.
-    let mut next_index = 0;
+    let mut encoder = Encoder { bytes: Vec::with_capacity(256), now, ..Encoder::default() };
+    put_head(&mut encoder.bytes, head, time);
     for SealedRun { id, end } in &head.sealed {
-        put_extension(&mut bytes, next_index, SEALED_RUN, [*id, end.unsigned_abs()]);
-        next_index += 1;
+        encoder.put_extension(SEALED_RUN, [*id, end.unsigned_abs()]);
     }
-    let mut indexes: HashMap<State, u64> = HashMap::new();
-    // Neighbouring ranges often have the same state, which then needn't be looked up.
-    let mut previous: Option<(State, u64)> = None;
-    let mut previous_end: Sequence = 0;
+    for (events, state) in ranges(open) {
+        encoder.put_range(events, state);
+    }
+    encoder.bytes
+}
+
+/// Joins consecutive events with equal states into ranges.
+fn ranges(open: impl Iterator<Item = (Sequence, State)>) -> impl Iterator<Item = (Range<Sequence>, State)> {
     let mut open = open.peekable();
-    while let Some((first, state)) = open.next() {
+    std::iter::from_fn(move || {
+        let (first, state) = open.next()?;
         let mut end = first + 1;
         while open.next_if_eq(&(end, state)).is_some() {
             end += 1;
         }
-        let gap = first.abs_diff(previous_end);
-        let length = end.abs_diff(first);
-        previous_end = end;
-        let known_index = match previous {
-            Some((previous_state, index)) if previous_state == state => Some(index),
-            _ => indexes.get(&state).copied(),
-        };
-        if let Some(index) = known_index {
-            put(&mut bytes, [gap, length, index]);
-            previous = Some((state, index));
-            continue;
+        Some((first..end, state))
+    })
+}
+
+/// Writes the ranges of events and the extensions that follow the head.
+#[derive(Default)]
+struct Encoder {
+    bytes: Vec<u8>,
+    /// The time on the dispatcher's clock.
+    now: Millis,
+    /// States and extensions are numbered together, in the order in which they are written.
+    next_index: u64,
+    /// The index of each state that has been written.
+    indexes: HashMap<State, u64>,
+    /// The state of the previous range, and the index of that state.
+    previous_state: Option<(State, u64)>,
+    /// The sequence after the previous range.
+    previous_end: Sequence,
+}
+
+impl Encoder {
+    /// Appends a range of events: its gap to the previous range, its length, and the index of its state. The
+    /// state itself follows only the first range that has it.
+    fn put_range(&mut self, events: Range<Sequence>, state: State) {
+        let gap = events.start.abs_diff(self.previous_end);
+        let length = events.end.abs_diff(events.start);
+        self.previous_end = events.end;
+        match self.index_of(state) {
+            Some(index) => {
+                put(&mut self.bytes, [gap, length, index]);
+                self.previous_state = Some((state, index));
+            }
+            None => self.put_range_with_new_state(gap, length, state),
         }
-        if let Some(letter) = state.retry_of {
-            put_extension(&mut bytes, next_index, RETRY, [letter.into(), 0]);
-            next_index += 1;
-        }
-        put(&mut bytes, [gap, length, next_index]);
-        put(&mut bytes, state_fields(state, now));
-        indexes.insert(state, next_index);
-        previous = Some((state, next_index));
-        next_index += 1;
     }
-    bytes
+
+    /// Returns the index of a state, if it has been written.
+    fn index_of(&self, state: State) -> Option<u64> {
+        match self.previous_state {
+            // Neighbouring ranges often have the same state, which then needn't be looked up.
+            Some((previous, index)) if previous == state => Some(index),
+            _ => self.indexes.get(&state).copied(),
+        }
+    }
+
+    /// Appends a range, followed by its state, which gets a new index.
+    fn put_range_with_new_state(&mut self, gap: u64, length: u64, state: State) {
+        // A stored state has no field for `retry_of`, so an extension before it holds that number.
+        if let Some(letter) = state.retry_of {
+            self.put_extension(RETRY, [letter.into(), 0]);
+        }
+        let index = self.allot_index();
+        put(&mut self.bytes, [gap, length, index]);
+        put(&mut self.bytes, state_fields(state, self.now));
+        self.indexes.insert(state, index);
+        self.previous_state = Some((state, index));
+    }
+
+    /// Appends an extension, which is extra data that earlier versions skip.
+    fn put_extension(&mut self, kind: u64, values: [u64; 2]) {
+        // To those versions, it looks like an empty range of events with a new state.
+        let [gap, length, index] = [0, 0, self.allot_index()];
+        put(&mut self.bytes, [gap, length, index]);
+        // The fields of that state carry the data.
+        let [lease, time_left] = values;
+        let [phase, deliveries, failures] = [0, kind, 0];
+        put(&mut self.bytes, [phase, lease, time_left, deliveries, failures]);
+    }
+
+    fn allot_index(&mut self) -> u64 {
+        let index = self.next_index;
+        self.next_index += 1;
+        index
+    }
 }
 
 /// Appends the format, the time of the save, and the head without its sealed runs.
@@ -142,58 +199,101 @@ fn state_fields(state: State, now: Millis) -> [u64; 5] {
     [phase, lease, until.saturating_sub(now), state.deliveries.into(), state.failures.into()]
 }
 
-/// Appends an extension, which is extra data that earlier versions skip. It is encoded as an empty range of
-/// events with a new state, whose number is `index`. In that state, `values` take the place of the lease and
-/// its time left, and `kind` takes the place of the deliveries.
-fn put_extension(bytes: &mut Vec<u8>, index: u64, kind: u64, values: [u64; 2]) {
-    put(bytes, [0, 0, index, 0, values[0], values[1], kind, 0]);
-}
-
 /// Decodes a saved state, or returns `None` if the bytes are malformed. Its deadlines count from `time`, at
 /// which the dispatcher's clock shows 0. Events from `end` on count as unread, because the stream's tail may
 /// have been cut since the state was saved.
 pub(super) fn decode(
-    bytes: &[u8],
+    mut bytes: &[u8],
     end: Sequence,
     time: SystemTime,
 ) -> Option<(Head, Vec<(Sequence, State)>)> {
-    let rest = &mut &*bytes;
-    let (mut head, saved_at) = take_head(rest)?;
-    let saved_frontier = head.frontier.unsigned_abs();
-    head.frontier = head.frontier.min(end);
+    let (mut head, saved_at) = take_head(&mut bytes)?;
     // If the system clock has been set back, a lease lasts no longer than the time that it had left.
     let elapsed = unix_millis(time).saturating_sub(saved_at);
+    let mut decoder = Decoder { rest: bytes, elapsed, frontier: head.frontier, ..Decoder::default() };
     let mut open = Vec::new();
-    let mut states: Vec<State> = Vec::new();
-    let mut previous_end = 0_u64;
-    // An extension sets this for the state that follows it.
-    let mut retry_of: Option<u32> = None;
-    while !rest.is_empty() {
-        let [gap, length, index] = take(rest)?;
-        let has_new_state = index == states.len() as u64;
-        let is_extension = has_new_state && length == 0;
-        if is_extension {
-            let [_, value, second_value, kind, _] = take(rest)?;
-            match kind {
-                SEALED_RUN => head.sealed.push(SealedRun { id: value, end: second_value.try_into().ok()? }),
-                RETRY => retry_of = Some(value.try_into().ok()?),
-                _ => {}
+    while !decoder.rest.is_empty() {
+        match decoder.take_part()? {
+            Part::Events(events, state) => {
+                let kept = events.start..events.end.min(end);
+                open.extend(kept.map(|sequence| (sequence, state)));
             }
-            // An extension uses up an index, too.
-            states.push(State::default());
-            continue;
+            Part::SealedRun(run) => head.sealed.push(run),
+            Part::OtherExtension => {}
         }
-        if has_new_state {
-            states.push(take_state(rest, elapsed, retry_of.take())?);
-        }
-        let state = *states.get(usize::try_from(index).ok()?)?;
-        let first = previous_end.checked_add(gap)?;
-        let range_end = first.checked_add(length).filter(|range_end| *range_end <= saved_frontier)?;
-        let kept = first as Sequence..head.frontier.min(range_end as Sequence);
-        open.extend(kept.map(|sequence| (sequence, state)));
-        previous_end = range_end;
     }
+    head.frontier = head.frontier.min(end);
     Some((head, open))
+}
+
+/// One of the parts that follow the head.
+enum Part {
+    /// Consecutive open events with equal states.
+    Events(Range<Sequence>, State),
+    SealedRun(SealedRun),
+    /// An extension that is unknown, or that only the `Decoder` needs.
+    OtherExtension,
+}
+
+/// Reads what an `Encoder` wrote. Its methods return `None` if the bytes are malformed.
+#[derive(Default)]
+struct Decoder<'a> {
+    rest: &'a [u8],
+    /// The time since the save.
+    elapsed: Millis,
+    /// The saved frontier. No range may end after it.
+    frontier: Sequence,
+    /// The states that have been read, by their indexes.
+    states: Vec<State>,
+    /// The `retry_of` of the next new state, if an extension has given it.
+    next_retry_of: Option<u32>,
+    /// The sequence after the previous range.
+    previous_end: Sequence,
+}
+
+impl Decoder<'_> {
+    /// Reads the next range of events, or the next extension.
+    fn take_part(&mut self) -> Option<Part> {
+        let [gap, length, index] = take(&mut self.rest)?;
+        let has_new_state = index == self.states.len() as u64;
+        if has_new_state {
+            // An empty range with a new state stands for an extension.
+            if length == 0 {
+                return self.take_extension();
+            }
+            let state = take_state(&mut self.rest, self.elapsed, self.next_retry_of.take())?;
+            self.states.push(state);
+        }
+        let state = *self.states.get(usize::try_from(index).ok()?)?;
+        let events = self.next_range(gap, length)?;
+        Some(Part::Events(events, state))
+    }
+
+    /// Reads the data of an extension, which is stored in the fields of a state.
+    fn take_extension(&mut self) -> Option<Part> {
+        let [_, value, second_value, kind, _] = take(&mut self.rest)?;
+        // An extension uses up an index, too.
+        self.states.push(State::default());
+        match kind {
+            SEALED_RUN => Some(Part::SealedRun(SealedRun { id: value, end: second_value.try_into().ok()? })),
+            RETRY => {
+                self.next_retry_of = Some(value.try_into().ok()?);
+                Some(Part::OtherExtension)
+            }
+            _ => Some(Part::OtherExtension),
+        }
+    }
+
+    /// Moves on to the range of `length` events that begins `gap` events after the previous range.
+    fn next_range(&mut self, gap: u64, length: u64) -> Option<Range<Sequence>> {
+        let first = self.previous_end.checked_add_unsigned(gap)?;
+        let end = first.checked_add_unsigned(length)?;
+        if end > self.frontier {
+            return None;
+        }
+        self.previous_end = end;
+        Some(first..end)
+    }
 }
 
 /// Reads what `put_head` wrote. Returns the head, and the time of the save in milliseconds since 1970.
@@ -252,23 +352,10 @@ pub(super) fn encode_changes(hash: u64, changed: &BTreeSet<Sequence>, state: &[u
 
 /// Applies encoded changes to an encoded state. Returns `None` if they belong to another state, or if either
 /// is malformed.
-pub(super) fn merge(state: &[u8], mut changes: &[u8]) -> Option<Vec<u8>> {
-    let [base_hash, count] = take(&mut changes)?;
-    if base_hash != hash(state) {
-        return None;
-    }
-    let mut outdated = Vec::new();
-    let mut last = 0_i64;
-    for _ in 0..count {
-        let [gap] = take(&mut changes)?;
-        last = last.checked_add_unsigned(gap)?;
-        outdated.push(last);
-    }
-    // The rest is an encoded state with only the new entries.
-    let new_state = changes;
-    let [_format, saved_at] = take(&mut changes)?;
-    // With the time of the save, the same changes always give the same bytes.
-    let time = UNIX_EPOCH.checked_add(Duration::from_millis(saved_at))?;
+pub(super) fn merge(state: &[u8], changes: &[u8]) -> Option<Vec<u8>> {
+    let (outdated, new_state) = decode_changes(hash(state), changes)?;
+    // With the time of the save instead of the current time, the same changes always give the same bytes.
+    let time = time_of_save(new_state)?;
     let (head, new_entries) = decode(new_state, Sequence::MAX, time)?;
     let (_, old_entries) = decode(state, head.frontier, time)?;
     let unchanged = old_entries.into_iter().filter(|(sequence, _)| outdated.binary_search(sequence).is_err());
@@ -276,17 +363,40 @@ pub(super) fn merge(state: &[u8], mut changes: &[u8]) -> Option<Vec<u8>> {
     Some(encode(&head, open.into_iter(), 0, time))
 }
 
-/// Returns the state without the events from `end` on, and with its run [sealed](seal). `next` is the
-/// sequence with which the state was saved. Returns `None` if the state needs no change, or can't be decoded.
+/// Reads what `encode_changes` wrote: the sequences whose entries are outdated, in ascending order, and an
+/// encoded state with only the new entries. Returns `None` if the sequences are malformed, or if the changes
+/// don't belong to the state with this hash.
+fn decode_changes(hash: u64, mut changes: &[u8]) -> Option<(Vec<Sequence>, &[u8])> {
+    let [base_hash, count] = take(&mut changes)?;
+    if base_hash != hash {
+        return None;
+    }
+    let mut outdated = Vec::new();
+    let mut last: Sequence = 0;
+    for _ in 0..count {
+        let [gap] = take(&mut changes)?;
+        last = last.checked_add_unsigned(gap)?;
+        outdated.push(last);
+    }
+    Some((outdated, changes))
+}
+
+/// Returns when an encoded state was saved.
+fn time_of_save(mut state: &[u8]) -> Option<SystemTime> {
+    let [_format, saved_at] = take(&mut state)?;
+    UNIX_EPOCH.checked_add(Duration::from_millis(saved_at))
+}
+
+/// Returns the encoded state with its run ended, and without the events from `end` on. `next` is the sequence
+/// with which the state was saved. Returns `None` if the state needs no change, or can't be decoded.
 pub(super) fn sealed(bytes: &[u8], next: Sequence, end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
     let (mut head, open) = decode(bytes, next.min(end), time)?;
-    let before = head.sealed.clone();
+    let runs_before = head.sealed.clone();
     seal(&mut head.sealed, head.run, end);
-    if next <= end && head.sealed == before {
-        return None;
-    }
-    Some(encode(&head, open.into_iter(), 0, time))
+    let loses_events = end < next;
+    let needs_change = loses_events || head.sealed != runs_before;
+    needs_change.then(|| encode(&head, open.into_iter(), 0, time))
 }
 
 /// Returns the state for a group in a restored stream, or `None` if `bytes` can't be decoded. The restored
@@ -326,10 +436,22 @@ fn put<const N: usize>(bytes: &mut Vec<u8>, numbers: [u64; N]) {
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
     let mut numbers = [0; N];
     for number in &mut numbers {
-        let length = bytes.iter().take(10).position(|byte| *byte < 0x80)? + 1;
-        *number = bytes.split_off(..length)?.iter().rfold(0, |high, byte| high << 7 | u64::from(byte & 0x7f));
+        *number = take_number(bytes)?;
     }
     Some(numbers)
+}
+
+/// Reads one number in LEB128, which has seven bits in each byte, with the lowest bits first.
+fn take_number(bytes: &mut &[u8]) -> Option<u64> {
+    const MAX_BYTES: usize = 10;
+    // The top bit is set in every byte but the last.
+    let length = bytes.iter().take(MAX_BYTES).position(|byte| *byte < 0x80)? + 1;
+    let encoded = bytes.split_off(..length)?;
+    let mut number = 0_u64;
+    for byte in encoded.iter().rev() {
+        number = (number << 7) | u64::from(byte & 0x7f);
+    }
+    Some(number)
 }
 
 #[cfg(test)]

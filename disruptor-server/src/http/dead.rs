@@ -171,30 +171,46 @@ impl Listing<'_> {
         Ok(())
     }
 
-    /// The journal only reads forwards, so this goes back one block at a time, and reverses each block.
+    /// Appends the selected dead letters, newest first, until the response is full.
     fn add_newest_first(&mut self, letters: &DeadLetters) -> Result<(), ApiError> {
         let newest = letters.len() as Sequence - 1;
         let mut up_to = self.query.from.map_or(newest, |from| newest.min(from.0 as Sequence));
+        // The journal only reads forwards, so go back one block at a time, and reverse each block.
         while let Some(last) = self.last_candidate(up_to)
             && last >= 0
         {
             let first = (last - BLOCK_LETTERS + 1).max(0);
-            let mut wanted = Vec::new();
-            letters.read_while(first, |letter| {
-                if self.is_wanted(letter) {
-                    wanted.push(letter.number);
-                }
-                letter.number < last
-            })?;
-            for number in wanted.into_iter().rev() {
-                let has_room = letters.get(number, |letter| self.add(letter))?.unwrap_or(false);
-                if !has_room {
-                    return Ok(());
-                }
+            let has_room = self.add_block_in_reverse(letters, first, last)?;
+            if !has_room {
+                break;
             }
             up_to = first - 1;
         }
         Ok(())
+    }
+
+    /// Appends the selected dead letters with the numbers from `last` down to `first`. Returns whether the
+    /// response has room for more.
+    fn add_block_in_reverse(
+        &mut self,
+        letters: &DeadLetters,
+        first: Sequence,
+        last: Sequence,
+    ) -> Result<bool, ApiError> {
+        let mut wanted = Vec::new();
+        letters.read_while(first, |letter| {
+            if self.is_wanted(letter) {
+                wanted.push(letter.number);
+            }
+            letter.number < last
+        })?;
+        for number in wanted.into_iter().rev() {
+            let has_room = letters.get(number, |letter| self.add(letter))?.unwrap_or(false);
+            if !has_room {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Returns the lowest number, `from` or above, that is worth reading. Unless the query has `done`, only
@@ -229,6 +245,7 @@ impl Listing<'_> {
 /// A dead letter that a request names.
 struct Named {
     letters: DeadLetters,
+    number: Sequence,
     stage: String,
     scope: String,
     event: EventId,
@@ -248,34 +265,121 @@ impl Named {
     /// there is no such dead letter.
     fn find(hosted: &Hosted, number: Sequence) -> Result<Self, ApiError> {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
-        let found = hosted.settled.read(&letters, |settled| {
-            letters.get(number, |letter| {
-                let stage = letter.consumer.to_owned();
-                let scope = scope(letter);
-                let event = EventId::of(letter);
-                let settlement = settled.find(letter);
-                let own_settlement = settled.find_own(letter);
-                Self { letters: letters.clone(), stage, scope, event, settlement, own_settlement }
-            })
-        });
-        found.map_err(unreadable)??.ok_or_else(|| unknown(number))
+        let read =
+            |settled: &Known| letters.get(number, |letter| Self::new(&letters, number, letter, settled));
+        let lookup = hosted.settled.read(&letters, read).map_err(unreadable)?;
+        lookup?.ok_or_else(|| unknown(number))
     }
 
-    /// If `settlement` says that the event was sent again, returns the sequence under which it was: a new one
-    /// after a resend, or its own after a retry. Returns `None` if the event wasn't sent again, or if a
-    /// truncation or a failover has removed the resent event since.
-    fn sent(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
-        let Some(Settlement::Sent(sent)) = settlement else { return None };
-        // A retry keeps the event's sequence, and publishes nothing that could be lost.
-        if sent == self.event.sequence {
-            return Some(sent);
+    fn new(letters: &DeadLetters, number: Sequence, letter: &DeadLetter<'_>, settled: &Known) -> Self {
+        Self {
+            stage: letter.consumer.to_owned(),
+            scope: scope(letter),
+            event: EventId::of(letter),
+            settlement: settled.find(letter),
+            own_settlement: settled.find_own(letter),
+            letters: letters.clone(),
+            number,
         }
-        match stream.consumer(Start::At(sent)).try_next() {
-            Ok(Some(event)) if event.id().is_some_and(|id| self.is_id_of_resend(id)) => Some(sent),
-            // The resent event is lost: its sequence is free, or belongs to another event.
-            Ok(_) => None,
-            // Retention has removed the event.
-            Err(_) => Some(sent),
+    }
+
+    /// Publishes the event again as it is, unless that has happened already. One such resend settles the
+    /// event's dead letters in all stages.
+    fn resend_unchanged(&self, hosted: &Hosted) -> Result<Published, ApiError> {
+        let stream = hosted.pipeline.stream();
+        if let Some(sequence) = self.earlier_resend(stream, self.settlement) {
+            wait_for_notes(hosted)?;
+            return Ok(duplicate_of(sequence));
+        }
+        let receipt = self.publish_with(|letter| publish_unchanged(stream, letter, self.event))?;
+        self.finish_resend(hosted, &receipt, &[&self.scope, ALL_STAGES])
+    }
+
+    /// Publishes the event again with other data, unless this dead letter has been resent already. Each dead
+    /// letter of the event can get its own data.
+    fn resend_corrected(&self, hosted: &Hosted, data: &[u8]) -> Result<Published, ApiError> {
+        let stream = hosted.pipeline.stream();
+        if let Some(sequence) = self.earlier_resend(stream, self.own_settlement) {
+            wait_for_notes(hosted)?;
+            return Ok(duplicate_of(sequence));
+        }
+        let receipt = self.publish_with(|letter| publish_corrected(stream, letter, data))?;
+        self.finish_resend(hosted, &receipt, &[&self.scope])
+    }
+
+    /// Reads the dead letter again, and passes it to `publish`.
+    fn publish_with(
+        &self,
+        publish: impl FnOnce(&DeadLetter<'_>) -> Result<Receipt, ApiError>,
+    ) -> Result<Receipt, ApiError> {
+        match self.letters.get(self.number, publish)? {
+            Some(published) => published,
+            None => Err(unknown(self.number)),
+        }
+    }
+
+    /// Waits until the resent event is committed, and then settles the dead letters in `scopes`. Returns the
+    /// response once that is replicated.
+    fn finish_resend(
+        &self,
+        hosted: &Hosted,
+        receipt: &Receipt,
+        scopes: &[&str],
+    ) -> Result<Published, ApiError> {
+        let sequence = receipt.wait()?;
+        self.settle(hosted, scopes, Settlement::Sent(sequence))?;
+        wait_for_notes(hosted)?;
+        let duplicate = !receipt.is_new();
+        Ok(build!(Published { sequence, events: 1, duplicate }))
+    }
+
+    /// Makes the dead letter's group deliver the event again, unless it has been retried or resent already.
+    /// Returns the response, but doesn't settle the dead letter.
+    fn retry_once(&self, stream: &Stream) -> Result<Published, ApiError> {
+        let number = self.number;
+        let Some(group) = self.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
+            let detail =
+                format!("dead letter {number} belongs to the stage `{}`, not to a group", self.stage);
+            return Err(ApiError::new(StatusCode::CONFLICT, detail).help("resend it instead"));
+        };
+        if let Some(sequence) = self.earlier_resend_or_retry(stream, self.settlement) {
+            return Ok(duplicate_of(sequence));
+        }
+        retry_in_group(stream, group, number)?;
+        let sequence = self.event.sequence;
+        Ok(build!(Published { sequence, events: 1, duplicate: false }))
+    }
+
+    /// Returns the sequence of the resend that `settlement` records, unless the resent event is lost.
+    fn earlier_resend(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
+        let sequence = self.earlier_resend_or_retry(stream, settlement)?;
+        // A retry may have come to nothing, for example in a rewind, so it doesn't rule out a resend.
+        if self.is_retry(sequence) { None } else { Some(sequence) }
+    }
+
+    /// Returns the sequence of the resend or retry that `settlement` records, unless it is a resend whose
+    /// event is lost.
+    fn earlier_resend_or_retry(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
+        let Some(Settlement::Sent(sequence)) = settlement else { return None };
+        // A retry publishes nothing that could be lost.
+        let is_lost = !self.is_retry(sequence) && self.is_resend_lost(stream, sequence);
+        if is_lost { None } else { Some(sequence) }
+    }
+
+    /// Whether sending the event again under this sequence was a retry. A retry keeps the event's sequence,
+    /// and a resend gets a new one.
+    fn is_retry(&self, sequence: Sequence) -> bool {
+        sequence == self.event.sequence
+    }
+
+    /// Whether a truncation or a failover has removed the event that was resent with this sequence.
+    fn is_resend_lost(&self, stream: &Stream, sequence: Sequence) -> bool {
+        match stream.consumer(Start::At(sequence)).try_next() {
+            Ok(Some(event)) if event.id().is_some_and(|id| self.is_id_of_resend(id)) => false,
+            // The sequence is free, or belongs to another event.
+            Ok(_) => true,
+            // Retention has removed the event, which isn't a loss.
+            Err(_) => false,
         }
     }
 
@@ -298,6 +402,11 @@ impl Named {
             ApiError::later(format!("cannot record that the dead letter was resent or dismissed: {error}"))
         })
     }
+}
+
+/// The response to a request whose event has already been sent again, with this sequence.
+fn duplicate_of(sequence: Sequence) -> Published {
+    build!(Published { sequence, events: 1, duplicate: true })
 }
 
 /// The error for when the settlements of dead letters can't be read.
@@ -335,32 +444,8 @@ pub(super) async fn resend(
     let hosted = find_led(&app, &pipeline)?;
     check_resend(&app, &hosted)?;
     let publish = move || {
-        let answer = |sequence, duplicate| build!(Published { sequence, events: 1, duplicate });
         let named = Named::find(&hosted, number)?;
-        let is_corrected = !body.is_empty();
-        // An unchanged event is resent once for all stages, but each letter can get its own corrected data.
-        let settlement = if is_corrected { named.own_settlement } else { named.settlement };
-        let stream = hosted.pipeline.stream();
-        // A retry may have come to nothing, for example in a rewind, so it doesn't rule out a resend.
-        if let Some(sequence) = named.sent(stream, settlement)
-            && sequence != named.event.sequence
-        {
-            wait_for_notes(&hosted)?;
-            return Ok(answer(sequence, true));
-        }
-        let receipt = named.letters.get(number, |letter| {
-            if is_corrected {
-                publish_corrected(stream, letter, &body)
-            } else {
-                publish_unchanged(stream, letter, named.event)
-            }
-        })?;
-        let receipt = receipt.ok_or_else(|| unknown(number))??;
-        let sequence = receipt.wait()?;
-        let scopes: &[&str] = if is_corrected { &[&named.scope] } else { &[&named.scope, ALL_STAGES] };
-        named.settle(&hosted, scopes, Settlement::Sent(sequence))?;
-        wait_for_notes(&hosted)?;
-        Ok::<_, ApiError>(answer(sequence, !receipt.is_new()))
+        if body.is_empty() { named.resend_unchanged(&hosted) } else { named.resend_corrected(&hosted, &body) }
     };
     Ok(json(StatusCode::OK, &blocking(publish).await??))
 }
@@ -412,23 +497,13 @@ pub(super) async fn retry(
     expect_empty(&body, "no body, or resend the dead letter to change its data")?;
     let reopen = move |hosted: &Hosted| {
         let named = Named::find(hosted, number)?;
-        let stream = hosted.pipeline.stream();
-        let Some(group) = named.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
-            let detail =
-                format!("dead letter {number} belongs to the stage `{}`, not to a group", named.stage);
-            return Err(ApiError::new(StatusCode::CONFLICT, detail).help("resend it instead"));
-        };
-        let earlier_sequence = named.sent(stream, named.settlement);
-        if earlier_sequence.is_none() {
-            retry_in_group(stream, group, number)?;
-        }
-        Ok((named, earlier_sequence))
+        let response = named.retry_once(hosted.pipeline.stream())?;
+        Ok((named, response))
     };
-    // The dead letter is settled only once the group's change is replicated, so a failover can't lose the
+    let (named, response) = change(&app, Arc::clone(&hosted), reopen).await?;
+    // The dead letter is settled only now that the group's change is replicated, so a failover can't lose the
     // event.
-    let (named, earlier_sequence) = change(&app, Arc::clone(&hosted), reopen).await?;
-    let duplicate = earlier_sequence.is_some();
-    let sequence = earlier_sequence.unwrap_or(named.event.sequence);
+    let Published { sequence, duplicate, .. } = response;
     let settle = move || {
         if !duplicate {
             named.settle(&hosted, &[&named.scope], Settlement::Sent(sequence))?;
@@ -436,7 +511,7 @@ pub(super) async fn retry(
         wait_for_notes(&hosted)
     };
     blocking(settle).await??;
-    Ok(json(StatusCode::OK, &build!(Published { sequence, events: 1, duplicate })))
+    Ok(json(StatusCode::OK, &response))
 }
 
 /// Makes a group deliver the event of the dead letter with this number again.

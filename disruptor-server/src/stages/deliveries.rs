@@ -26,9 +26,9 @@ pub(super) struct Deliveries {
     targets: BTreeMap<String, Target>,
     /// The number of pending bytes.
     size: usize,
-    /// Whether the position was stored in this run. Until then, the events may be resent ones, whose ids a
-    /// target has only in its memory.
-    has_stored: bool,
+    /// Whether the position was stored after a delivery in this run. Until then, the events may be resent
+    /// ones, whose ids a target has only in its memory.
+    has_stored_a_delivery: bool,
 }
 
 #[derive(Default)]
@@ -48,7 +48,7 @@ struct Target {
 
 impl Deliveries {
     pub(super) fn new(neighbours: Arc<Neighbours>, source: String) -> Self {
-        Self { neighbours, source, targets: BTreeMap::new(), size: 0, has_stored: false }
+        Self { neighbours, source, targets: BTreeMap::new(), size: 0, has_stored_a_delivery: false }
     }
 
     /// Returns the number of pending bytes.
@@ -142,21 +142,27 @@ impl Deliveries {
     }
 
     /// Whether the stage's position must be stored now. A restart sends the events after the stored position
-    /// again, and a target drops these duplicates only while it remembers their ids. So the position is
-    /// stored after the stage's first delivery since it started, and whenever a target has grown by more than
-    /// [`MAX_UNSTORED_EVENTS`] since the first delivery after a store.
+    /// again, and a target drops these duplicates only while it remembers their ids.
     pub(super) fn must_store(&self) -> bool {
-        let may_forget_ids = |target: &Target| {
-            let Some(first) = target.first_unstored else { return false };
-            !self.has_stored || target.last_in_target - first > MAX_UNSTORED_EVENTS
-        };
-        self.targets.values().any(may_forget_ids)
+        if self.has_stored_a_delivery {
+            self.targets.values().any(|target| target.growth_since_first_unstored() > MAX_UNSTORED_EVENTS)
+        } else {
+            // The first events after a start may be resent ones, whose ids a target has only in its memory.
+            self.has_unstored_deliveries()
+        }
+    }
+
+    /// Whether any target has got events since the stage's position was stored.
+    fn has_unstored_deliveries(&self) -> bool {
+        self.targets.values().any(|target| target.first_unstored.is_some())
     }
 
     /// Records that the stage's position was stored.
     pub(super) fn stored(&mut self) {
         // A store before the first delivery doesn't count, because the resent events are still to come.
-        self.has_stored |= self.targets.values().any(|target| target.first_unstored.is_some());
+        if self.has_unstored_deliveries() {
+            self.has_stored_a_delivery = true;
+        }
         for target in self.targets.values_mut() {
             target.first_unstored = None;
         }
@@ -164,6 +170,12 @@ impl Deliveries {
 }
 
 impl Target {
+    /// Returns by how many events the target has grown between the first and the last event that was
+    /// delivered since the stage's position was stored.
+    fn growth_since_first_unstored(&self) -> Sequence {
+        self.first_unstored.map_or(0, |first| self.last_in_target - first)
+    }
+
     /// Publishes the waiting events on this server, or else through the pipeline's leader. Returns the
     /// sequence of the last event in the target.
     fn publish(&mut self, name: &str, neighbours: &Neighbours) -> Result<Sequence, InletError> {
@@ -185,11 +197,7 @@ impl Target {
     fn send(&mut self, name: &str, neighbours: &Neighbours) -> Result<(), Failure> {
         match self.publish(name, neighbours) {
             Ok(last) => {
-                let first = last + 1 - self.waiting.len() as Sequence;
-                self.first_unstored.get_or_insert(first);
-                self.last_in_target = last;
-                self.last_delivered_in_source = self.last_waiting_in_source;
-                self.ahead.extend(self.waiting.drain(..).map(|delivery| delivery.id));
+                self.note_delivered(last);
                 Ok(())
             }
             Err(error) => {
@@ -201,5 +209,15 @@ impl Target {
                 Err(if error.is_lasting() { Failure::Event(reason) } else { Failure::Wait(reason) })
             }
         }
+    }
+
+    /// Records that the target has all waiting events, of which the last has this sequence there.
+    fn note_delivered(&mut self, last_in_target: Sequence) {
+        let first_in_target = last_in_target + 1 - self.waiting.len() as Sequence;
+        self.first_unstored.get_or_insert(first_in_target);
+        self.last_in_target = last_in_target;
+        self.last_delivered_in_source = self.last_waiting_in_source;
+        // If another target fails, these events must not be sent here again.
+        self.ahead.extend(self.waiting.drain(..).map(|delivery| delivery.id));
     }
 }

@@ -141,19 +141,25 @@ fn check<'a>(
 ) -> Result<(), Problem> {
     for (target, pointer) in targets(definition) {
         let Some(path) = find_path(&target, &definition.name, &targets_of) else { continue };
-        let mut cycle: Vec<_> =
-            [&definition.name].into_iter().chain(&path).map(|name| format!("`{name}`")).collect();
-        // The definition itself has only the first two names and the last: `own -> target -> … -> own`.
-        let other_pipelines = 2..cycle.len() - 1;
-        if hides_names && !other_pipelines.is_empty() {
-            cycle.splice(other_pipelines, ["…".to_owned()]);
-        }
-        let text = format!("the pipelines would form a cycle: {}", cycle.join(" -> "));
+        let cycle = show_cycle(&definition.name, &path, hides_names);
+        let text = format!("the pipelines would form a cycle: {cycle}");
         let help = "change or remove one of these routes, so that no event can return to a pipeline that it \
                     has left";
         return Err(Problem::new(text).at(pointer).help(help));
     }
     Ok(())
+}
+
+/// Shows a cycle as `own -> target -> other -> own`. `path` leads from the target back to `own`.
+fn show_cycle(own: &str, path: &[String], hides_names: bool) -> String {
+    let names = std::iter::once(own).chain(path.iter().map(String::as_str));
+    let mut cycle: Vec<_> = names.map(|name| format!("`{name}`")).collect();
+    // The definition reveals only `own` and `target`, which are the first two names and the last.
+    let other_pipelines = 2..cycle.len() - 1;
+    if hides_names && !other_pipelines.is_empty() {
+        cycle.splice(other_pipelines, ["…".to_owned()]);
+    }
+    cycle.join(" -> ")
 }
 
 /// Returns a chain of pipelines along which events can flow from `from` to `to`.

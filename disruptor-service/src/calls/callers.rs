@@ -36,6 +36,19 @@ struct Caller<R> {
 }
 
 impl<R> Caller<R> {
+    fn awaits_replies(&self) -> bool {
+        self.next < self.end
+    }
+
+    /// Takes this caller's share out of `replies`, whose first belongs to the call at `sequence`. That call
+    /// must not come after the caller's next one.
+    fn take_replies(&mut self, sequence: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
+        let calls_without_caller = (self.next - sequence) as usize;
+        replies.by_ref().take(calls_without_caller).for_each(drop);
+        let awaited = (self.end - self.next) as usize;
+        self.answer(replies.by_ref().take(awaited));
+    }
+
     /// Passes on the replies to the next calls.
     fn answer(&mut self, replies: impl ExactSizeIterator<Item = R>) {
         let first = self.next;
@@ -65,6 +78,18 @@ impl<R> Caller<R> {
         {
             self.end = first_lost;
             self.is_cut = true;
+        }
+    }
+
+    /// Fails the single call at `refused` with `refusal`, if this caller waits for it. Does nothing for a
+    /// batch or a connection.
+    fn refuse_single(&mut self, refused: Sequence, refusal: &CallError, interrupted: &CallError) {
+        let Target::Singles(promise) = &mut self.target else { return };
+        if (self.next..self.end).contains(&refused) {
+            // Calls get their outcomes in order, so the earlier ones must be interrupted first.
+            let calls_before_refused = (refused - self.next) as usize;
+            promise.fail(calls_before_refused, interrupted.clone());
+            promise.fail(1, refusal.clone());
         }
     }
 
@@ -125,12 +150,7 @@ impl<R> Callers<R> {
     #[inline]
     pub(crate) fn push_single(&mut self, receipt: &Receipt, deadline: Deadline) -> Pending<R> {
         let sequence = receipt.sequence();
-        let can_join = |last: &Caller<R>| {
-            last.end == sequence
-                && last.end - last.next < MAX_BLOCK_CALLS
-                && !last.receipt.is_of_other_journal(receipt)
-        };
-        if !self.has_open_block || !self.new.back().is_some_and(can_join) {
+        if !self.can_join_open_block(sequence, receipt) {
             self.push(sequence, receipt, Target::Singles(Promise::new()));
             self.has_open_block = true;
         }
@@ -139,6 +159,17 @@ impl<R> Callers<R> {
         };
         *end = sequence + 1;
         promise.add(deadline)
+    }
+
+    /// Whether the single call with this sequence and receipt can share the block of the calls before it.
+    #[inline]
+    fn can_join_open_block(&self, sequence: Sequence, receipt: &Receipt) -> bool {
+        if !self.has_open_block {
+            return false;
+        }
+        let Some(last) = self.new.back() else { return false };
+        let is_consecutive = last.end == sequence;
+        is_consecutive && last.end - last.next < MAX_BLOCK_CALLS && !last.receipt.is_of_other_journal(receipt)
     }
 
     /// Closes the block of answers that the latest single calls share, so that the next call begins a new
@@ -161,25 +192,31 @@ impl<R> Callers<R> {
     /// Fails the callers whose calls were lost in a disk failure. The log reuses those sequences, so this
     /// must happen before any later reply is passed on.
     pub(crate) fn fail_lost(&mut self) {
-        // A failed journal is replaced by a new one. So if the oldest caller's journal hasn't failed, no
-        // later caller has lost a call either.
-        if self.new.front().is_some_and(|oldest| oldest.receipt.lost_from().is_some()) {
-            for mut caller in std::mem::take(&mut self.new) {
-                caller.cut_lost_calls();
-                // If only its later calls are lost, a caller stays. `answer` fails it after its last reply.
-                let still_awaits_replies = caller.next < caller.end;
-                if still_awaits_replies {
-                    self.new.push_back(caller)
-                } else {
-                    caller.fail(&CallError::lost())
-                }
-            }
-        }
+        self.fail_lost_new_calls();
         for retry in self.retries.extract_if(.., |it| it.receipt.is_lost()) {
             retry.request.complete(Err(CallError::lost()));
         }
         for connect in self.connects.extract_if(.., |it| it.receipt.is_lost()) {
             connect.request.promise.complete(Err(CallError::Recovering));
+        }
+    }
+
+    /// The part of `fail_lost` for the callers of new calls.
+    fn fail_lost_new_calls(&mut self) {
+        let Some(oldest) = self.new.front() else { return };
+        // A failed journal is replaced by a new one. So if the oldest caller's journal hasn't failed, no
+        // later caller has lost a call either.
+        if oldest.receipt.lost_from().is_none() {
+            return;
+        }
+        for mut caller in std::mem::take(&mut self.new) {
+            caller.cut_lost_calls();
+            if caller.awaits_replies() {
+                // If its later calls are lost, `answer` fails them after its last reply.
+                self.new.push_back(caller);
+            } else {
+                caller.fail(&CallError::lost());
+            }
         }
     }
 
@@ -194,25 +231,27 @@ impl<R> Callers<R> {
         while let Some(caller) = self.new.front_mut()
             && caller.next < sequence + replies.len() as Sequence
         {
-            // A caller gets its replies in order, so it fails below if its next call got no reply.
-            let has_missed_reply = caller.next < sequence;
-            if !has_missed_reply {
-                let calls_without_caller = (caller.next - sequence) as usize;
-                replies.by_ref().take(calls_without_caller).for_each(drop);
-                let awaited = (caller.end - caller.next) as usize;
-                caller.answer(replies.by_ref().take(awaited));
-                sequence = caller.next;
-                let have_replies_run_out = caller.next < caller.end;
-                if have_replies_run_out {
-                    return;
-                }
+            if caller.next < sequence {
+                // Its next call got no reply. A caller gets its replies in order, so it can get no more.
+                self.remove_oldest();
+                continue;
             }
-            let caller = self.new.pop_front().expect("the queue isn't empty");
-            // If a disk failure has lost the caller's later calls (`is_cut`), they fail now.
-            let has_all_replies = !caller.is_cut && caller.next >= caller.end;
-            if !has_all_replies {
-                caller.fail(&CallError::lost());
+            caller.take_replies(sequence, replies);
+            if caller.awaits_replies() {
+                // The replies have run out.
+                return;
             }
+            sequence = caller.next;
+            self.remove_oldest();
+        }
+    }
+
+    /// Removes the oldest caller of new calls. Any of its calls that have no reply fail as lost.
+    fn remove_oldest(&mut self) {
+        let caller = self.new.pop_front().expect("the queue isn't empty");
+        let has_lost_calls_in_disk_failure = caller.is_cut;
+        if has_lost_calls_in_disk_failure || caller.awaits_replies() {
+            caller.fail(&CallError::lost());
         }
     }
 
@@ -224,13 +263,8 @@ impl<R> Callers<R> {
         let interrupted = CallError::interrupted(reason);
         let refusal = CallError::Invalid { reason: reason.to_string() };
         for mut caller in self.new {
-            if let Some(refused) = refused
-                && (caller.next..caller.end).contains(&refused)
-                && let Target::Singles(promise) = &mut caller.target
-            {
-                let calls_before_refused = (refused - caller.next) as usize;
-                promise.fail(calls_before_refused, interrupted.clone());
-                promise.fail(1, refusal.clone());
+            if let Some(refused) = refused {
+                caller.refuse_single(refused, &refusal, &interrupted);
             }
             caller.fail(&interrupted);
         }

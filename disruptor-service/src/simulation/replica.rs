@@ -195,52 +195,74 @@ impl<D: Declaration> Replica<D> {
         for sequence in self.machine.next()..end {
             let Logged { time, written, results: expected } = &log[sequence as usize];
             let results = self.machine.apply(Stamp::new(sequence, *time), written.entry())?;
-            if results.reply != expected.reply {
-                let [wanted, found] =
-                    [expected, &results].map(|it| show(it.reply.as_deref().unwrap_or_default()));
-                return Err(self.differs("the reply", sequence, &wanted, &found));
-            }
-            if results != *expected {
-                let [wanted, found] = [expected, &results].map(Results::show_outputs);
-                let has_messages = results.outputs().chain(expected.outputs()).any(|(it, _)| !it.is_event());
-                let what =
-                    if has_messages { "the outputs or the messages" } else { "the outputs or their keys" };
-                return Err(self.differs(what, sequence, &wanted, &found));
-            }
+            self.compare(sequence, expected, &results)?;
         }
         Ok(())
     }
 
-    /// Describes a value in which this replica differs from the reference. The likely cause depends on
-    /// whether the replica has started from a snapshot.
-    pub(super) fn differs(&self, what: &str, sequence: Sequence, expected: &str, found: &str) -> Found {
-        let fault;
-        let replica;
-        let causes;
-        if let Some(next) = self.restored_at {
-            fault = Fault::LostState;
-            replica =
-                format!("a replica that restarted from a snapshot of the entries before sequence {next}");
-            causes = "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` \
-                      keeps state.";
-        } else {
-            fault = Fault::Nondeterminism;
-            replica = "another replica that applied the same log".to_owned();
-            causes = "A stage or `save` probably iterates over a `HashMap` or `HashSet`, reads the clock, \
-                      draws its own random numbers, or uses a static. Use `BTreeMap`, and the stage's \
-                      `context`.";
+    /// Fails unless this replica's results for an entry equal the expected ones.
+    fn compare(&self, sequence: Sequence, expected: &Results, found: &Results) -> Result<(), Found> {
+        if found.reply != expected.reply {
+            let show_reply = |results: &Results| show(results.reply.as_deref().unwrap_or_default());
+            return Err(self.differs("the reply", sequence, &show_reply(expected), &show_reply(found)));
         }
-        // Show long values starting shortly before their first difference.
-        let same = expected.chars().zip(found.chars()).take_while(|(one, other)| one == other).count();
-        let skipped = same.saturating_sub(MAX_SHOWN_CHARS / 2);
-        let [expected, found] = [expected, found].map(|text| {
-            let start = if skipped > 0 { "…" } else { "" };
-            start.chars().chain(text.chars().skip(skipped).take(MAX_SHOWN_CHARS)).collect::<String>()
-        });
+        // The replies are equal, so any other difference is in the outputs, which include the messages.
+        if found != expected {
+            let has_messages = found.outputs().chain(expected.outputs()).any(|(it, _)| !it.is_event());
+            let what = if has_messages { "the outputs or the messages" } else { "the outputs or their keys" };
+            return Err(self.differs(what, sequence, &expected.show_outputs(), &found.show_outputs()));
+        }
+        Ok(())
+    }
+
+    /// Describes a value in which this replica differs from the reference, which never stopped.
+    pub(super) fn differs(&self, what: &str, sequence: Sequence, expected: &str, found: &str) -> Found {
+        let Diagnosis { fault, replica, causes } = self.diagnose();
+        let [expected, found] = around_first_difference(expected, found);
         let text = format!(
             "Replicas disagree on {what} at sequence {sequence}.\n  a replica that never stopped: {expected}\n  \
              {replica}: {found}\n{causes}"
         );
         Found(fault, text)
     }
+
+    /// Guesses why this replica differs from the reference, by whether it has started from a snapshot.
+    fn diagnose(&self) -> Diagnosis {
+        match self.restored_at {
+            Some(next) => Diagnosis {
+                fault: Fault::LostState,
+                replica: format!(
+                    "a replica that restarted from a snapshot of the entries before sequence {next}"
+                ),
+                causes: "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` \
+                         keeps state.",
+            },
+            None => Diagnosis {
+                fault: Fault::Nondeterminism,
+                replica: "another replica that applied the same log".to_owned(),
+                causes: "A stage or `save` probably iterates over a `HashMap` or `HashSet`, reads the clock, \
+                         draws its own random numbers, or uses a static. Use `BTreeMap`, and the stage's \
+                         `context`.",
+            },
+        }
+    }
+}
+
+/// Why a replica probably differs from the reference.
+struct Diagnosis {
+    fault: Fault,
+    /// Describes the replica to the user.
+    replica: String,
+    causes: &'static str,
+}
+
+/// Shortens two long texts to the part around their first difference.
+fn around_first_difference(expected: &str, found: &str) -> [String; 2] {
+    let equal_chars = expected.chars().zip(found.chars()).take_while(|(one, other)| one == other).count();
+    let skipped = equal_chars.saturating_sub(MAX_SHOWN_CHARS / 2);
+    let ellipsis = if skipped > 0 { "…" } else { "" };
+    [expected, found].map(|text| {
+        let shown = text.chars().skip(skipped).take(MAX_SHOWN_CHARS);
+        ellipsis.chars().chain(shown).collect::<String>()
+    })
 }

@@ -68,8 +68,14 @@ impl Input {
         let before = self.read.len();
         let taken = take_request(&mut self.read);
         self.has_ended = taken.is_err();
-        self.next = taken.ok().flatten().map(|request| Parsed { request, bytes: before - self.read.len() });
-        self.needs_more = self.next.is_none() || self.read.is_empty();
+        if let Ok(Some(request)) = taken {
+            self.next = Some(Parsed { request, bytes: before - self.read.len() });
+            self.needs_more = self.read.is_empty();
+        } else {
+            // The request is incomplete, or doesn't suit the fast path.
+            self.next = None;
+            self.needs_more = true;
+        }
     }
 
     pub(super) fn skip(&mut self, bytes: usize) {

@@ -35,6 +35,27 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
         Ok(Status::Partial) if read.len() < MAX_REQUEST_BYTES => return Ok(None),
         _ => return Err(Unusual),
     };
+    let body_bytes = check_head(&head, head_bytes)?;
+    let copy = HeadCopy::new(&read[..head_bytes]);
+    let headers = to_map(head.headers, &copy).ok_or(Unusual)?;
+    // Acks for NDJSON lines are streamed, which the fast path doesn't support.
+    if wants_lines(&headers) {
+        return Err(Unusual);
+    }
+    if read.len() < head_bytes + body_bytes {
+        return Ok(None);
+    }
+    let path = copy.share(head.path.unwrap_or_default().as_bytes());
+    let uri = Uri::from_maybe_shared(path).map_err(|_| Unusual)?;
+    read.advance(head_bytes);
+    let body = read.split_to(body_bytes).freeze();
+    Ok(Some(post_request(uri, headers, body)))
+}
+
+/// Fails unless the method, the version, the path and the size of a request suit the fast path. Returns the
+/// length of the body.
+#[inline]
+fn check_head(head: &httparse::Request<'_, '_>, head_bytes: usize) -> Result<usize, Unusual> {
     let path = head.path.unwrap_or_default();
     let is_known = find_pipeline(path).is_some() || find_route(path).is_some();
     let is_http_1_1 = head.version == Some(1);
@@ -45,28 +66,40 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
     if head_bytes.saturating_add(body_bytes) > MAX_REQUEST_BYTES {
         return Err(Unusual);
     }
-    // The path and the values of the headers share one copy of the head. `share` takes a slice of `read`, and
-    // returns the same range of that copy.
-    let copy = Bytes::copy_from_slice(&read[..head_bytes]);
-    let share = |part: &[u8]| {
-        let start = part.as_ptr().addr().wrapping_sub(read.as_ptr().addr());
-        if part.is_empty() { Bytes::new() } else { copy.slice(start..start + part.len()) }
-    };
-    let headers = to_map(head.headers, share).ok_or(Unusual)?;
-    // Acks for NDJSON lines are streamed, which the fast path doesn't support.
-    if wants_lines(&headers) {
-        return Err(Unusual);
-    }
-    if read.len() < head_bytes + body_bytes {
-        return Ok(None);
-    }
-    let uri = Uri::from_maybe_shared(share(path.as_bytes())).map_err(|_| Unusual)?;
-    read.advance(head_bytes);
-    let mut request = Request::new(read.split_to(body_bytes).freeze());
+    Ok(body_bytes)
+}
+
+#[inline]
+fn post_request(uri: Uri, headers: HeaderMap, body: Bytes) -> Request<Bytes> {
+    let mut request = Request::new(body);
     *request.method_mut() = Method::POST;
     *request.uri_mut() = uri;
     *request.headers_mut() = headers;
-    Ok(Some(request))
+    request
+}
+
+/// One copy of a request's head, which the path and the values of the headers share.
+struct HeadCopy {
+    bytes: Bytes,
+    /// The address at which the head begins in the read buffer.
+    original_address: usize,
+}
+
+impl HeadCopy {
+    #[inline]
+    fn new(original: &[u8]) -> Self {
+        Self { bytes: Bytes::copy_from_slice(original), original_address: original.as_ptr().addr() }
+    }
+
+    /// Takes a slice of the original head, and returns the same range of the copy, without copying it again.
+    #[inline]
+    fn share(&self, part: &[u8]) -> Bytes {
+        if part.is_empty() {
+            return Bytes::new();
+        }
+        let start = part.as_ptr().addr().wrapping_sub(self.original_address);
+        self.bytes.slice(start..start + part.len())
+    }
 }
 
 /// Returns the length of the body, if exactly one header states it.
@@ -80,22 +113,36 @@ fn body_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
     str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Returns the headers, unless one requires something that the fast path doesn't support. `share` turns a
-/// value into `Bytes` without copying it.
-fn to_map(headers: &[httparse::Header<'_>], share: impl Fn(&[u8]) -> Bytes) -> Option<HeaderMap> {
+/// Returns the headers, unless one is invalid, or requires something that the fast path doesn't support.
+fn to_map(headers: &[httparse::Header<'_>], copy: &HeadCopy) -> Option<HeaderMap> {
     let mut map = HeaderMap::with_capacity(headers.len());
     for header in headers {
-        // Parsing a name that the `http` crate doesn't know would allocate.
-        let is_key = header.name.eq_ignore_ascii_case(IDEMPOTENCY_KEY.as_str());
-        let name =
-            if is_key { IDEMPOTENCY_KEY } else { HeaderName::from_bytes(header.name.as_bytes()).ok()? };
-        let is_keep_alive = name == CONNECTION && header.value.eq_ignore_ascii_case(b"keep-alive");
-        if !is_keep_alive && [CONNECTION, EXPECT, ORIGIN, TRANSFER_ENCODING, UPGRADE].contains(&name) {
+        let name = parse_name(header.name)?;
+        if !is_supported(&name, header.value) {
             return None;
         }
-        map.append(name, HeaderValue::from_maybe_shared(share(header.value)).ok()?);
+        let value = HeaderValue::from_maybe_shared(copy.share(header.value)).ok()?;
+        map.append(name, value);
     }
     Some(map)
+}
+
+#[inline]
+fn parse_name(name: &str) -> Option<HeaderName> {
+    // The `http` crate doesn't know this name, so parsing it would allocate.
+    if name.eq_ignore_ascii_case(IDEMPOTENCY_KEY.as_str()) {
+        return Some(IDEMPOTENCY_KEY);
+    }
+    HeaderName::from_bytes(name.as_bytes()).ok()
+}
+
+/// Whether a request with this header can take the fast path.
+#[inline]
+fn is_supported(name: &HeaderName, value: &[u8]) -> bool {
+    if *name == CONNECTION {
+        return value.eq_ignore_ascii_case(b"keep-alive");
+    }
+    ![EXPECT, ORIGIN, TRANSFER_ENCODING, UPGRADE].contains(name)
 }
 
 #[cfg(test)]

@@ -108,33 +108,51 @@ impl Known {
         bytes
     }
 
-    /// Whether a file whose first bytes are `start` begins like this known file. If `start` is shorter than
-    /// the stored `head`, only the first two lines can be compared: the result is `Some(false)` if they
-    /// differ, and otherwise `None`.
+    /// Whether a file whose first bytes are `start` begins like this known file. Returns `None` if `start` is
+    /// too short to tell.
     pub(super) fn has_head(&self, start: &[u8]) -> Option<bool> {
         let (head_bytes, sha256) = &self.head;
-        if let Some(head) = start.get(..*head_bytes) {
-            return Some(digest(head) == *sha256);
+        match start.get(..*head_bytes) {
+            Some(head) => Some(digest(head) == *sha256),
+            // `start` is shorter than the stored head, so it can prove a difference, but not a match.
+            None if self.differs_in_first_lines(start) => Some(false),
+            None => None,
         }
-        let differs = |known: Option<FirstLines>, count| {
-            known.zip(FirstLines::of(start, count)).is_some_and(|(known, found)| known != found)
-        };
-        if differs(self.first_line, 1) || differs(self.first_two_lines, 2) { Some(false) } else { None }
     }
 
-    /// Whether `entry`, which begins with `start`, may be a short copy of this content. If `start` is too
-    /// short to tell, the inode decides: the same inode suggests a truncated file, and not a copy. The inode
-    /// counts only in that case, because a cloned disk has the same inodes.
+    /// Whether `start` is known to differ from this content in its first or second line.
+    fn differs_in_first_lines(&self, start: &[u8]) -> bool {
+        let differs = |stored: Option<FirstLines>, count: usize| {
+            // If either side lacks these lines, there is nothing to compare.
+            let (Some(stored), Some(found)) = (stored, FirstLines::of(start, count)) else { return false };
+            stored != found
+        };
+        differs(self.first_line, 1) || differs(self.first_two_lines, 2)
+    }
+
+    /// Whether `entry`, whose first bytes are `start`, may be a short copy of this content.
     pub(super) fn may_begin_with(&self, start: &[u8], entry: &Entry) -> bool {
-        self.has_head(start).unwrap_or(!self.id.is_same(&entry.id))
+        // The bytes decide if they can. Inodes are weaker evidence, because a cloned disk has the same ones.
+        if let Some(begins_alike) = self.has_head(start) {
+            return begins_alike;
+        }
+        // The same inode suggests that the file was truncated, and isn't a copy.
+        let looks_truncated = self.id.is_same(&entry.id);
+        !looks_truncated
     }
 
     /// Whether a new leader should expect this file, because another server may have read it and may still
-    /// have it. That excludes skipped files and those that are gone. But a file that is gone only for a
-    /// leader that never had it (`is_elsewhere`) is still expected, unless another file has taken its name.
+    /// have it.
     pub(super) fn is_inheritable(&self) -> bool {
-        let is_gone_only_here = self.is_elsewhere && !self.is_replaced;
-        !self.is_left_out && (!self.is_gone || is_gone_only_here)
+        if self.is_left_out {
+            return false;
+        }
+        if !self.is_gone {
+            return true;
+        }
+        // A file that is gone only for a leader that never had it may still be on another server, unless
+        // another file has taken its name.
+        self.is_elsewhere && !self.is_replaced
     }
 
     /// Returns the number of bytes at the start of the file whose events have all been handled. Publishing
@@ -169,14 +187,10 @@ impl Known {
     /// Records that the content is now in this file.
     pub(super) fn move_to(&mut self, entry: &Entry, fingerprint: Fingerprint) -> io::Result<()> {
         let start = entry.start()?;
-        let head = &start[..start.len().min(fingerprint.length as usize)];
-        self.head = (head.len(), digest(head));
-        self.first_line = FirstLines::of(head, 1);
-        self.first_two_lines = FirstLines::of(head, 2);
-        if self.fingerprint.is_none() && entry.version.size == self.size && !self.is_invalid {
-            // The position comes from the first release, which stored no fingerprint. The file's size hasn't
-            // changed since, so that release read all of it. For an archive, the size is the only evidence of
-            // that.
+        let head_bytes = start.len().min(fingerprint.length as usize);
+        self.set_head(&start[..head_bytes]);
+        if self.was_read_by_first_release(entry) {
+            // All of the content counts as read.
             self.replay = fingerprint.length;
         }
         self.fingerprint = Some(fingerprint);
@@ -185,10 +199,29 @@ impl Known {
         Ok(())
     }
 
-    /// Records where the file is.
+    /// Stores the checksums by which `has_head` recognizes these first bytes.
+    fn set_head(&mut self, head: &[u8]) {
+        self.head = (head.len(), digest(head));
+        self.first_line = FirstLines::of(head, 1);
+        self.first_two_lines = FirstLines::of(head, 2);
+    }
+
+    /// Whether the position comes from this program's first release, and that release read all of `entry`.
+    fn was_read_by_first_release(&self, entry: &Entry) -> bool {
+        // That release stored no fingerprint.
+        let is_from_first_release = self.fingerprint.is_none();
+        // For an archive, the size is the only evidence that all of it was read.
+        let has_same_size = entry.version.size == self.size;
+        is_from_first_release && has_same_size && !self.is_invalid
+    }
+
+    /// Records that the file is present, with the name and the id of `entry`.
     pub(super) fn found_as(&mut self, entry: &Entry) {
-        // The file stays replaced only if it was found through an open handle, under its former name.
-        self.is_replaced &= self.name == entry.name && entry.is_held();
+        // A replaced file stays replaced only if it was found through an open handle, under its former name.
+        let is_only_held_open = self.name == entry.name && entry.is_held();
+        if !is_only_held_open {
+            self.is_replaced = false;
+        }
         self.name.clone_from(&entry.name);
         self.id = entry.id;
         self.is_gone = false;
@@ -196,13 +229,16 @@ impl Known {
         self.is_elsewhere = false;
     }
 
-    /// Records that the stream has the file's event with this index. The checksum follows the count, because
-    /// the file may have been corrected meanwhile, and is then recognized only by its published events.
+    /// Counts the file's event with this index as published, because a restart has found it in the stream.
     pub(super) fn note_recovered(&mut self, index: u64, payload: &[u8]) {
         self.published = self.published.max(index + 1);
-        let (count, before) = self.published_checksum.unwrap_or_default();
-        if count == index {
-            self.published_checksum = Some((index + 1, checksum(before, std::iter::once(payload))));
+        // Keep the checksum of the published events up to date, too. The file may have been corrected
+        // meanwhile, and is then recognized only by that checksum.
+        let (covered_events, old_checksum) = self.published_checksum.unwrap_or_default();
+        let is_next_event = index == covered_events;
+        if is_next_event {
+            let new_checksum = checksum(old_checksum, std::iter::once(payload));
+            self.published_checksum = Some((covered_events + 1, new_checksum));
         }
     }
 
@@ -270,16 +306,15 @@ impl AllKnown {
         self.files.iter().map(|known| known.origin.as_str()).collect()
     }
 
-    /// Gives the unread file with this number the CSV schema of its predecessor, because a program may not
-    /// write the header again after its log is rotated. The predecessor is the most recently modified file
-    /// that has a schema and the same original name, apart from a rotation suffix. It loses its schema.
-    /// Returns whether a schema was moved.
+    /// Lets the unread file with this number take over the CSV schema of its predecessor, because a program
+    /// may not write the header again after its log is rotated. Returns whether a schema was moved.
     pub(super) fn inherit(&mut self, number: u64) -> bool {
         let Some(known) = self.get(number) else { return false };
         let is_unread = known.published == 0 && known.consumed() == 0;
         if !is_unread || known.inherited.is_some() {
             return false;
         }
+        // A family is a log and its rotations: the files with the same original name, apart from the suffix.
         let family = without_suffix(&known.origin).to_owned();
         let Some(schema) = self.take_newest_schema(&family, number) else { return false };
         let known = self.get(number).expect("it was just found");
@@ -288,19 +323,14 @@ impl AllKnown {
         true
     }
 
-    /// Takes the schema from the most recently modified file of a family that has one, not counting the file
-    /// with the number `heir`. A family is named by its files' origin without the rotation suffix.
+    /// Takes the schema away from the most recently modified file of `family` that has one. The file with the
+    /// number `heir` doesn't count.
     fn take_newest_schema(&mut self, family: &str, heir: u64) -> Option<Schema> {
-        let families = self.families.get_or_insert_with(|| {
-            let mut families = HashMap::<_, Vec<_>>::new();
-            for (at, known) in self.files.iter().enumerate() {
-                families.entry(without_suffix(&known.origin).to_owned()).or_default().push(at);
-            }
-            families
-        });
-        let members = families[family].iter().map(|at| (*at, &self.files[*at]));
-        let with_schema = members.filter(|(_, known)| known.number != heir && known.schema.is_some());
-        let (newest, _) = with_schema.max_by_key(|(_, known)| known.version.modified)?;
+        let files = &self.files;
+        let families = self.families.get_or_insert_with(|| indices_by_family(files));
+        let can_give_schema = |at: &usize| files[*at].number != heir && files[*at].schema.is_some();
+        let candidates = families[family].iter().copied().filter(can_give_schema);
+        let newest = candidates.max_by_key(|at| files[*at].version.modified)?;
         self.files[newest].schema.take()
     }
 
@@ -328,4 +358,13 @@ impl AllKnown {
             !is_forgotten
         });
     }
+}
+
+/// Groups the indices of `files` by family, which is a file's original name without its rotation suffix.
+fn indices_by_family(files: &[Known]) -> HashMap<String, Vec<usize>> {
+    let mut families: HashMap<String, Vec<usize>> = HashMap::new();
+    for (at, known) in files.iter().enumerate() {
+        families.entry(without_suffix(&known.origin).to_owned()).or_default().push(at);
+    }
+    families
 }

@@ -80,15 +80,34 @@ impl ServiceCrashes {
         ))
     }
 
+    /// Fails if the service's recovery is halted, because the process has ended too often during it.
+    fn check_recovery(&self, records: &[Record]) -> Result<(), String> {
+        let halted = records.iter().find(|it| it.place == self.recovery() && it.verdict == Verdict::Halted);
+        let Some(Record { kills, .. }) = halted else { return Ok(()) };
+        Err(format!(
+            "the server's process ended {kills} times while the service was recovering, possibly because it \
+             ran out of memory"
+        ))
+    }
+
+    /// Returns the highest sequence at which a handler of this service must not run again, or `Sequence::MIN`
+    /// if there is none.
+    fn highest_forbidden_sequence(&self, records: &[Record]) -> Sequence {
+        let culprits = records.iter().filter(|it| self.is_culprit(it));
+        culprits.map(|it| it.place.sequence).max().unwrap_or(Sequence::MIN)
+    }
+
     fn forget_if(&self, is_obsolete: impl Fn(Place) -> bool) {
         self.open.forget_if(self.pipeline, |record| is_obsolete(record.place));
     }
 }
 
 impl Isolation for ServiceCrashes {
-    /// No record forbids a sequence above `last_culprit`, so most calls skip `check` and its lock.
+    /// Notes where the handler runs, in case it crashes. Fails if it has crashed there too often already.
     fn enter(&self, handler: u64, sequence: Option<Sequence>) -> Result<(), String> {
+        // Saving a state has no sequence, so a special number stands in for one.
         let place = self.place(handler, sequence.unwrap_or(Activity::Save as Sequence));
+        // No record forbids a sequence above `last_culprit`, so most calls skip `check` and its lock.
         if place.sequence <= self.last_culprit.load(Ordering::Relaxed) {
             self.check(place)?;
         }
@@ -103,15 +122,9 @@ impl Isolation for ServiceCrashes {
     fn begin_recovery(&self) -> Result<(), String> {
         let mut slot = lock(&self.recovery_slot);
         let mut state = lock(&self.open.state);
-        let is_halted = |it: &&Record| it.place == self.recovery() && it.verdict == Verdict::Halted;
-        if let Some(Record { kills, .. }) = state.records.iter().find(is_halted) {
-            return Err(format!(
-                "the server's process ended {kills} times while the service was recovering, possibly because \
-                 it ran out of memory"
-            ));
-        }
-        let culprits = state.records.iter().filter(|it| self.is_culprit(it)).map(|it| it.place.sequence);
-        self.last_culprit.store(culprits.max().unwrap_or(Sequence::MIN), Ordering::Relaxed);
+        self.check_recovery(&state.records)?;
+        self.last_culprit.store(self.highest_forbidden_sequence(&state.records), Ordering::Relaxed);
+        // If the process ends during the recovery, the next start learns that from this marker in the file.
         if slot.is_none() {
             *slot = Some(self.open.set_marker(&mut state, self.recovery()));
         }

@@ -69,54 +69,75 @@ struct Courier<'a, D: Declaration> {
     target: &'a str,
 }
 
+/// What a courier knows about the receiver's position.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LastSeen {
+    Unknown,
+    /// The position is a place in the outbox, so delivery continues from there.
+    Fits(Position),
+    /// The position is no place in the outbox, so the channel has halted.
+    HaltedAt(Position),
+}
+
 impl<D: Declaration> Courier<'_, D> {
-    /// Delivers batches until the run ends or the channel is no longer in use. It retries after an error, and
-    /// reports the channel as halted while the receiver's position doesn't fit the outbox.
+    /// Delivers batches until the run ends or the channel is no longer in use. It retries after an error.
     fn run(&self) {
         let mut backoff = RETRY_BACKOFF;
-        // The receiver's position, while it is known and fits the outbox.
-        let mut fitting_position = None;
-        // The position at which the channel has halted.
-        let mut halted_at = None;
+        let mut last_seen = LastSeen::Unknown;
         while !self.ports.is_stopping.get()
             && self.outbox(|outbox| is_in_use(self.target, outbox, D::TARGETS))
         {
-            let position = match self.deliver_and_check(fitting_position.take(), halted_at) {
-                Ok(position) => position,
+            match self.deliver_and_check(last_seen) {
+                Ok(position) => {
+                    backoff.reset();
+                    last_seen = self.report_and_wait(position);
+                }
                 Err(reason) => {
-                    if halted_at.is_none() {
+                    // A halted channel stays halted, whatever else goes wrong.
+                    if !matches!(last_seen, LastSeen::HaltedAt(_)) {
+                        last_seen = LastSeen::Unknown;
                         self.note_problem(ChannelState::Waiting, reason);
                     }
                     self.sleep(backoff.next_delay(), || false);
-                    continue;
-                }
-            };
-            backoff.reset();
-            match self.find(position) {
-                Ok(()) => {
-                    fitting_position = Some(position);
-                    halted_at = None;
-                    self.note_delivery(position);
-                    let has_undelivered = || self.outbox(Outbox::end) != position;
-                    self.sleep(IDLE_INTERVAL, has_undelivered);
-                }
-                Err(mismatch) => {
-                    halted_at = Some(position);
-                    self.note_problem(ChannelState::Halted, self.explain(mismatch, position));
-                    let is_resumed = || self.progress(|it| it.problem.is_none());
-                    self.sleep(IDLE_INTERVAL, is_resumed);
                 }
             }
         }
     }
 
-    /// Like `deliver`, but confirms a position that doesn't fit the outbox, unless the channel has already
-    /// halted there. The mismatch may only mean that one end is a leader that was replaced. So before the
-    /// channel halts, both ends must prove that they still lead.
-    fn deliver_and_check(&self, receiver: Option<Position>, halted_at: Option<Position>) -> Answer {
-        let position = self.deliver(receiver)?;
-        let is_new_mismatch = self.find(position).is_err() && halted_at != Some(position);
-        if is_new_mismatch { self.confirm() } else { Ok(position) }
+    /// Reports the receiver's position: as a delivery if it fits the outbox, and otherwise as a halt. Then
+    /// waits for more work, for at most `IDLE_INTERVAL`.
+    fn report_and_wait(&self, position: Position) -> LastSeen {
+        match self.find(position) {
+            Ok(()) => {
+                self.note_delivery(position);
+                let has_undelivered = || self.outbox(Outbox::end) != position;
+                self.sleep(IDLE_INTERVAL, has_undelivered);
+                LastSeen::Fits(position)
+            }
+            Err(mismatch) => {
+                self.note_problem(ChannelState::Halted, self.explain(mismatch, position));
+                let is_resumed = || self.progress(|it| it.problem.is_none());
+                self.sleep(IDLE_INTERVAL, is_resumed);
+                LastSeen::HaltedAt(position)
+            }
+        }
+    }
+
+    /// Delivers the next batch, and returns the receiver's new position. A position that would halt the
+    /// channel is confirmed first.
+    fn deliver_and_check(&self, last_seen: LastSeen) -> Answer {
+        let position = match last_seen {
+            LastSeen::Fits(start) => self.deliver_from(start)?,
+            LastSeen::Unknown | LastSeen::HaltedAt(_) => self.ask_position_and_deliver()?,
+        };
+        let fits_outbox = self.find(position).is_ok();
+        let has_halted_there = last_seen == LastSeen::HaltedAt(position);
+        if fits_outbox || has_halted_there {
+            return Ok(position);
+        }
+        // The mismatch may only mean that one end is a leader that was replaced. So before the channel halts,
+        // both ends must prove that they still lead.
+        self.confirm()
     }
 
     /// Describes why the channel has halted, and what a resume would do.
@@ -128,16 +149,19 @@ impl<D: Declaration> Courier<'_, D> {
         }
     }
 
-    /// Sends the messages that follow the receiver's position, and returns its new position. If the position
-    /// isn't known, this first asks for it with an empty batch.
-    fn deliver(&self, receiver: Option<Position>) -> Answer {
-        let start = match receiver {
-            Some(position) => position,
-            None => self.ask(Action::Deliver(Batch::default()))?,
-        };
+    /// Sends the batch of messages that follows `start`, even if it is empty. Returns the receiver's new
+    /// position.
+    fn deliver_from(&self, start: Position) -> Answer {
         let messages = self.outbox(|outbox| outbox.batch(start));
-        let has_just_asked = receiver.is_none();
-        if messages.is_empty() && has_just_asked {
+        self.ask(Action::Deliver(Batch::new(start, &messages)))
+    }
+
+    /// Asks for the receiver's position with an empty batch, and sends the messages that follow it, if there
+    /// are any. Returns the receiver's latest position.
+    fn ask_position_and_deliver(&self) -> Answer {
+        let start = self.ask(Action::Deliver(Batch::default()))?;
+        let messages = self.outbox(|outbox| outbox.batch(start));
+        if messages.is_empty() {
             return Ok(start);
         }
         self.ask(Action::Deliver(Batch::new(start, &messages)))
