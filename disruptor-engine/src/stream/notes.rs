@@ -90,6 +90,13 @@ impl Notes {
         self.saved.load(Ordering::Acquire)
     }
 
+    /// Whether the first `count` saves are replicated. That is always so for a stream without replicas.
+    fn are_replicated(&self, count: u64) -> bool {
+        // Relaxed: neither value guards other data.
+        let has_replicas = self.has_source.load(Ordering::Relaxed);
+        !has_replicas || self.replicated.load(Ordering::Relaxed) >= count
+    }
+
     /// Wakes the threads that wait, because the stream is closed.
     pub(crate) fn wake(&self) {
         self.changed.notify(usize::MAX);
@@ -143,18 +150,19 @@ impl Stream {
 }
 
 impl StreamCore {
+    /// Waits until the notes that were saved so far are replicated. Returns false after `limit`, or if the
+    /// stream is closed first.
     pub(crate) fn wait_for_notes(&self, limit: Duration) -> bool {
-        let notes = &self.notes;
-        // Relaxed: none of these values guards other data.
-        let saved = notes.saved.load(Ordering::Relaxed);
-        let check = || {
-            let has_replicas = notes.has_source.load(Ordering::Relaxed);
-            if !has_replicas || notes.replicated.load(Ordering::Relaxed) >= saved {
+        // Relaxed: the number guards no other data.
+        let saved = self.notes.saved.load(Ordering::Relaxed);
+        let deadline = Instant::now().checked_add(limit);
+        let result_if_over = || {
+            if self.notes.are_replicated(saved) {
                 return Some(true);
             }
             if self.is_closed() { Some(false) } else { None }
         };
-        wait(&notes.changed, Instant::now().checked_add(limit), check).unwrap_or(false)
+        wait(&self.notes.changed, deadline, result_if_over).unwrap_or(false)
     }
 }
 

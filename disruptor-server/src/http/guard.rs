@@ -29,10 +29,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::header::{HOST, IF_MATCH, IF_NONE_MATCH};
-use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 use disruptor_service::Caller;
 
-use super::access::{Access, Reach, ServedBy};
+use super::access::{Access, Reach, Rule, ServedBy};
 use super::connection::Connection;
 use super::problem::ApiError;
 use super::target::takes_conditions;
@@ -115,19 +115,22 @@ fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Resu
     if method.is_safe() {
         return Ok(());
     }
-    let unsupported = if headers.contains_key(IF_MATCH) && !takes_conditions(path) {
-        IF_MATCH
-    } else if headers.contains_key(IF_NONE_MATCH) {
-        IF_NONE_MATCH
-    } else {
-        return Ok(());
-    };
+    let Some(unsupported) = unsupported_precondition(path, headers) else { return Ok(()) };
     // The error for an unknown route or method comes first (RFC 9110, section 13.2.1).
     if RULES.find(method, path).is_err() {
         return Ok(());
     }
     let detail = format!("this route doesn't support the header `{unsupported}`");
     Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"))
+}
+
+/// Returns the name of a precondition in `headers` that a change at this path doesn't support. A few routes
+/// support `If-Match`, and none supports `If-None-Match`.
+fn unsupported_precondition(path: &str, headers: &HeaderMap) -> Option<HeaderName> {
+    if headers.contains_key(IF_MATCH) && !takes_conditions(path) {
+        return Some(IF_MATCH);
+    }
+    if headers.contains_key(IF_NONE_MATCH) { Some(IF_NONE_MATCH) } else { None }
 }
 
 /// What [`check`] has found for the head of a call, for further calls with that head.
@@ -178,17 +181,35 @@ fn authorize(
             return Err(if methods.is_empty() { unknown_route() } else { wrong_method() });
         }
     };
-    // The route decides which tickets can replace a token, and what they must be signed for.
     let pipeline = pipeline.as_deref();
-    let purpose = pipeline.and_then(|name| plain_ticket_purpose(rule.reach, method, name));
-    let service = if rule.reach == Reach::Service { pipeline } else { None };
-    match identify(policy, credential(headers), Tickets { plain: purpose.as_deref(), of_users: service }) {
+    match identify_for_route(policy, headers, rule.reach, method, pipeline) {
         Ok(grant) => access.grant = Some(grant),
         Err(_) if rule.reach == Reach::Public => {}
         Err(failure) => return Err(failure),
     }
     access.require(rule.role)?;
-    match (rule.reach, pipeline) {
+    require_scope(app, access, rule.reach, pipeline)
+}
+
+/// Returns the grant of a request's token or ticket. The route decides which tickets can replace a token, and
+/// what they must be signed for.
+fn identify_for_route(
+    policy: &Policy,
+    headers: &HeaderMap,
+    reach: Reach,
+    method: &Method,
+    pipeline: Option<&str>,
+) -> Result<Arc<Grant>, ApiError> {
+    let purpose = pipeline.and_then(|name| plain_ticket_purpose(reach, method, name));
+    let service = if reach == Reach::Service { pipeline } else { None };
+    let tickets = Tickets { plain: purpose.as_deref(), of_users: service };
+    identify(policy, credential(headers), tickets)
+}
+
+/// Fails unless the token covers what a route concerns: the pipeline in its path, or else the whole server.
+fn require_scope(app: &App, access: &Access, reach: Reach, pipeline: Option<&str>) -> Result<(), ApiError> {
+    match (reach, pipeline) {
+        // These routes need no scope, or their handlers apply it.
         (Reach::Public | Reach::Filtered, _) => Ok(()),
         (Reach::Pipeline | Reach::PipelineOrTicket | Reach::Service, Some(name)) => {
             access.require_pipeline(app, name)
@@ -223,10 +244,18 @@ fn revocation(
 ) -> Option<impl Future<Output = ()> + use<>> {
     let grant = access.grant.clone()?;
     let (rule, pipeline) = RULES.find(method, path).ok()?;
-    // A service's connection needs only the role `read`, but can also call if its token may.
-    let is_connection = rule.served_by == ServedBy::Connection;
-    let role = if is_connection { access.role().min(Role::Write) } else { rule.role };
-    Some(loss_of_role(app, grant, role, pipeline?.into_owned()))
+    let pipeline = pipeline?.into_owned();
+    Some(loss_of_role(app, grant, role_to_keep(access, rule), pipeline))
+}
+
+/// Returns the role that a request's token must keep for as long as the request lasts.
+fn role_to_keep(access: &Access, rule: Rule) -> Role {
+    if rule.served_by == ServedBy::Connection {
+        // Opening a service's connection needs only `read`. But the connection can also make calls if its
+        // token may write, and the token must then keep `write`.
+        return access.role().min(Role::Write);
+    }
+    rule.role
 }
 
 /// Returns a future that completes when a token no longer has this role for a pipeline.
@@ -238,7 +267,14 @@ fn loss_of_role(
 ) -> impl Future<Output = ()> + use<> {
     let app = Arc::clone(app);
     let mut reloads = app.reloads();
-    async move { while still_has_role(&app, &grant, role, &pipeline) && reloads.changed().await.is_ok() {} }
+    async move {
+        while still_has_role(&app, &grant, role, &pipeline) {
+            // Wait for the next reload, and then check again.
+            if reloads.changed().await.is_err() {
+                break;
+            }
+        }
+    }
 }
 
 /// Whether the current settings give this role for a pipeline to the holder of an earlier grant.

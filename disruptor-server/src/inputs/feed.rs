@@ -1,6 +1,5 @@
 //! Publishes what an input has read, and reports its status.
 
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
@@ -163,6 +162,10 @@ pub(super) enum Outcome {
     Refused(String),
 }
 
+fn ends_with_rejection(outcomes: &[Outcome]) -> bool {
+    matches!(outcomes.last(), Some(Outcome::Refused(_)))
+}
+
 /// The ids of consecutive events: `PREFIX/NUMBER`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ids<'a> {
@@ -207,25 +210,42 @@ impl Feed {
         skips_errors: bool,
     ) -> Result<Vec<Outcome>, Stop> {
         let mut outcomes = Vec::new();
-        let mut parts: VecDeque<_> = events.parts(self.max_batch_events).collect();
-        while let Some(part) = parts.pop_front() {
-            let event_ids = ids.map(|ids| ids.of_next(part.len())).unwrap_or_default();
-            let outcome = self.send(part, &event_ids)?;
-            let is_refused = matches!(outcome, Outcome::Refused(_));
-            if is_refused && part.len() > 1 {
+        for batch in events.parts(self.max_batch_events) {
+            let event_ids = ids.map(|ids| ids.of_next(batch.len())).unwrap_or_default();
+            match self.send(batch, &event_ids)? {
                 // One event caused the rejection, so retry the events individually.
-                parts = part.singles().chain(parts).collect();
-                continue;
+                Outcome::Refused(_) if batch.len() > 1 => {
+                    self.send_singly(batch, &event_ids, skips_errors, &mut outcomes)?;
+                }
+                outcome => outcomes.push(outcome),
             }
-            outcomes.push(outcome);
-            if let Some(ids) = &mut ids {
-                ids.next += part.len() as u64;
-            }
-            if is_refused && !skips_errors {
+            if ends_with_rejection(&outcomes) && !skips_errors {
                 break;
+            }
+            if let Some(ids) = &mut ids {
+                ids.next += batch.len() as u64;
             }
         }
         Ok(outcomes)
+    }
+
+    /// Publishes the events of a batch one by one, and adds each outcome to `outcomes`. Stops at a rejected
+    /// event, unless `skips_errors` is set. `ids` has one id for each event, or is empty.
+    fn send_singly(
+        &mut self,
+        batch: Part<'_>,
+        ids: &[String],
+        skips_errors: bool,
+        outcomes: &mut Vec<Outcome>,
+    ) -> Result<(), Stop> {
+        for (index, event) in batch.singles().enumerate() {
+            let own_id: &[String] = ids.get(index..=index).unwrap_or_default();
+            outcomes.push(self.send(event, own_id)?);
+            if ends_with_rejection(outcomes) && !skips_errors {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Publishes a part, and retries until the pipeline accepts it or refuses it for good. `ids` has one id

@@ -93,19 +93,26 @@ impl Services {
     ) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (target, place) in targets {
-            problems.extend(self.owner_of(target).map(|host| protection(target, &host.name).at(place)));
+            if let Some(owner) = self.owner_of(target) {
+                problems.push(protection(target, &owner.name).at(place));
+            }
         }
         let name = &definition.name;
-        let owner = definition.service.as_ref().or_else(|| Some(&self.owner_of(name)?.name));
-        let Some(service) = owner else { return problems };
+        let Some(service) = self.owning_service(definition) else { return problems };
         if !definition.inputs.is_empty() {
             problems.push(protection(name, service).at("/inputs"));
         }
-        let is_its_log = name == service;
-        if is_its_log {
+        // A service's log has the service's own name.
+        if name == service {
             problems.extend(log_problems(definition));
         }
         problems
+    }
+
+    /// Returns the name of the service that owns a pipeline: the one in its definition, or else the service
+    /// of this server that needs the pipeline as its log or its outputs.
+    fn owning_service<'a>(&'a self, definition: &'a Definition) -> Option<&'a String> {
+        definition.service.as_ref().or_else(|| self.owner_of(&definition.name).map(|host| &host.name))
     }
 }
 

@@ -193,35 +193,51 @@ pub(crate) fn check_scope(
     covers: &dyn Fn(&str) -> bool,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut forbid = |pointer: String, text: String| {
-        let help = "ask the holder of an admin token without `pipelines` to add it";
-        problems.push(Problem::new(text).at(pointer).help(help).code(disruptor_api::Code::Forbidden));
-    };
     for (name, stage) in &definition.stages {
-        if existing.is_some_and(|it| it.stages.get(name) == Some(stage)) {
-            continue;
-        }
-        let kind = kind(stage);
-        let stage_pointer = format!("{}/{}", pointer("stages", name), kind.name());
-        if kind.uses_host() {
-            let text = format!(
-                "a scoped token can't add or change this `{}` stage, because it uses shared resources",
-                kind.name()
-            );
-            forbid(stage_pointer.clone(), text);
-        }
-        for (pointer, target) in kind.targets().into_iter().filter(|(_, target)| !covers(target)) {
-            let text = format!("the token doesn't cover the target pipeline `{}`", target.escape_debug());
-            forbid(format!("{stage_pointer}{pointer}"), text);
+        let is_unchanged = existing.is_some_and(|it| it.stages.get(name) == Some(stage));
+        if !is_unchanged {
+            check_scope_of_stage(name, stage, covers, &mut problems);
         }
     }
     for (name, input) in &definition.inputs {
-        if existing.is_none_or(|it| it.inputs.get(name) != Some(input)) {
+        let is_unchanged = existing.is_some_and(|it| it.inputs.get(name) == Some(input));
+        if !is_unchanged {
             let text = "a scoped token can't add or change an input, because it uses shared resources";
-            forbid(pointer("inputs", name), text.to_owned());
+            problems.push(out_of_scope(pointer("inputs", name), text.to_owned()));
         }
     }
     problems
+}
+
+/// Adds a problem if a stage uses shared resources, and one for each pipeline outside the token's scope that
+/// the stage publishes to.
+fn check_scope_of_stage(
+    name: &str,
+    stage: &StageDefinition,
+    covers: &dyn Fn(&str) -> bool,
+    problems: &mut Vec<Problem>,
+) {
+    let kind = kind(stage);
+    let stage_pointer = format!("{}/{}", pointer("stages", name), kind.name());
+    if kind.uses_host() {
+        let text = format!(
+            "a scoped token can't add or change this `{}` stage, because it uses shared resources",
+            kind.name()
+        );
+        problems.push(out_of_scope(stage_pointer.clone(), text));
+    }
+    for (relative, target) in kind.targets() {
+        if !covers(target) {
+            let text = format!("the token doesn't cover the target pipeline `{}`", target.escape_debug());
+            problems.push(out_of_scope(format!("{stage_pointer}{relative}"), text));
+        }
+    }
+}
+
+/// Returns the problem for the part of a definition at `place`, which a scoped token may not add.
+fn out_of_scope(place: String, text: String) -> Problem {
+    let help = "ask the holder of an admin token without `pipelines` to add it";
+    Problem::new(text).at(place).help(help).code(disruptor_api::Code::Forbidden)
 }
 
 /// Returns a definition as JSON with its secrets, to be stored.
@@ -237,20 +253,31 @@ pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::
     for (name, stage) in &edited.stages {
         let kind = kind(stage);
         let stage_pointer = format!("{}/{}", pointer("stages", name), kind.name());
-        let url = format!("{stage_pointer}/url");
-        if new.pointer(&url) != old.pointer(&url) {
+        if !has_same_url(&new, &old, &stage_pointer) {
             continue;
         }
-        for (relative, _) in kind.secrets().iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
-            let secret_pointer = format!("{stage_pointer}{relative}");
-            if let Some(masked) = new.pointer_mut(&secret_pointer)
-                && let Some(stored) = find_secret(&old, &secret_pointer)
-            {
-                masked.clone_from(stored);
+        for (relative, secret) in kind.secrets() {
+            if secret.reveal() == Secret::HIDDEN {
+                restore_secret(&mut new, &old, &format!("{stage_pointer}{relative}"));
             }
         }
     }
     serde_json::from_value(new)
+}
+
+/// Whether the stage at this pointer has the same URL in both definitions, or none in either.
+fn has_same_url(edited: &serde_json::Value, original: &serde_json::Value, stage_pointer: &str) -> bool {
+    let url = format!("{stage_pointer}/url");
+    edited.pointer(&url) == original.pointer(&url)
+}
+
+/// Replaces the `***` at this pointer with the original's secret, if the original has one for it.
+fn restore_secret(edited: &mut serde_json::Value, original: &serde_json::Value, secret_pointer: &str) {
+    if let Some(masked) = edited.pointer_mut(secret_pointer)
+        && let Some(secret) = find_secret(original, secret_pointer)
+    {
+        masked.clone_from(secret);
+    }
 }
 
 /// Returns the secret in an original definition that a `***` at this pointer stands for.

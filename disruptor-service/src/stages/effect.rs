@@ -86,18 +86,18 @@ impl<D: Declaration> Effect<D> {
         handled
     }
 
-    /// Runs the handler for a call, and advances the position. On a standby, it first waits until the
-    /// leader's effect has handled the call, or until this replica leads.
+    /// Runs the effect for a call, unless the call is handled already or must be skipped. On a standby, it
+    /// first waits until the leader's effect has handled the call, or until this replica leads.
     #[inline(always)]
     fn call<R: Returns>(
         &mut self,
         header: &Header,
         call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
-        if !self.leads && header.sequence >= self.next {
+        if !self.leads && !self.has_handled(header.sequence) {
             self.wait_for_leader(header.sequence)?;
         }
-        if header.sequence < self.next {
+        if self.has_handled(header.sequence) {
             return Ok(());
         }
         if self.ports.has_ended.get() {
@@ -108,38 +108,81 @@ impl<D: Declaration> Effect<D> {
             let writes = true;
             return self.advance(header.sequence + 1, writes);
         }
+        self.run_and_advance(header, call)
+    }
+
+    /// Whether the effect has handled the entry at this sequence, here or on a leader.
+    #[inline(always)]
+    fn has_handled(&self, sequence: Sequence) -> bool {
+        sequence < self.next
+    }
+
+    /// Runs the handler for a call, sends its follow-up calls, and advances the position. The position is
+    /// written at the end of a batch.
+    #[inline(always)]
+    fn run_and_advance<R: Returns>(
+        &mut self,
+        header: &Header,
+        call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
+    ) -> HandlerResult {
         self.is_in_batch = self.works_in_batches && !header.ends_batch();
         self.run_handler(header, call)?;
         if !self.follow_up.inputs.is_empty() {
             self.send_follow_ups(header.sequence);
         }
-        self.advance(header.sequence + 1, header.ends_batch())
+        let writes = header.ends_batch();
+        self.advance(header.sequence + 1, writes)
     }
 
-    /// Runs the handler for a call, with this thread marked as `ACTING`, and records its failure, if any.
+    /// Runs the handler for a call, and records its failure, if any.
     #[inline(always)]
     fn run_handler<R: Returns>(
         &mut self,
         header: &Header,
         call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
+        let outcome = self.run_guarded(header, call);
+        let follow_up_error = self.follow_up.error.take();
+        let returned = match outcome {
+            Ok(returned) => returned,
+            // A panic stops the service under any policy.
+            Err(reason) => return Err(stop(&self.ports, self.failure(header, &reason))),
+        };
+        if let Err(error) = returned {
+            // The stage's `on_error` policy decides what happens.
+            self.record_error(header, &error);
+            return Err(error);
+        }
+        match follow_up_error {
+            // A follow-up call that can't be stored also stops the service under any policy.
+            Some(reason) => Err(stop(&self.ports, self.failure(header, &reason))),
+            None => Ok(()),
+        }
+    }
+
+    /// Calls the handler with this thread marked as `ACTING`, and returns the handler's own result. Fails
+    /// with a reason if the handler panics, or must not run.
+    #[inline(always)]
+    fn run_guarded<R: Returns>(
+        &mut self,
+        header: &Header,
+        call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
+    ) -> Result<HandlerResult, String> {
         let service = Arc::as_ptr(&self.ports.signals).addr();
         let outer = ACTING.replace(Acting { service, released: self.released });
         let call = || self.stopwatch.time(header, || call(&mut self.follow_up)).into_result();
         let outcome = self.guard.run(header.sequence, FailureKind::Effect, call);
         ACTING.set(outer);
-        match (outcome, self.follow_up.error.take()) {
-            (Ok(Ok(())), None) => Ok(()),
-            // The handler has returned an error, so the stage's `on_error` policy decides what happens.
-            (Ok(Err(error)), _) => {
-                self.is_in_batch = self.works_in_batches;
-                self.follow_up.inputs.clear();
-                *lock(&self.ports.effects[self.port].error) = Some(self.failure(header, &error));
-                Err(error)
-            }
-            // A panic, or a follow-up call that can't be stored, stops the service under any policy.
-            (Err(reason), _) | (_, Some(reason)) => Err(stop(&self.ports, self.failure(header, &reason))),
-        }
+        outcome
+    }
+
+    /// Records an error that the handler has returned, and discards the follow-up calls of that attempt.
+    #[cold]
+    fn record_error(&mut self, header: &Header, error: &dyn std::fmt::Display) {
+        // A handler that works in batches hasn't completed this batch.
+        self.is_in_batch = self.works_in_batches;
+        self.follow_up.inputs.clear();
+        *lock(&self.ports.effects[self.port].error) = Some(self.failure(header, error));
     }
 
     /// Moves the handler's follow-up calls to the port's outbox, from which the supervisor writes them to the
@@ -153,28 +196,18 @@ impl<D: Declaration> Effect<D> {
         self.ports.signals.supervisor.wake();
     }
 
-    /// Blocks a standby's ring until the leader's effect has handled this call. If the leader fails first,
-    /// the call is still in the ring, so this replica can run the effect without a replay.
+    /// Blocks a standby's ring until the leader's effect has handled this call, or until this replica leads.
+    /// In the second case the call is still in the ring, so this replica can run the effect without a replay.
     #[inline(never)]
     fn wait_for_leader(&mut self, sequence: Sequence) -> HandlerResult {
-        let port = &self.ports.effects[self.port];
         loop {
             self.leads = self.ports.signals.leads.get();
-            if self.leads {
-                self.next = self.next.max(port.next());
-                return Ok(());
+            if !self.leads {
+                self.skip_if_no_leader_runs_effect(sequence);
             }
-            if port.position.is_none() && !self.ports.is_stage_process() {
-                // A replay or a simulated standby has no leader to wait for.
-                self.next = sequence + 1;
-            }
-            // The leader's build lacks this effect, so skip the call. A newly added effect starts running
-            // only once a replica that has the effect becomes the leader.
-            if port.is_unknown_to_leader.get() {
-                port.advance(sequence + 1);
-            }
-            self.next = self.next.max(port.next());
-            if sequence < self.next {
+            // Replication moves the port's position along with the leader's.
+            self.next = self.next.max(self.ports.effects[self.port].next());
+            if self.leads || self.has_handled(sequence) {
                 return Ok(());
             }
             if self.ports.is_stopping.get() {
@@ -184,11 +217,28 @@ impl<D: Declaration> Effect<D> {
         }
     }
 
-    /// Handles a slot without a call. In a live run or a side run, the position moves past the slot, so that
-    /// an idle effect doesn't look stuck.
+    /// On a standby, moves past a call if no leader will run this effect for it.
+    fn skip_if_no_leader_runs_effect(&mut self, sequence: Sequence) {
+        let port = &self.ports.effects[self.port];
+        // A replay or a simulated standby has no leader to wait for.
+        let is_replay_or_simulation = port.position.is_none() && !self.ports.is_stage_process();
+        if is_replay_or_simulation {
+            self.next = sequence + 1;
+        }
+        // The leader's build lacks this effect. A newly added effect starts running only once a replica that
+        // has the effect becomes the leader.
+        if port.is_unknown_to_leader.get() {
+            port.advance(sequence + 1);
+        }
+    }
+
+    /// Handles a slot without a call: the position may move past it, and a snapshot gets this effect's part.
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> HandlerResult {
-        if header.sequence >= self.next && (self.ports.is_live.get() || self.ports.side_run.is_aside()) {
+        // An idle effect must not look stuck. That applies on a leader that has replayed its log, and in a
+        // run that was set aside to run only the effects (see `ring/side_run.rs`).
+        let reports_progress = || self.ports.is_live.get() || self.ports.side_run.is_aside();
+        if !self.has_handled(header.sequence) && reports_progress() {
             let writes = false;
             self.advance(header.sequence + 1, writes)?;
         }

@@ -179,23 +179,31 @@ impl Node {
     /// Runs the timers and periodic work that are due at this time.
     pub(super) fn run_timers(&mut self, now: Duration) {
         self.now = now;
-        while let Some(entry) = self.timers.first_entry()
-            && entry.key().0 <= now
-        {
+        while let Some(timer) = self.take_due_timer() {
             // An error means that a probe was cut short. The library then begins the next one.
-            let _ = self.swim.handle_timer(entry.remove(), &mut self.effects);
+            let _ = self.swim.handle_timer(timer, &mut self.effects);
             self.settle();
         }
-        if self.round <= now {
+        let is_round_due = self.round <= now;
+        if is_round_due {
             self.round = now + self.settings.gossip_interval;
             self.join_round();
             self.copy_round();
             self.settle();
         }
-        // The windows that detect replayed packets can be cleared safely only in a new session.
-        if self.windows.is_full() && self.standing == Standing::Member {
+        // The node remembers each sender's packets to detect replays. It can forget them safely only in a new
+        // session, where it rejects all packets for the old one.
+        let has_too_many_senders = self.windows.is_full();
+        if has_too_many_senders && self.standing == Standing::Member {
             self.change_session();
         }
+    }
+
+    /// Removes and returns the SWIM library's first timer, if it is due.
+    fn take_due_timer(&mut self) -> Option<Timer<Identity>> {
+        let first = self.timers.first_entry()?;
+        let (deadline, _) = *first.key();
+        if deadline <= self.now { Some(first.remove()) } else { None }
     }
 
     /// Handles a packet.

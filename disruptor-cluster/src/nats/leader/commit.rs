@@ -33,17 +33,26 @@ impl Leading<'_> {
 
     /// Handles a standby's ack. Returns false if the ack reveals a later term.
     pub(super) fn handle_ack(&mut self, ack: Ack) -> bool {
-        let is_latest_term = ack.term == self.term.id || ack.ballot < self.term.ballot;
-        // Earlier versions report only the sequence of a divergence.
-        let nodes = || [ack.node.clone(), self.node.own_name().to_owned()];
-        let reported = ack.diverges_at.map(|from| Divergence { nodes: nodes(), from, ballot: ack.ballot });
-        self.must_store |= self.checkpoint.remember(ack.divergence.as_ref().or(reported.as_ref()));
+        let reveals_later_term = ack.term != self.term.id && ack.ballot >= self.term.ballot;
+        self.remember_divergence(&ack);
         self.voters.handle_ack(ack, self.checkpoint.next, self.checkpoint.log, Instant::now());
-        is_latest_term
+        !reveals_later_term
     }
 
-    /// Commits the events and notes that are ready, unless replicas have diverged or the term isn't
-    /// established yet. The leader starts serving once all events from earlier leaders are committed.
+    /// Adds the divergence that an ack reports, if any, to the checkpoint.
+    fn remember_divergence(&mut self, ack: &Ack) {
+        // Earlier versions report only the sequence of a divergence.
+        let from_sequence = ack.diverges_at.map(|from| {
+            let nodes = [ack.node.clone(), self.node.own_name().to_owned()];
+            Divergence { nodes, from, ballot: ack.ballot }
+        });
+        let divergence = ack.divergence.as_ref().or(from_sequence.as_ref());
+        let has_changed = self.checkpoint.remember(divergence);
+        self.must_store |= has_changed;
+    }
+
+    /// Commits the events and notes that are ready, and starts serving once all events from earlier leaders
+    /// are committed. Nothing is committed if replicas have diverged, or before the term is accepted.
     pub(super) async fn commit(&mut self) -> Result<(), Error> {
         if self.must_store {
             self.store().await?;
@@ -51,25 +60,40 @@ impl Leading<'_> {
         if self.checkpoint.divergence.is_some() {
             return Ok(());
         }
-        if !self.checkpoint.is_ranked() {
-            if self.node.is_quorum() && !self.voters.is_established(&self.term.voters) {
+        let is_established = self.checkpoint.is_ranked();
+        if !is_established {
+            if !self.is_term_accepted() {
                 return Ok(());
             }
-            tracing::debug!(
-                pipeline = self.node.name,
-                epoch = self.term.ballot.epoch,
-                "the term is established"
-            );
-            self.checkpoint.set_ranked();
-            self.store().await?;
-            self.beat().await;
+            self.establish_term().await?;
         }
         self.commit_events()?;
         self.commit_notes();
-        if !self.has_begun && self.end.is_none() && self.stream.committed() >= self.term.basis.end {
+        if self.may_begin_serving() {
             self.begin_serving().await;
         }
         Ok(())
+    }
+
+    /// Whether enough replicas have accepted this term. Only `quorum` needs any: a majority of the voters.
+    fn is_term_accepted(&self) -> bool {
+        !self.node.is_quorum() || self.voters.is_established(&self.term.voters)
+    }
+
+    /// Stores that this term is accepted, and announces that to the standbys.
+    async fn establish_term(&mut self) -> Result<(), Error> {
+        tracing::debug!(pipeline = self.node.name, epoch = self.term.ballot.epoch, "the term is established");
+        self.checkpoint.set_ranked();
+        self.store().await?;
+        self.beat().await;
+        Ok(())
+    }
+
+    /// Whether this leader has yet to serve, isn't stepping down, and has committed all events from earlier
+    /// leaders.
+    fn may_begin_serving(&self) -> bool {
+        let is_stepping_down = self.end.is_some();
+        !self.has_begun && !is_stepping_down && self.stream.committed() >= self.term.basis.end
     }
 
     /// Makes the stream and the host lead, and announces that.
@@ -104,20 +128,25 @@ impl Leading<'_> {
     /// a majority of the voters must have stored the notes first, so that no later leader lacks them.
     fn commit_notes(&mut self) {
         let Some(LoggedNotes { count, record }) = self.logged_notes else { return };
-        if self.node.is_quorum() {
-            let voters = &self.term.voters;
-            // With three or more voters, the leader counts towards that majority only once its checkpoint is
-            // stored. After a crash, an election sees only the stored checkpoint.
-            let own_record = if voters.len() >= MIN_QUORUM_VOTERS { self.stored_log } else { record };
-            if !self.voters.has_record(voters, own_record, record) {
-                if own_record < record {
-                    self.begin_storing();
-                }
-                return;
-            }
+        if !self.node.is_quorum() || self.majority_has_record(record) {
+            self.notes.confirm(count);
+            self.logged_notes = None;
+        } else if self.counts_only_once_stored() && self.stored_log < record {
+            // The leader's stored checkpoint lacks the notes, so the leader doesn't count yet.
+            self.begin_storing();
         }
-        self.notes.confirm(count);
-        self.logged_notes = None;
+    }
+
+    /// Whether a majority of the voters has this record, which has reached the log.
+    fn majority_has_record(&self, record: u64) -> bool {
+        let own_record = if self.counts_only_once_stored() { self.stored_log } else { record };
+        self.voters.has_record(&self.term.voters, own_record, record)
+    }
+
+    /// Whether the leader counts towards a record's majority only once its stored checkpoint covers that
+    /// record. That is so with three or more voters: after a crash, an election sees only that checkpoint.
+    fn counts_only_once_stored(&self) -> bool {
+        self.term.voters.len() >= MIN_QUORUM_VOTERS
     }
 
     /// Makes the stream refuse events while no majority could store them without using a voter's
@@ -174,20 +203,30 @@ impl Leading<'_> {
     /// Hands over leadership if this node's disk has failed or its host isn't ready, provided that another
     /// node can take over.
     pub(super) fn check_fitness(&mut self) {
+        // This comes first because it also updates `was_ready`.
         let unreadiness = self.lasting_unreadiness();
-        if self.end.is_some() {
+        let is_stepping_down = self.end.is_some();
+        if is_stepping_down {
             return;
         }
         let reason = self.stream.unavailable().or_else(|| self.node.host.problem()).or(unreadiness);
         let Some(reason) = reason else { return };
         let Some(successor) = self.voters.successor(self.node.lease(), Instant::now()) else { return };
         self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));
-        self.node.set_unfit();
-        // If the journal takes no events, as on a full disk, mark this node as using its reserve, so that it
-        // doesn't count as ready. Otherwise, replicas with full disks would keep handing over to each other.
-        self.node.room.uses_reserve |= self.stream.unavailable().is_some();
-        self.node.check_room();
+        self.withdraw_as_candidate();
         self.begin_end(Some(successor), self.node.lease() * 4, Next::Open);
+    }
+
+    /// Keeps this node from leading again for a while. If its disk is full, it also doesn't count as ready
+    /// until there is room. Otherwise, replicas with full disks would keep handing over to each other.
+    fn withdraw_as_candidate(&mut self) {
+        self.node.set_unfit();
+        // A journal that takes no events may have a full disk, so mark the node as short of space.
+        if self.stream.unavailable().is_some() {
+            self.node.room.uses_reserve = true;
+        }
+        // This removes the mark again if the disk has room.
+        self.node.check_room();
     }
 
     /// Returns why this node isn't ready, once that has lasted for a while. Updates `was_ready`.
@@ -214,24 +253,41 @@ impl Leading<'_> {
         }
     }
 
-    /// Schedules adding or removing a voter, once a majority has stored the previous voter change.
+    /// Schedules adding or removing a voter, if such a change is due and allowed now.
     fn plan_voter_change(&mut self, now: Instant) {
-        let voters = &self.term.voters;
-        if self.voters_record.is_some_and(|number| self.voters.has_record(voters, self.stored_log, number)) {
-            self.voters_record = None;
-        }
-        // With two voters, don't wait for a majority. That would need the ack of the other voter, which could
-        // then never be removed after it fails.
-        let awaits_majority = self.voters_record.is_some() && voters.len() != 2;
-        if awaits_majority || self.end.is_some() || self.is_lost {
+        self.forget_stored_voter_change();
+        let is_stepping_down = self.end.is_some();
+        if self.awaits_last_voter_change() || is_stepping_down || self.is_lost {
             return;
         }
-        let next = self.voters.change(voters, self.recent.next, self.node.lease(), now);
-        // Normally the voters change only after a majority has accepted the term. With two voters, however,
-        // the other voter may fail between the poll and accepting the term. This node could have won the
-        // election alone, so it may also remove that voter and continue alone.
-        let may_continue_alone = |next: &Roster| next.len() == 1 && !self.term.is_rebuild;
-        self.next_voters = next.filter(|next| self.checkpoint.is_ranked() || may_continue_alone(next));
+        let due_change = self.voters.change(&self.term.voters, self.recent.next, self.node.lease(), now);
+        self.next_voters = due_change.filter(|voters| self.may_change_voters_to(voters));
+    }
+
+    /// Forgets the record of the last voter change, if a majority has stored it.
+    fn forget_stored_voter_change(&mut self) {
+        if let Some(record) = self.voters_record
+            && self.voters.has_record(&self.term.voters, self.stored_log, record)
+        {
+            self.voters_record = None;
+        }
+    }
+
+    /// Whether the next voter change must wait until a majority has stored the last one.
+    fn awaits_last_voter_change(&self) -> bool {
+        // With two voters, don't wait for a majority. That would need the ack of the other voter, which could
+        // then never be removed after it fails.
+        self.voters_record.is_some() && self.term.voters.len() != 2
+    }
+
+    /// Whether the leader may change to these voters. Normally, a majority must have accepted its term first.
+    fn may_change_voters_to(&self, voters: &Roster) -> bool {
+        let is_established = self.checkpoint.is_ranked();
+        // Of two voters, the other one may fail between the election's poll and accepting the term. This node
+        // could have won the election alone, so it may also remove that voter and continue alone. That isn't
+        // allowed in a term that restarts the log.
+        let may_continue_alone = voters.len() == 1 && !self.term.is_rebuild;
+        is_established || may_continue_alone
     }
 
     pub(super) async fn beat(&mut self) {
@@ -272,11 +328,24 @@ impl Leading<'_> {
     pub(super) fn publish_status(&mut self) {
         let obstacle = self.obstacle();
         self.is_serving = self.has_begun && obstacle.is_none() && !self.has_handed_over;
+        let serious_warning = self.update_warnings();
+        let problem = obstacle.or_else(|| self.last_error.clone()).or(serious_warning);
+        self.publish_role(problem);
+    }
+
+    /// Updates the node's warnings. Returns the first that also counts as a problem of the status: full
+    /// disks, or a state that is too large to replicate.
+    fn update_warnings(&mut self) -> Option<String> {
         let large_state = self.backlog.problem().map(|problem| problem.to_string());
         let lapse = self.lapse_warning();
         let full_disks = self.full_disks();
         self.node.warnings = [full_disks.clone(), large_state.clone(), lapse].into_iter().flatten().collect();
-        let problem = obstacle.or_else(|| self.last_error.clone()).or(full_disks).or(large_state);
+        full_disks.or(large_state)
+    }
+
+    /// Publishes this replica's history, and a status with this problem. The status names this node as the
+    /// leader only while it serves.
+    fn publish_role(&mut self, problem: Option<String>) {
         let leader = if self.is_serving { self.checkpoint.leader.as_ref() } else { None };
         let next = if self.node.is_quorum() { self.stream.committed() } else { self.checkpoint.next };
         let is_attached = true;

@@ -29,22 +29,34 @@ impl Leading<'_> {
         self.end.as_ref().map_or(Next::Open, |end| end.then)
     }
 
-    /// During a step-down, writes the handover record once everything is in the log and committed. Returns
-    /// true if the leader must step down without that record, because the deadline has passed or nothing can
-    /// be committed now. Returns false in all other cases, even after it has sent the record.
+    /// During a step-down, sends the handover record once everything is committed. Returns whether the leader
+    /// must give up waiting for that, and step down without the record.
     pub(super) async fn hand_over(&mut self) -> bool {
-        let Some(End { to, until, .. }) = &self.end else { return false };
-        let is_committed = self.stream.committed() >= self.checkpoint.next;
-        let is_sent = self.has_all && self.flights.is_empty() && self.backlog.is_empty() && !self.is_lost;
-        if !(is_sent && is_committed) {
-            return Instant::now() >= *until || self.obstacle().is_some();
+        let Some(end) = &self.end else { return false };
+        if !self.is_everything_committed() {
+            // Give up at the deadline, or earlier if nothing can be committed now.
+            return Instant::now() >= end.until || self.obstacle().is_some();
         }
-        let message = self.encoder.record(&Record::Handover { to: to.clone() });
-        // Stop reporting this node as the leader before sending the handover, because the next leader may
-        // start before this node has closed its files.
+        let successor = end.to.clone();
+        self.send_handover(successor).await;
+        // The leader must still wait for JetStream to store the record.
+        false
+    }
+
+    /// Whether the log has everything from the closed stream, and all of its events are committed.
+    fn is_everything_committed(&self) -> bool {
+        let is_committed = self.stream.committed() >= self.checkpoint.next;
+        let is_all_sent = self.has_all && self.backlog.is_empty();
+        let has_all_arrived = self.flights.is_empty() && !self.is_lost;
+        is_all_sent && has_all_arrived && is_committed
+    }
+
+    /// Stops reporting this node as the leader, and then sends the handover record.
+    async fn send_handover(&mut self, successor: Option<String>) {
+        let message = self.encoder.record(&Record::Handover { to: successor });
+        // The status comes first, because the next leader may start before this node has closed its files.
         self.has_handed_over = true;
         self.publish_status();
         self.send(message, Content::Handover, None).await;
-        false
     }
 }

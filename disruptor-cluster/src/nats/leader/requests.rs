@@ -13,17 +13,22 @@ use crate::nats::snapshot::Snapshot;
 use crate::replication::consumers::Letters;
 
 impl Leading<'_> {
-    /// Responds to a standby's request. If reading for the response finds damage, this reports the damage to
-    /// the stream, and the leader continues until it has handed over.
-    ///
-    /// If no replica could take over, the error is returned instead, but at most once a minute. That closes
-    /// the stream for a repair, in which the replica that asks may be able to fill the gap.
+    /// Responds to a standby's request. Damage that this finds is reported to the stream, and returned as an
+    /// error only if the stream must close for a repair.
     pub(super) async fn respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
-        let result = self.read_and_respond(request).await;
-        let Some(damage) = result.as_ref().err().and_then(damage_of) else { return result };
+        let Err(error) = self.read_and_respond(request).await else { return Ok(()) };
+        let Some(damage) = damage_of(&error) else { return Err(error) };
         self.stream.report_damage(damage);
+        if self.must_close_for_repair() { Err(error) } else { Ok(()) }
+    }
+
+    /// Whether this leader must close its damaged stream for a repair, in which another replica may be able
+    /// to fill the gap.
+    fn must_close_for_repair(&self) -> bool {
+        // If a replica can take over, the leader continues until it has handed over.
         let has_successor = self.voters.successor(self.node.lease(), Instant::now()).is_some();
-        if !has_successor && self.node.healing.is_due_on_leader() { result } else { Ok(()) }
+        // A repair interrupts the clients, so it is due at most once a minute.
+        !has_successor && self.node.healing.is_due_on_leader()
     }
 
     /// Reads what a standby has asked for and sends it, or begins a handover that it has asked for. Ignores
@@ -35,6 +40,18 @@ impl Leading<'_> {
         let Some((ask, wants_pages)) = rpc::decode_both(&request.payload) else {
             return Ok(());
         };
+        // Only newer versions ask for a snapshot's dead letters in pages.
+        let is_paged = wants_pages == Some(true);
+        let response = self.carry_out(ask, is_paged)?;
+        if let Some((to, response)) = request.reply.zip(response) {
+            self.node.rpc.respond(to, response).await;
+        }
+        Ok(())
+    }
+
+    /// Does what a standby has asked for, and returns the response, if there is one. Of a response that
+    /// becomes a download, this returns the first part, and the standby asks for the others.
+    fn carry_out(&mut self, ask: Ask, is_paged: bool) -> Result<Option<Bytes>, Error> {
         let size = self.record_size();
         let mut batch = Batch::default();
         let response = match ask {
@@ -49,7 +66,7 @@ impl Leading<'_> {
                 self.downloads.begin(self.encoder.events(&batch).into(), size).map(Bytes::from)
             }
             Ask::Snapshot => {
-                let snapshot = Snapshot::take(self.source, self.checkpoint, wants_pages == Some(true))?;
+                let snapshot = Snapshot::take(self.source, self.checkpoint, is_paged)?;
                 self.downloads.begin(snapshot, size).map(Bytes::from)
             }
             Ask::DeadLetters { term, from } if term == self.term.id => {
@@ -62,9 +79,6 @@ impl Leading<'_> {
             }
             Ask::Handover { .. } | Ask::Stored { .. } | Ask::DeadLetters { .. } | Ask::Progress => None,
         };
-        if let Some((to, response)) = request.reply.zip(response) {
-            self.node.rpc.respond(to, response).await;
-        }
-        Ok(())
+        Ok(response)
     }
 }

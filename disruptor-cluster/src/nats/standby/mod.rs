@@ -23,11 +23,11 @@ use super::copy::StreamCopy;
 use super::log::Log;
 use super::node::{Next, Node};
 use super::recent::Recent;
-use super::rpc::{Ack, Ask, Heartbeat, RETRY_DELAY, TermBeat};
+use super::rpc::{Ack, Ask, Beat, Heartbeat, RETRY_DELAY, TermBeat};
 use super::stamp::Mark;
 use crate::Error;
 use crate::replication::checkpoint::NatsCheckpoint;
-use crate::replication::checkpoint::term::{Ballot, majority};
+use crate::replication::checkpoint::term::{Ballot, Term, majority};
 use read::READ_AHEAD;
 use takeover::Takeover;
 
@@ -119,6 +119,16 @@ struct Heard {
     term: Option<TermBeat>,
 }
 
+/// What a standby does after an attempt to read.
+enum AfterRead {
+    /// It reports its progress.
+    Report,
+    /// It reads again, because NATS has failed.
+    Retry,
+    /// It stops following the log, and the node does this next.
+    End(Next),
+}
+
 async fn exit_changed(watch: &mut Option<ExitWatch>) {
     match watch {
         Some(watch) => watch.changed().await,
@@ -185,31 +195,19 @@ impl Standby<'_> {
         loop {
             self.handle_beats(&mut beats).await;
             if self.is_behind() {
-                // Publish the lag before reading. The status after the next sync compares with the same
-                // heartbeat, and would show no lag however slow the disk is.
-                self.publish_status();
-                match self.read_next().await {
-                    Ok(None) => {}
-                    Ok(Some(next)) => return Ok(next),
-                    Err(Error::Log) => self.detach(),
-                    Err(error @ Error::Nats { .. }) => {
-                        if self.pause(&error).await {
-                            return Ok(Next::Stop);
-                        }
-                        continue;
-                    }
-                    Err(error) => return Err(error),
+                match self.attempt_read().await? {
+                    AfterRead::Report => {}
+                    AfterRead::Retry => continue,
+                    AfterRead::End(next) => return Ok(next),
                 }
             }
             self.watch_leader();
             self.settle().await?;
-            if let Some(next) = self.is_done()? {
-                return Ok(next);
+            if self.may_leave() {
+                return Ok(Next::Stop);
             }
-            // Reopen the stream if its disk has room again, so that it leaves the reserve free, or if a
-            // repair is due. Both wait until this replica has caught up with a leader that serves.
-            let has_all = !self.is_behind() && self.term_beat().is_some_and(|beat| beat.is_serving);
-            if has_all && (self.node.check_room() || self.node.healing.is_due_on_standby()) {
+            self.check_host()?;
+            if self.decide_to_reopen() {
                 return Ok(Next::Open);
             }
             if let Some(next) = self.handle_next(&mut beats).await? {
@@ -218,11 +216,44 @@ impl Standby<'_> {
         }
     }
 
+    /// Reads the next records or takes a step of catching up, and handles the errors that a standby survives.
+    async fn attempt_read(&mut self) -> Result<AfterRead, Error> {
+        // Publish the lag before reading. The status after the next sync compares with the same heartbeat,
+        // and would show no lag however slow the disk is.
+        self.publish_status();
+        match self.read_next().await {
+            Ok(None) => Ok(AfterRead::Report),
+            Ok(Some(next)) => Ok(AfterRead::End(next)),
+            Err(Error::Log) => {
+                self.detach();
+                Ok(AfterRead::Report)
+            }
+            Err(error @ Error::Nats { .. }) => {
+                let must_stop = self.pause(&error).await;
+                Ok(if must_stop { AfterRead::End(Next::Stop) } else { AfterRead::Retry })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Decides whether to reopen the stream, because a full disk has room again, or because a repair is due.
+    /// Both wait until this replica has caught up with a leader that serves.
+    fn decide_to_reopen(&mut self) -> bool {
+        let has_caught_up = !self.is_behind() && self.term_beat().is_some_and(|beat| beat.is_serving);
+        if !has_caught_up {
+            return false;
+        }
+        // With room again, the node stops using its reserve of disk space. Only a reopened stream leaves that
+        // reserve free.
+        let has_room_again = self.node.check_room();
+        has_room_again || self.node.healing.is_due_on_standby()
+    }
+
     /// Waits for a command, a heartbeat or the time to take over, and handles it. Returns `Next::Lead` if
     /// this node has won an election, `Next::Stop` if it must stop, and `None` if it remains a standby.
     async fn handle_next(&mut self, beats: &mut Subscriber) -> Result<Option<Next>, Error> {
-        let due = self.due();
-        let check = Instant::now() + self.node.lease() / 5;
+        let election_time = self.due();
+        let next_check = Instant::now() + self.node.lease() / 5;
         tokio::select! {
             // Check commands first, because heartbeats from a busy leader arrive constantly and would starve
             // them. Check heartbeats before the election timeout, so that a heartbeat that was read late
@@ -240,20 +271,25 @@ impl Standby<'_> {
             },
             // The leader's process may have exited before announcing its last records, so check the log.
             () = exit_changed(&mut self.leader_exit) => self.must_check_log = true,
+            // Don't wait while there is something to read.
             () = std::future::ready(()), if self.is_behind() => {}
-            () = tokio::time::sleep_until(due) => match self.take_over().await {
-                Ok(true) => return Ok(Some(Next::Lead)),
-                Ok(false) => {}
-                Err(error @ (Error::Nats { .. } | Error::Log)) => {
-                    if self.pause(&error).await {
-                        return Ok(Some(Next::Stop));
-                    }
-                }
-                Err(error) => return Err(error),
-            },
-            () = tokio::time::sleep_until(check) => {}
+            () = tokio::time::sleep_until(election_time) => return self.attempt_takeover().await,
+            () = tokio::time::sleep_until(next_check) => {}
         }
         Ok(None)
+    }
+
+    /// Tries to become the leader, and pauses if NATS or the log fails. Returns `Next::Lead` if this node has
+    /// won, `Next::Stop` if it must stop, and `None` if it remains a standby.
+    async fn attempt_takeover(&mut self) -> Result<Option<Next>, Error> {
+        match self.take_over().await {
+            Ok(has_won) => Ok(has_won.then_some(Next::Lead)),
+            Err(error @ (Error::Nats { .. } | Error::Log)) => {
+                let must_stop = self.pause(&error).await;
+                Ok(must_stop.then_some(Next::Stop))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Watches the current leader's process, for a fast failover when it exits. This is done only with
@@ -272,19 +308,29 @@ impl Standby<'_> {
         self.leader_exit.as_ref().filter(|watch| watch.has_exited()).map(|watch| watch.node.as_str())
     }
 
-    /// Returns `Next::Stop` once a leaving node is no longer needed as a voter. Returns an error if the host
-    /// still reports a problem, so that the stream is reopened and offered to the host again.
-    fn is_done(&self) -> Result<Option<Next>, Error> {
-        if let Some(until) = self.node.leaves_until {
-            let voters = self.copy.checkpoint.voters();
-            let is_one_of_several = voters.len() > 1 && voters.has_name(self.node.own_name());
-            // Outdated voters may lack a vote of this replica, or of a former disk of this node.
-            let is_needed = is_one_of_several || !self.knows_voters;
-            return Ok((!is_needed || Instant::now() >= until).then_some(Next::Stop));
+    /// Whether this node was told to leave and may stop now: it isn't needed as a voter, or its time is up.
+    fn may_leave(&self) -> bool {
+        let Some(deadline) = self.node.leaves_until else { return false };
+        !self.may_be_needed_as_voter() || Instant::now() >= deadline
+    }
+
+    /// Whether this node is one of several voters, or doesn't know the current voters.
+    fn may_be_needed_as_voter(&self) -> bool {
+        let voters = self.copy.checkpoint.voters();
+        let is_one_of_several = voters.len() > 1 && voters.has_name(self.node.own_name());
+        // Outdated voters may lack a vote of this replica, or of a former disk of this node.
+        is_one_of_several || !self.knows_voters
+    }
+
+    /// Fails if the host reports a problem although the stream has been open for two leases. The stream is
+    /// then reopened, and offered to the host again. A node that is leaving skips this check.
+    fn check_host(&self) -> Result<(), Error> {
+        if self.node.leaves_until.is_some() {
+            return Ok(());
         }
         match self.node.host.problem() {
             Some(reason) if self.opened.elapsed() >= self.node.lease() * 2 => Err(Error::Unfit { reason }),
-            _ => Ok(None),
+            _ => Ok(()),
         }
     }
 
@@ -304,46 +350,76 @@ impl Standby<'_> {
         // Acknowledge every heartbeat, even one from a former leader. The ack tells that node that a later
         // term has begun.
         self.owes_ack = true;
+        if !self.may_follow(beat, term) {
+            return;
+        }
+        self.allow_catch_up(term);
+        if self.restarts_election_timeout(term) {
+            self.takeover.wait_for_leader();
+        }
+        self.record_beat(beat, term);
+        self.ask_to_lead().await;
+    }
+
+    /// Whether a heartbeat comes from the term that this replica has accepted, or from a later one.
+    fn may_follow(&self, beat: Beat, term: Option<TermBeat>) -> bool {
         let checkpoint = &self.copy.checkpoint;
-        let may_follow = match term {
+        match term {
             Some(it) => it.term == checkpoint.term_id() || it.ballot > checkpoint.ballot(),
             // Earlier versions send no term.
             None => beat.epoch >= checkpoint.epoch(),
-        };
-        if !may_follow {
+        }
+    }
+
+    /// Lets this replica try again to catch up from the leader of `term`, unless the last attempt has only
+    /// just failed, or that leader's acknowledged events are known to differ.
+    fn allow_catch_up(&mut self, term: Option<TermBeat>) {
+        let term_id = term.map_or(0, |it| it.term);
+        if self.diverged.is_some_and(|diverged| diverged.term == term_id) {
             return;
         }
-        // Don't try again to catch up from a leader whose acknowledged events are known to differ.
-        let term_id = term.map_or(0, |it| it.term);
-        let has_diverged = self.diverged.is_some_and(|diverged| diverged.term == term_id);
-        if !has_diverged {
-            self.diverged = None;
-            self.joins |= self.join_failed.is_none_or(|time| time.elapsed() >= RETRY_DELAY);
+        self.diverged = None;
+        if self.join_failed.is_none_or(|time| time.elapsed() >= RETRY_DELAY) {
+            self.joins = true;
         }
-        // A detached replica may still have to reject a new leader. That leader's heartbeats reset the
-        // election timeout only once a majority, or this replica, has accepted its term.
-        let is_accepted = |it: TermBeat| it.is_established || it.term == checkpoint.term_id();
-        if !self.is_detached || term.is_none_or(is_accepted) {
-            self.takeover.wait_for_leader();
+    }
+
+    /// Whether a heartbeat of this term restarts the election timeout.
+    fn restarts_election_timeout(&self, term: Option<TermBeat>) -> bool {
+        match term {
+            // A replica that can't follow the log may still have to reject a new leader. So that leader
+            // counts only once a majority, or this replica, has accepted its term.
+            Some(it) if self.is_detached => it.is_established || it.term == self.copy.checkpoint.term_id(),
+            _ => true,
         }
+    }
+
+    /// Records that the leader was heard, and how far its log has got.
+    fn record_beat(&mut self, beat: Beat, term: Option<TermBeat>) {
         if beat.log >= self.announced.number {
             self.announced = Mark { number: beat.log, checksum: term.and_then(|it| it.checksum) };
         }
         self.beat = Some(Heard { at: Instant::now(), term });
         self.end = beat.next;
         if !self.is_detached {
-            // If the heartbeat has a later epoch but a lower record number than this replica, the log may
-            // have been rebuilt.
-            self.must_check_log |= beat.log < checkpoint.log && beat.epoch > checkpoint.epoch();
+            let checkpoint = &self.copy.checkpoint;
+            // The leader has a lower record number than this replica, although its epoch is later.
+            let log_may_be_rebuilt = beat.log < checkpoint.log && beat.epoch > checkpoint.epoch();
+            self.must_check_log |= log_may_be_rebuilt;
             self.problem = None;
         }
-        self.ask_to_lead().await;
     }
 
-    /// Whether there is work for `read_next`: a check of the log, records to read, or a step of catching up.
+    /// Whether there is work for `read_next`: a check of the log, a step of catching up, or records to read.
     fn is_behind(&self) -> bool {
-        self.must_check_log
-            || if self.is_detached { self.joins } else { self.announced.number > self.copy.checkpoint.log }
+        if self.must_check_log {
+            return true;
+        }
+        if self.is_detached {
+            // The log doesn't continue this replica's history, so it can only catch up from the leader.
+            return self.joins;
+        }
+        self.announced.number > self.copy.checkpoint.log
     }
 
     /// Stops reading the log, because it doesn't continue this replica's history.
@@ -365,28 +441,49 @@ impl Standby<'_> {
 
     /// Waits for the disk, and then reports this replica's progress to the leader, readers and operators.
     async fn settle(&mut self) -> Result<(), Error> {
-        self.copy.sync()?;
-        let is_established = self.term_beat().is_some_and(|beat| beat.is_established);
-        let checkpoint = &mut *self.copy.checkpoint;
-        let has_basis = checkpoint.term.as_ref().is_some_and(|it| checkpoint.next >= it.basis.end);
-        if is_established && !self.is_detached && has_basis {
-            checkpoint.set_ranked();
-        }
-        if self.must_store || promises(checkpoint) != self.stored {
+        self.prepare_ack()?;
+        self.report_progress().await?;
+        let is_checkpoint_due = self.is_unsaved && self.stored_at.elapsed() >= CHECKPOINT_INTERVAL;
+        if is_checkpoint_due {
             self.store()?;
         }
-        let standing =
-            self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !self.is_detached);
+        Ok(())
+    }
+
+    /// Puts on the disk what the next ack promises to the leader.
+    fn prepare_ack(&mut self) -> Result<(), Error> {
+        self.copy.sync()?;
+        if self.has_caught_up_with_term() {
+            // From now on, elections rank this replica by that term.
+            self.copy.checkpoint.set_ranked();
+        }
+        if self.must_store || promises(self.copy.checkpoint) != self.stored {
+            self.store()?;
+        }
+        Ok(())
+    }
+
+    /// Whether a majority has accepted this replica's term, and this replica follows the log and has every
+    /// event that the term's leader had when elected.
+    fn has_caught_up_with_term(&self) -> bool {
+        let checkpoint = &self.copy.checkpoint;
+        let is_accepted = self.term_beat().is_some_and(|beat| beat.is_established);
+        let has_events = checkpoint.term.as_ref().is_some_and(|term| checkpoint.next >= term.basis.end);
+        is_accepted && !self.is_detached && has_events
+    }
+
+    /// Tells the other replicas, the readers, the host, the leader and operators how far this replica is.
+    async fn report_progress(&mut self) -> Result<(), Error> {
+        let is_attached = !self.is_detached;
+        let standing = self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), is_attached);
         self.confirm()?;
-        if !self.is_detached && !self.is_behind() && self.copy.checkpoint.leader.is_some() {
+        let is_at_end_of_log = is_attached && !self.is_behind();
+        if is_at_end_of_log && self.copy.checkpoint.leader.is_some() {
             self.knows_voters = true;
             self.node.set_restored();
         }
         self.acknowledge(standing.can_lead).await;
         self.publish_status();
-        if self.is_unsaved && self.stored_at.elapsed() >= CHECKPOINT_INTERVAL {
-            self.store()?;
-        }
         Ok(())
     }
 
@@ -432,21 +529,30 @@ impl Standby<'_> {
     /// from the log.
     fn committed_end(&self) -> Sequence {
         let checkpoint = &self.copy.checkpoint;
-        let term = match &checkpoint.term {
-            Some(term) if self.copy.is_quorum => term,
-            _ => return checkpoint.next,
-        };
-        // If this replica and the leader together form a majority, the events on this replica are already
-        // committed. There is no need to wait for the leader to announce that.
-        let votes = |node: &str, instance| term.voters.has(node, Some(instance));
-        let leader_votes = checkpoint.leader.as_ref().is_some_and(|it| votes(&it.node, it.instance));
-        let both_vote = leader_votes && votes(self.node.own_name(), checkpoint.instance);
-        let are_majority = both_vote && majority(term.voters.len()) <= 2;
-        if are_majority && checkpoint.is_ranked() && !checkpoint.is_leader() {
+        if !self.copy.is_quorum {
+            return checkpoint.next;
+        }
+        // Leaders of earlier versions have no term, and announce no commits.
+        let Some(term) = &checkpoint.term else { return checkpoint.next };
+        if self.forms_majority_with_leader(term) {
+            // The events on this replica are already committed, even if the leader hasn't announced that.
             return checkpoint.next;
         }
         let announced = self.term_beat().map_or(0, |beat| beat.committed);
         announced.min(checkpoint.next)
+    }
+
+    /// Whether this replica and the leader are two voters of `term` that suffice for a majority.
+    fn forms_majority_with_leader(&self, term: &Term) -> bool {
+        let checkpoint = &self.copy.checkpoint;
+        let Some(leader) = &checkpoint.leader else { return false };
+        let both_vote = term.voters.has(&leader.node, Some(leader.instance))
+            && term.voters.has(self.node.own_name(), Some(checkpoint.instance));
+        let two_suffice = majority(term.voters.len()) <= 2;
+        // This replica counts only once the term is established and the replica has caught up with it.
+        let has_caught_up = checkpoint.is_ranked();
+        let leader_is_another_node = !checkpoint.is_leader();
+        both_vote && two_suffice && has_caught_up && leader_is_another_node
     }
 
     /// Asks the leader to hand over to this node, if a promotion was requested. The request is repeated with
@@ -507,28 +613,22 @@ impl Standby<'_> {
     }
 
     /// Publishes this standby's leader, lag and problem. It counts as available only if it has no problem,
-    /// and has heard within a lease from a leader that serves.
+    /// and has heard within a lease from a leader that serves and still runs.
     fn publish_status(&mut self) {
-        let checkpoint = &self.copy.checkpoint;
-        let next =
-            if self.copy.is_quorum { self.copy.promised().min(checkpoint.next) } else { checkpoint.next };
-        let lag = (self.end - checkpoint.next).max(0) as u64;
+        let next = self.status_end();
         let mut problem = self.describe_problem();
         let heard_at = self.serving_leader_heard_at();
         if let Some(at) = heard_at {
-            let is_late = self.node.cluster.echo.delay() > MAX_MESSAGE_DELAY.max(self.node.lease());
-            if is_late && problem.is_none() {
+            if self.are_messages_late() && problem.is_none() {
                 problem = Some(LATE_MESSAGES.to_owned());
             }
             self.node.status_publisher.details.send_modify(|it| it.leader_heard_at = Some(at.into_std()));
         }
-        // After a former leader restarts, the log still names it as the leader. Don't report that while this
-        // node is a standby.
-        let leader = checkpoint.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
-        // The log also keeps naming a leader that is gone, until another one is elected.
-        let leader = if self.is_leader_gone() { None } else { leader };
-        let has_leader = leader.is_some() && self.exited_leader().is_none();
-        let is_available = heard_at.is_some() && has_leader && problem.is_none();
+        let checkpoint = &self.copy.checkpoint;
+        let leader = if self.is_named_leader_outdated() { None } else { checkpoint.leader.as_ref() };
+        let leader_runs = leader.is_some() && self.exited_leader().is_none();
+        let is_available = problem.is_none() && heard_at.is_some() && leader_runs;
+        let lag = (self.end - checkpoint.next).max(0) as u64;
         self.node.publish_status(is_available, |status| {
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
             status.epoch = checkpoint.epoch();
@@ -536,5 +636,26 @@ impl Standby<'_> {
             status.lag = lag;
             status.problem = problem;
         });
+    }
+
+    /// Returns the sequence after the events that the status counts: those that were read from the log and,
+    /// under `quorum`, are known to be acknowledged.
+    fn status_end(&self) -> Sequence {
+        let read_end = self.copy.checkpoint.next;
+        if self.copy.is_quorum { self.copy.promised().min(read_end) } else { read_end }
+    }
+
+    /// Whether messages from NATS take so long that this standby doesn't know its lag.
+    fn are_messages_late(&self) -> bool {
+        self.node.cluster.echo.delay() > MAX_MESSAGE_DELAY.max(self.node.lease())
+    }
+
+    /// Whether the node that the log names as the leader no longer leads.
+    fn is_named_leader_outdated(&self) -> bool {
+        // After a former leader restarts as a standby, the log still names it.
+        let leader = self.copy.checkpoint.leader.as_ref();
+        let names_this_standby = leader.is_some_and(|it| it.node == self.node.own_name());
+        // The log also keeps naming a leader that is gone, until another one is elected.
+        self.is_leader_gone() || names_this_standby
     }
 }

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use disruptor_engine::{Options, Scrub, Sequence, Start, Stream, lock};
 
-use crate::listing::{Content, List, Slot};
+use crate::listing::{Content, List, Listing, Slot};
 use crate::raft::formats::edit::{Edit, Founding};
 use crate::raft::formats::types::Key;
 use crate::raft::storage::wal::closed;
@@ -44,29 +44,49 @@ impl Folded {
     /// Applies an edit. A slot that the edit changes gets the revision and the time of `template`.
     fn apply(&mut self, edit: Edit, template: Slot) {
         match edit {
-            Edit::Put { name, listing, revision } => {
-                let current_revision = self.list.slots.get(&name).map_or(0, |slot| slot.revision);
-                if revision == current_revision {
-                    self.list.slots.insert(name, Slot { content: Content::Declared(listing), ..template });
-                }
-            }
-            Edit::Delete { name, id } => {
-                if let Some(slot) =
-                    self.list.slots.get_mut(&name).filter(|it| it.listing().is_some_and(|it| it.id == id))
-                {
-                    *slot = Slot { content: Content::Deleted(Some(id)), ..template };
-                }
-                self.list.tombstones.insert((name, id));
-            }
+            Edit::Put { name, listing, revision } => self.put(name, listing, revision, template),
+            Edit::Delete { name, id } => self.delete(name, id, template),
             Edit::Found { group, founding } => {
-                // Only a Raft group's first founding counts. Foundings aren't part of the list, so
-                // `has_changed` stays as it is.
+                // Only the first edit that says how a Raft group begins counts. Such edits aren't part of the
+                // list, so `has_changed` stays as it is.
                 self.foundings.entry(group).or_insert(founding);
-                return;
             }
+        }
+    }
+
+    /// Declares a pipeline, provided that the slot of its name still has the expected revision.
+    fn put(&mut self, name: String, listing: Listing, expected_revision: u64, template: Slot) {
+        let revision = self.list.slots.get(&name).map_or(0, |slot| slot.revision);
+        if revision == expected_revision {
+            self.list.slots.insert(name, Slot { content: Content::Declared(listing), ..template });
         }
         self.has_changed = true;
     }
+
+    /// Records that the pipeline with this id is deleted. The slot of its name changes only if it still holds
+    /// that pipeline.
+    fn delete(&mut self, name: String, id: u64, template: Slot) {
+        if let Some(slot) = self.list.slots.get_mut(&name)
+            && slot.listing().is_some_and(|listing| listing.id == id)
+        {
+            *slot = Slot { content: Content::Deleted(Some(id)), ..template };
+        }
+        self.list.tombstones.insert((name, id));
+        self.has_changed = true;
+    }
+}
+
+fn decode_edit(payload: &[u8]) -> io::Result<Edit> {
+    serde_json::from_slice(payload).map_err(|_| {
+        io::Error::other("a newer version has changed the list of pipelines, so upgrade this server")
+    })
+}
+
+/// Returns an empty slot with the revision and the time of the edit at this sequence.
+fn slot_template(sequence: Sequence, written: SystemTime) -> Slot {
+    let written_micros = written.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
+    // A name without a slot has the revision 0.
+    Slot { written_micros, revision: sequence as u64 + 1, ..Slot::default() }
 }
 
 impl Host for Arc<Registry> {
@@ -95,16 +115,11 @@ impl Registry {
         let events = lock(&self.stream).as_ref().map(|stream| stream.consumer(Start::At(next)));
         let Some(mut events) = events else { return Ok(false) };
         while let Some(event) = events.try_next().map_err(io::Error::other)? {
-            let upgrade_needed = |_| {
-                io::Error::other("a newer version has changed the list of pipelines, so upgrade this server")
-            };
-            let edit = serde_json::from_slice(event.payload()).map_err(upgrade_needed)?;
-            let written_micros =
-                event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
+            let edit = decode_edit(event.payload())?;
+            let template = slot_template(event.sequence, event.time());
             let mut folded = lock(&self.folded);
             folded.next = event.sequence + 1;
-            folded
-                .apply(edit, Slot { written_micros, revision: event.sequence as u64 + 1, ..Slot::default() });
+            folded.apply(edit, template);
         }
         Ok(lock(&self.folded).next >= end)
     }

@@ -71,17 +71,37 @@ pub(crate) struct Store {
     pub(crate) salvaged: Option<SalvagedEnd>,
 }
 
+/// Whether a stored checkpoint is from another disk, or its replica's directory was copied without the
+/// node's. `fresh` has the current id of the disk, and the current birth times of both directories.
+fn is_from_copy(stored: &Checkpoint, fresh: &Checkpoint) -> bool {
+    let [stored_node_birth, stored_replica_birth] = stored.births;
+    let [node_birth, replica_birth] = fresh.births;
+    let is_copied_alone = replica_birth != stored_replica_birth && node_birth == stored_node_birth;
+    stored.disk != fresh.disk || is_copied_alone
+}
+
+/// Whether a directory exists and isn't empty.
+fn has_entries(directory: &Path) -> io::Result<bool> {
+    match fs::read_dir(directory) {
+        Ok(mut entries) => Ok(entries.next().is_some()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 impl Site {
     /// Rewrites a damaged `replica.json` with the stream's id, which is all that a replica on Raft needs of
-    /// that file. A replica without a checkpoint or a log may come from NATS, and its rank would be lost, so
-    /// its file is left alone.
+    /// that file.
     fn repair_replica_file(&self, report: &mut dyn FnMut(String)) -> io::Result<()> {
-        if let Some(path) = NatsCheckpoint::find_damaged(&self.directory)
-            && (self.checkpoint().is_ok() || !self.logs().is_empty())
-        {
-            NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
-            report(format!("{} was damaged, and is rewritten", path.display()));
+        let Some(path) = NatsCheckpoint::find_damaged(&self.directory) else { return Ok(()) };
+        let is_on_raft = self.checkpoint().is_ok() || !self.logs().is_empty();
+        if !is_on_raft {
+            // The replica may come from NATS. Its file then says how it ranks among the other replicas, and a
+            // rewrite would lose that.
+            return Ok(());
         }
+        NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
+        report(format!("{} was damaged, and is rewritten", path.display()));
         Ok(())
     }
 
@@ -128,42 +148,43 @@ impl Site {
         replica_file: Option<&NatsCheckpoint>,
         report: &mut dyn FnMut(Line),
     ) -> io::Result<Checkpoint> {
-        let is_new = !self.directory.join("journal").exists();
+        let fresh = self.prepare_fresh_checkpoint(replica_file)?;
+        let reason_to_forget = if let Repair::Forget(reason) = repair { Some(reason) } else { None };
+        let mut stored = match read_file::<Checkpoint>(&self.checkpoint_path()) {
+            Ok(Some(stored)) => stored,
+            Ok(None) => return self.renew(&fresh, reason_to_forget, report),
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                let reason = reason_to_forget.unwrap_or("its checkpoint is damaged");
+                return self.renew(&fresh, Some(reason), report);
+            }
+            Err(error) => return Err(error),
+        };
+        if reason_to_forget.is_some() || is_from_copy(&stored, &fresh) {
+            let reason = reason_to_forget.unwrap_or("its directory is a copy, or was restored");
+            return self.renew(&Checkpoint { past: stored.past, ..fresh }, Some(reason), report);
+        }
+        if stored.births != fresh.births {
+            // The node's whole directory may be a copy. The node itself decides that for all its replicas.
+            stored.births = fresh.births;
+            self.write_checkpoint(&stored)?;
+        }
+        Ok(stored)
+    }
+
+    /// Creates Raft's directory, and returns a checkpoint with only what is known without the stored one: the
+    /// disk's id, the directories' birth times, and where the stream's events come from.
+    fn prepare_fresh_checkpoint(&self, replica_file: Option<&NatsCheckpoint>) -> io::Result<Checkpoint> {
+        let has_journal = self.directory.join("journal").exists();
         files::create_directories(&self.raft())?;
         let Storage { world, identity, .. } = &*self.storage;
         let disk = identity.id();
         let births = [identity.birth, world.birth(&self.raft())];
-        let (stored, is_damaged) = match read_file::<Checkpoint>(&self.checkpoint_path()) {
-            Err(error) if error.kind() == ErrorKind::InvalidData => (None, true),
-            read => (read?, false),
+        let past = match replica_file {
+            Some(file) => file.nats_rank().map_or(Past::Nothing, Past::Nats),
+            None if has_journal => Past::Local,
+            None => Past::Nothing,
         };
-        let past = match (&stored, replica_file) {
-            (Some(stored), _) => stored.past,
-            (None, Some(file)) => file.nats_rank().map_or(Past::Nothing, Past::Nats),
-            (None, None) if is_new => Past::Nothing,
-            (None, None) => Past::Local,
-        };
-        let mut renew = |reason: Option<&str>| {
-            self.renew(&Checkpoint { disk, births, past, ..Checkpoint::default() }, reason, report)
-        };
-        if let Repair::Forget(reason) = repair {
-            return renew(Some(reason));
-        }
-        if is_damaged {
-            return renew(Some("its checkpoint is damaged"));
-        }
-        let Some(mut stored) = stored else { return renew(None) };
-        let is_node_copied = stored.births[0] != births[0];
-        // If the node's directory is a copy too, the node decides for all replicas.
-        let is_copied_alone = stored.births[1] != births[1] && !is_node_copied;
-        if stored.disk != disk || is_copied_alone {
-            return renew(Some("its directory is a copy, or was restored"));
-        }
-        if stored.births != births {
-            stored.births = births;
-            self.write_checkpoint(&stored)?;
-        }
-        Ok(stored)
+        Ok(Checkpoint { disk, births, past, ..Checkpoint::default() })
     }
 
     /// Gives the replica a new id and an empty log. `reason` is `None` for a replica that is new.
@@ -199,10 +220,22 @@ impl Site {
             }
             opened => opened?,
         };
+        self.assemble_store(checkpoint, stream, write_ahead, log)
+    }
+
+    /// Builds Raft's state machine on a replica's open stream and log, and returns them as a `Store`.
+    fn assemble_store(
+        &self,
+        checkpoint: Checkpoint,
+        stream: Stream,
+        write_ahead: Arc<WriteAhead>,
+        log: Log,
+    ) -> io::Result<Store> {
         let source = Source::new(&stream, REPLICATE).map_err(io::Error::other)?;
         // From now on, saving a note waits until the note is replicated.
         let notes = source.watch_notes();
         let Checkpoint { replica, disk, past, .. } = checkpoint;
+        // Until the log has joined a history, a recovery may need the events in the logs of former ids.
         let has_history = log.state().history.is_some();
         let salvaged = if has_history { None } else { self.salvage_logs(replica, stream.committed()) };
         let machine = Machine::new(Shared {
@@ -218,8 +251,11 @@ impl Site {
             stored: Mutex::new(Some(checkpoint)),
         });
         machine.stream.close_files_if_idle();
-        let past =
-            if let Past::Nats(rank) = past { Past::Nats(rank.ending_at(stream.committed())) } else { past };
+        let past = match past {
+            // Replicas from NATS are also compared by the end of their events, which only the journal knows.
+            Past::Nats(rank) => Past::Nats(rank.ending_at(stream.committed())),
+            other => other,
+        };
         Ok(Store { stream, machine, notes, replica, disk, past, salvaged: salvaged.map(|it| it.end) })
     }
 
@@ -245,46 +281,63 @@ impl Site {
     }
 
     /// Replaces the stream with an empty one that begins at `first`. The old stream is moved aside, or
-    /// removed if it is blank. The replica keeps its id and its log, because a majority may need its vote. If
-    /// this is interrupted after the old stream has moved, the next opening finishes it.
+    /// removed if it has nothing worth keeping. The replica keeps its id and its log, because a majority may
+    /// need its vote. If this is interrupted after the old stream has moved, the next opening finishes it.
     fn restart(&self, first: Sequence, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let stored = self.checkpoint()?;
-        let old = self.open_stream()?;
-        let was_blank = is_blank(&old);
-        drop(old);
+        let was_blank = is_blank(&self.open_stream()?);
         // Whatever needs space comes before the old stream moves, so that a full disk doesn't cost the vote.
-        let next = self.raft().join(NEXT_DIRECTORY);
-        if let Err(error) = self.create_empty(&next, first, &stored) {
-            // If this fails too, the next opening removes the files.
-            let _ = fs::remove_dir_all(&next);
-            return Err(error);
+        self.prepare_next(first, &stored)?;
+        if was_blank {
+            let aside = move_aside(&self.directory)?;
+            self.move_next_into_place(&aside, stored.replica)?;
+            return fs::remove_dir_all(aside);
         }
         let reason = "the leader's events don't follow on from this replica's events";
-        let aside = if was_blank { move_aside(&self.directory)? } else { self.set_aside(reason, report)? };
-        self.move_next_into_place(&aside, stored.replica)?;
-        if was_blank { fs::remove_dir_all(aside) } else { Ok(()) }
+        let aside = self.set_aside(reason, report)?;
+        self.move_next_into_place(&aside, stored.replica)
     }
 
-    /// Finishes an interrupted [`restart`](Self::restart) if the old stream has moved, and otherwise removes
-    /// what it has prepared, whose vote would become stale.
+    /// Creates the empty replica of a restart in `raft/next`, and removes its files again if that fails.
+    fn prepare_next(&self, first: Sequence, stored: &Checkpoint) -> io::Result<()> {
+        let next = self.raft().join(NEXT_DIRECTORY);
+        let created = self.create_empty(&next, first, stored);
+        if created.is_err() {
+            // If this fails too, the next opening removes the files.
+            let _ = fs::remove_dir_all(&next);
+        }
+        created
+    }
+
+    /// Undoes or finishes an interrupted [`restart`](Self::restart), if there is one.
     fn resume_restart(&self, report: &mut dyn FnMut(Line)) -> io::Result<()> {
-        // The application may have created the directory again.
-        let is_vacant = match fs::read_dir(&self.directory) {
-            Err(error) if error.kind() == ErrorKind::NotFound => true,
-            entries => entries?.next().is_none(),
-        };
-        if !is_vacant {
+        // An empty directory doesn't count, because the application may have created it again.
+        let is_stream_in_place = has_entries(&self.directory)?;
+        if is_stream_in_place {
+            // The vote of a prepared replica would become stale.
             return self.discard_next();
         }
+        self.finish_restart(report)
+    }
+
+    /// Moves the empty replica into place, if a restart has prepared one in the stream that was last moved
+    /// aside.
+    fn finish_restart(&self, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let Some(aside) = try_moved_aside(&self.directory)?.pop() else { return Ok(()) };
-        let next = self.at(aside.join(RAFT_DIRECTORY).join(NEXT_DIRECTORY));
-        let Some(replica) = next.stored_replica()? else { return Ok(()) };
-        // The old stream must not come back without its log.
+        let prepared = self.at(aside.join(RAFT_DIRECTORY).join(NEXT_DIRECTORY));
+        let Some(replica) = prepared.stored_replica()? else { return Ok(()) };
+        // Make the old stream's move durable first, so that a crash can't bring it back without its log.
         files::sync_parent(&aside)?;
         self.move_next_into_place(&aside, replica)?;
+        self.report_finished_restart(&aside, report)
+    }
+
+    /// Reports that an interrupted restart is finished, and removes the old stream in `aside` if it has
+    /// nothing worth keeping.
+    fn report_finished_restart(&self, aside: &Path, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let finished = "finished an interrupted replacement of this server's replica";
         // A stream that doesn't open may have events.
-        let was_blank = self.at(aside.clone()).open_stream().is_ok_and(|old| is_blank(&old));
+        let was_blank = self.at(aside.to_owned()).open_stream().is_ok_and(|old| is_blank(&old));
         if was_blank {
             report(Line::Change(finished.to_owned()));
             return fs::remove_dir_all(aside);
@@ -293,21 +346,26 @@ impl Site {
         Ok(())
     }
 
-    /// Removes the empty replica that an interrupted restart has prepared. That replica may have the log, if
-    /// an operator has moved the old stream back, so the log first returns to this replica.
+    /// Removes the empty replica that an interrupted restart has prepared, if there is one.
     fn discard_next(&self) -> io::Result<()> {
-        let next = self.at(self.raft().join(NEXT_DIRECTORY));
-        if !next.directory.exists() {
+        let prepared = self.at(self.raft().join(NEXT_DIRECTORY));
+        if !prepared.directory.exists() {
             return Ok(());
         }
-        if let Some(replica) = next.stored_replica()? {
-            let moved_log = next.raft().join(log_name(replica));
-            let own_log = self.raft().join(log_name(replica));
-            if moved_log.try_exists()? && !own_log.try_exists()? {
-                files::rename(&moved_log, &own_log)?;
-            }
+        // The restart may have given it the log already, before an operator moved the old stream back.
+        self.take_log_back(&prepared)?;
+        fs::remove_dir_all(&prepared.directory)
+    }
+
+    /// Moves the log from a prepared replica back to this one, if only the prepared one has it.
+    fn take_log_back(&self, prepared: &Self) -> io::Result<()> {
+        let Some(replica) = prepared.stored_replica()? else { return Ok(()) };
+        let moved_log = prepared.raft().join(log_name(replica));
+        let own_log = self.raft().join(log_name(replica));
+        if moved_log.try_exists()? && !own_log.try_exists()? {
+            files::rename(&moved_log, &own_log)?;
         }
-        fs::remove_dir_all(&next.directory)
+        Ok(())
     }
 
     /// Returns the replica's id, or `None` if its checkpoint is missing or damaged.
@@ -318,19 +376,21 @@ impl Site {
         }
     }
 
-    /// Gives the log of the stream in `aside` to the empty replica that was prepared there, unless that has
-    /// happened already, and makes that replica this site's.
+    /// Moves the empty replica that a restart has prepared to this site's directory, with the old log. Both
+    /// are inside the old stream, which was moved to `aside`.
     fn move_next_into_place(&self, aside: &Path, replica: ReplicaId) -> io::Result<()> {
         let old_raft = aside.join(RAFT_DIRECTORY);
-        let next = old_raft.join(NEXT_DIRECTORY);
+        let prepared = old_raft.join(NEXT_DIRECTORY);
         let old_log = old_raft.join(log_name(replica));
-        let new_log = next.join(RAFT_DIRECTORY).join(log_name(replica));
-        if old_log.try_exists()? && !new_log.try_exists()? {
+        let new_log = prepared.join(RAFT_DIRECTORY).join(log_name(replica));
+        let must_move_log = old_log.try_exists()? && !new_log.try_exists()?;
+        if must_move_log {
             files::rename(&old_log, &new_log)?;
         } else {
+            // An interrupted attempt may have moved the log without making that durable.
             files::sync_parent(&new_log)?;
         }
-        files::rename(&next, &self.directory)
+        files::rename(&prepared, &self.directory)
     }
 
     /// Returns a site for the same replica in another directory.
@@ -346,21 +406,29 @@ impl Site {
         NatsCheckpoint::read(directory, self.key.id).map_err(io::Error::other)?;
         drop(self.options.clone().first_sequence(first).open(directory).map_err(io::Error::other)?);
         files::create_directories(&empty.raft())?;
-        // The new stream lacks what the applied entries have written, so only a catch-up makes it whole.
         if stored.applied.last.is_some() {
+            // The new stream lacks what the applied entries have written, so mark it as partial. Only a
+            // catch-up makes it whole.
             files::replace(&empty.partial_path(), b"")?;
         }
-        let births = [stored.births[0], self.storage.world.birth(&empty.raft())];
-        let past = stored.history.map_or(Past::Nothing, Past::Raft);
-        let applied = Applied { dead_letters: 0, ..stored.applied.clone() };
-        empty.write_checkpoint(&Checkpoint { births, past, applied, ..*stored })
+        empty.inherit_checkpoint(stored)
+    }
+
+    /// Writes the checkpoint of this empty replica, based on that of the replica which it replaces.
+    fn inherit_checkpoint(&self, old: &Checkpoint) -> io::Result<()> {
+        // The replica's directory is new. With the old birth time, it would look like a copy.
+        let [node_birth, _] = old.births;
+        let births = [node_birth, self.storage.world.birth(&self.raft())];
+        // The empty stream has none of the old one's dead letters, and can get events only from Raft.
+        let past = old.history.map_or(Past::Nothing, Past::Raft);
+        let applied = Applied { dead_letters: 0, ..old.applied.clone() };
+        self.write_checkpoint(&Checkpoint { births, past, applied, ..*old })
     }
 }
 
 impl Store {
-    /// Makes the replica the only voter of a new history. Any entry in its log may have been acknowledged, so
-    /// all of them count as committed. The history begins in a term after `term`. `name` is that of this
-    /// node.
+    /// Makes the replica the only voter of a new history, which begins in a term after `term`. `name` is that
+    /// of this node.
     pub(crate) async fn seed(
         &self,
         site: &Arc<Site>,
@@ -368,25 +436,36 @@ impl Store {
         term: u64,
         name: &str,
     ) -> io::Result<()> {
-        let machine = &self.machine;
-        let replica = self.replica;
+        // Any entry in the log may have been acknowledged, so all of them count as committed.
         self.commit_all_entries(site).await?;
-        {
-            let mut log = machine.log.state();
-            let mut state = machine.state();
-            let new_term = term.max(log.vote.unwrap_or_default().term) + 1;
-            let first_entry = Id { term: new_term, leader: replica, index: next_index(log.last()) };
-            let member = Member { disk: site.storage.identity.id(), name: name.to_owned() };
-            let members = (Some(first_entry), Members::of_voters([(replica, member)].into()));
-            let next = self.stream.committed();
-            let applied = Applied { last: Some(first_entry), members, next, ..Applied::default() };
-            let is_partial = false;
-            *state = State::new(applied, is_partial);
-            machine.next.send_replace(next);
-            log.restart(history, Ballot { term: new_term, leader: replica, is_won: false }, first_entry);
-        }
+        self.switch_to_history(site, history, term, name);
         tracing::debug!(group = site.key.name, ?history, "beginning a history alone");
-        machine.unblock(Shared::end_catch_up).await
+        self.machine.unblock(Shared::end_catch_up).await
+    }
+
+    /// Resets the log and the applied state in memory, as if the first entry of `history` had just made this
+    /// replica the only voter. That entry's term is later than both `term` and the replica's vote.
+    fn switch_to_history(&self, site: &Site, history: History, term: u64, name: &str) {
+        let mut log = self.machine.log.state();
+        let mut state = self.machine.state();
+        let new_term = term.max(log.vote.unwrap_or_default().term) + 1;
+        let vote = Ballot { term: new_term, leader: self.replica, is_won: false };
+        let first_entry = Id { term: new_term, leader: self.replica, index: next_index(log.last()) };
+
+        let applied = self.applied_as_only_voter(site, name, first_entry);
+        let next = applied.next;
+        let is_partial = false;
+        *state = State::new(applied, is_partial);
+        self.machine.next.send_replace(next);
+        log.restart(history, vote, first_entry);
+    }
+
+    /// Returns the state after an entry that makes this replica, on the node `name`, the only voter.
+    fn applied_as_only_voter(&self, site: &Site, name: &str, entry: Id) -> Applied {
+        let member = Member { disk: site.storage.identity.id(), name: name.to_owned() };
+        let voters = Members::of_voters([(self.replica, member)].into());
+        let next = self.stream.committed();
+        Applied { last: Some(entry), members: (Some(entry), voters), next, ..Applied::default() }
     }
 
     /// Commits the events that were salvaged from former logs, and then applies every entry of this log.

@@ -21,15 +21,17 @@ pub(super) const DIVERGED: &str = "diverged";
 const ORIGIN: &str = "origin";
 
 impl Cluster {
-    /// Returns the id of a service's replicated log. A running replica still knows it if its file has been
-    /// lost. A halted one isn't asked, because its log may be becoming local again.
+    /// Returns the id of a service's replicated log, from the log's files or else from its running replica.
     pub(super) fn log_id(&self, service: &str) -> Option<u64> {
         if let Some(id) = copy_id(&self.pipelines.stream_directory(service)) {
             return Some(id);
         }
+        // The file with the id may have been lost, but a running replica still knows the id.
         let replicas = lock(&self.replicas);
         let replica = replicas.get(service)?;
-        replica.replication.is_some().then_some(replica.record.listing.id)
+        // A halted replica doesn't count, because its log may be becoming local again.
+        let is_running = replica.replication.is_some();
+        is_running.then_some(replica.record.listing.id)
     }
 }
 
@@ -40,17 +42,20 @@ fn origin_of(log: &Path, id: u64) -> io::Result<String> {
     Ok(format!("{id} {}", aside.file_name().unwrap_or_default().to_string_lossy()))
 }
 
-/// Returns whether the outputs were computed from this replica of the log. Outputs without a recorded origin
-/// are new, or come from the local log that was converted, so this replica is recorded as their origin.
-/// The caller has held the cluster's lock `origins` since it read the log's `id`.
+/// Returns whether the outputs were computed from this replica of the log. If they have no recorded origin,
+/// this replica is recorded first. The caller has held the cluster's lock `origins` since it read the log's
+/// `id`.
 pub(super) fn has_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool, BoxError> {
-    let expected = origin_of(log.directory(), id)?;
+    let current = origin_of(log.directory(), id)?;
     let path = outputs.directory().join(ORIGIN);
     if !path.exists() {
+        // The outputs are new, or were computed from this log before it was replicated. So they don't count
+        // as outdated, and this replica is their origin.
         acceptance::mark_current(log, outputs.directory())?;
-        files::replace(&path, expected.as_bytes())?;
+        files::replace(&path, current.as_bytes())?;
     }
-    Ok(is_same_origin(&fs::read(path)?, &expected))
+    let recorded = fs::read(path)?;
+    Ok(is_same_origin(&recorded, &current))
 }
 
 /// Removes the file `ORIGIN` of these outputs if it names the log with this id, because that log is becoming
@@ -69,14 +74,16 @@ pub(in crate::cluster) fn forget_origin(outputs: &Path, id: u64) -> io::Result<(
     files::sync_parent(&path)
 }
 
-/// Whether a recorded origin still names the log. It doesn't if the log's id has changed, or if a replica was
-/// moved aside since. An older or missing moved-aside directory only means that an operator has cleaned up.
-fn is_same_origin(recorded: &[u8], expected: &str) -> bool {
+/// Whether a recorded origin still names the log: the log's id is the same, and no replica of it has been
+/// moved aside since. Both origins are texts from `origin_of`.
+fn is_same_origin(recorded: &[u8], current: &str) -> bool {
     let recorded = String::from_utf8_lossy(recorded);
     let Some((recorded_id, recorded_aside)) = recorded.split_once(' ') else { return false };
-    let Some((id, aside)) = expected.split_once(' ') else { return false };
-    // The names of moved-aside directories sort by their time.
-    id == recorded_id && aside <= recorded_aside
+    let Some((current_id, current_aside)) = current.split_once(' ') else { return false };
+    // The names of moved-aside directories sort by their time. An earlier or empty name only means that an
+    // operator has cleaned up.
+    let was_moved_aside_since = current_aside > recorded_aside;
+    current_id == recorded_id && !was_moved_aside_since
 }
 
 /// Whether the files of these outputs belong to the log with this id, and aren't known to be wrong.
