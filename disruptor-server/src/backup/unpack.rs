@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use disruptor_api::backup::{Bounds, Kind, Record};
@@ -52,16 +53,44 @@ fn stream_failed(error: Error) -> Refusal {
     if matches!(error, Error::Name { .. }) { invalid(error) } else { failed(error) }
 }
 
-/// Appends a record's events to a stream that begins at `first`. The record must not leave a gap.
+/// Appends a record's events to a stream that begins at `first`, and skips those before `first`. Fails if the
+/// record repeats an event. The caller has checked that it leaves no gap.
 fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> Result<(), Refusal> {
     let events = record.events().map_err(invalid)?;
-    // A backup file may begin with events that retention had removed when the backup was taken.
-    let skipped = stream.next_sequence() - record.sequence;
+    // The distance from the record's first event to the one that the stream needs next.
+    let too_early = stream.next_sequence() - record.sequence;
+    // Only an empty stream skips such events: a backup file may begin with events that retention had removed
+    // when the backup was taken.
     let has_events = stream.next_sequence() > first;
-    if skipped > 0 && has_events {
+    if too_early > 0 && has_events {
         return Err(invalid(format_args!("event {} occurs twice", record.sequence)));
     }
-    stream.append(events.get(skipped as usize..).unwrap_or_default()).map_err(stream_failed)
+    let needed = events.get(too_early as usize..).unwrap_or_default();
+    stream.append(needed).map_err(stream_failed)
+}
+
+/// Stores the saved state of the consumer that the record names.
+fn add_state(stream: &mut Restore, record: Record<'_>) -> Result<(), Refusal> {
+    let consumer = record.name.to_owned();
+    let state = SavedState { consumer, next: record.sequence, bytes: record.data.into() };
+    stream.add(&Part::State(state)).map_err(stream_failed)
+}
+
+/// Stores the position and the outcomes of the consumer that the record names.
+fn add_position(stream: &mut Restore, record: Record<'_>) -> Result<(), Refusal> {
+    let consumer = record.name.to_owned();
+    let progress = Progress { consumer, from: 0, position: record.sequence, outcomes: record.data.into() };
+    stream.add(&Part::Progress(progress)).map_err(stream_failed)
+}
+
+/// Whether a consumer's name stands for `RESTORED_NOTE`. A note is stored as the state of such a consumer.
+fn is_restored_note(consumer: &str) -> bool {
+    consumer.strip_prefix("_note-") == Some(RESTORED_NOTE)
+}
+
+/// Whether the definition has an input with this name, and the name may be part of a file name.
+fn has_valid_input(definition: Option<&Definition>, name: &str) -> bool {
+    definition.is_some_and(|it| it.inputs.contains_key(name)) && inputs::is_valid_name(name)
 }
 
 impl Unpacker {
@@ -95,45 +124,48 @@ impl Unpacker {
             self.bounds = Some(record.bounds().map_err(invalid)?);
             return Ok(());
         };
-        let Some(definition) = &self.definition else { return self.set_definition(record) };
+        if self.definition.is_none() {
+            return self.set_definition(record);
+        }
+        self.add_content(record, first..next)
+    }
+
+    /// Stores a record that follows the definition, or fails if it doesn't fit there. `events` has the
+    /// sequences of all the backup's events.
+    fn add_content(&mut self, record: Record<'_>, events: Range<Sequence>) -> Result<(), Refusal> {
+        // The first of these records creates the stream.
         let stream = match &mut self.stream {
             Some(stream) => stream,
-            unopened => unopened.insert(Restore::new(&self.directory.join(STREAM), first).map_err(failed)?),
+            unopened => {
+                let created = Restore::new(&self.directory.join(STREAM), events.start).map_err(failed)?;
+                unopened.insert(created)
+            }
         };
         let Record { kind, name, sequence, data, .. } = record;
-        let consumer = name.to_owned();
-        let written = match kind {
-            Kind::State | Kind::Position if sequence > next => {
-                return Err(invalid(format_args!("`{}` is ahead of the events", name.escape_debug())));
+        match kind {
+            Kind::State | Kind::Position if sequence > events.end => {
+                Err(invalid(format_args!("`{}` is ahead of the events", name.escape_debug())))
             }
-            Kind::State if name.strip_prefix("_note-") == Some(RESTORED_NOTE) => {
+            // `finish` writes this note, and adds the present restore to it.
+            Kind::State if is_restored_note(name) => {
                 self.origins = data.into();
                 Ok(())
             }
-            Kind::State => {
-                stream.add(&Part::State(SavedState { consumer, next: sequence, bytes: data.into() }))
+            Kind::State => add_state(stream, record),
+            Kind::Position => add_position(stream, record),
+            Kind::Timer => stream.add(&Part::Timer(sequence, data.into())).map_err(stream_failed),
+            Kind::Input if has_valid_input(self.definition.as_ref(), name) => {
+                inputs::import_positions(&self.directory, name, data).map_err(failed)
             }
-            Kind::Position => stream.add(&Part::Progress(Progress {
-                consumer,
-                from: 0,
-                position: sequence,
-                outcomes: data.into(),
-            })),
-            Kind::Timer => stream.add(&Part::Timer(sequence, data.into())),
-            Kind::Input if definition.inputs.contains_key(name) && inputs::is_valid_name(name) => {
-                return inputs::import_positions(&self.directory, name, data).map_err(failed);
-            }
-            Kind::Events if sequence <= stream.next_sequence() => {
-                return append_events(stream, record, first);
-            }
+            // Neither the events nor the dead letters may have a gap.
+            Kind::Events if sequence <= stream.next_sequence() => append_events(stream, record, events.start),
             Kind::DeadLetters if sequence == self.dead_letters => {
                 let letters = record.events().map_err(invalid)?;
                 self.dead_letters += letters.len() as Sequence;
-                stream.append_dead_letters(&letters)
+                stream.append_dead_letters(&letters).map_err(stream_failed)
             }
-            _ => return Err(invalid(format_args!("a record of the kind {kind:?} is out of place"))),
-        };
-        written.map_err(stream_failed)
+            _ => Err(invalid(format_args!("a record of the kind {kind:?} is out of place"))),
+        }
     }
 
     fn set_definition(&mut self, record: Record<'_>) -> Result<(), Refusal> {

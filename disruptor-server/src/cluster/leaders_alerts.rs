@@ -32,32 +32,30 @@ impl Cluster {
         [vec![wire::ALERTS], serde_json::to_vec(&alerts).expect("it has only texts as keys")].concat()
     }
 
-    /// Adds what the leaders report about their pipelines, unless this server has the same alert, and an
-    /// alert for each leader that doesn't respond. Then sorts the alerts, and updates the overview's status.
+    /// Adds the alerts of the pipelines that other servers lead to an overview, and updates its status.
     pub(crate) fn add_leaders_alerts(&self, overview: &mut Overview, overrides: &AlertOverrides) {
-        let led = self.pipelines_by_other_leader();
-        let subject = |alert: &Alert| (alert.kind, alert.pipeline.clone(), alert.stage.clone());
-        let known: BTreeSet<_> = overview.alerts.iter().map(subject).collect();
-        let request =
-            [vec![wire::ALERTS], serde_json::to_vec(overrides).expect("it has only numbers")].concat();
-        for (leader, pipelines) in led {
-            let alerts = match self.fetch_alerts(&leader, request.clone()) {
-                Ok(alerts) => alerts,
-                Err(error) => {
-                    overview.alerts.push(unanswered(&leader, &error));
-                    continue;
-                }
-            };
-            for mut alert in alerts {
-                let is_led = alert.pipeline.as_ref().is_some_and(|name| pipelines.contains(name));
-                if is_led && !known.contains(&subject(&alert)) {
-                    alert.text = format!("On the leader `{leader}`: {}", alert.text);
-                    overview.alerts.push(alert);
-                }
-            }
-        }
+        self.append_from_leaders(&mut overview.alerts, overrides);
         overview.alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
         overview.status = HealthStatus::of(&overview.alerts);
+    }
+
+    /// Appends to this server's `alerts` what each other leader reports about the pipelines that it leads. A
+    /// leader that doesn't respond causes an alert of its own.
+    fn append_from_leaders(&self, alerts: &mut Vec<Alert>, overrides: &AlertOverrides) {
+        let led = self.pipelines_by_other_leader();
+        // An alert is left out if this server has one of the same kind, for the same pipeline and stage.
+        let subject = |alert: &Alert| (alert.kind, alert.pipeline.clone(), alert.stage.clone());
+        let own_subjects: BTreeSet<_> = alerts.iter().map(subject).collect();
+        let request = encode_request(overrides);
+        for (leader, pipelines) in led {
+            match self.fetch_alerts(&leader, request.clone()) {
+                Ok(mut reported) => {
+                    reported.retain(|it| is_about(it, &pipelines) && !own_subjects.contains(&subject(it)));
+                    alerts.extend(reported.into_iter().map(|it| name_leader(it, &leader)));
+                }
+                Err(error) => alerts.push(unanswered(&leader, &error)),
+            }
+        }
     }
 
     fn fetch_alerts(&self, leader: &str, request: Vec<u8>) -> Result<Vec<Alert>, disruptor_cluster::Error> {
@@ -82,6 +80,21 @@ impl Cluster {
         }
         led
     }
+}
+
+fn encode_request(overrides: &AlertOverrides) -> Vec<u8> {
+    [vec![wire::ALERTS], serde_json::to_vec(overrides).expect("it has only numbers")].concat()
+}
+
+/// Whether the alert concerns one of these pipelines.
+fn is_about(alert: &Alert, pipelines: &BTreeSet<String>) -> bool {
+    alert.pipeline.as_ref().is_some_and(|name| pipelines.contains(name))
+}
+
+/// Says in the alert's text which leader has reported it.
+fn name_leader(mut alert: Alert, leader: &str) -> Alert {
+    alert.text = format!("On the leader `{leader}`: {}", alert.text);
+    alert
 }
 
 fn unanswered(leader: &str, error: &disruptor_cluster::Error) -> Alert {

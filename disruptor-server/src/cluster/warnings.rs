@@ -104,24 +104,38 @@ impl Cluster {
         self.find_strangers();
     }
 
-    /// Asks the backend what is wrong, and stores the answers as warnings. Raft is asked in every round. NATS
-    /// is asked at most once per `CHECK_INTERVAL`, and only if the round has succeeded (`is_reconciled`).
+    /// Asks Raft or NATS what is wrong, and stores the answers as warnings. `is_reconciled` says whether this
+    /// round of reconciliation has succeeded.
     fn check_backend(&self, is_reconciled: bool) {
         if self.is_raft() {
-            // A peer that is refused may be why the list can't be read.
-            let reported = self.backend().check_streams(&[]);
-            lock(&self.state).findings.backend = reported.into_iter().map(Warning::Backend).collect();
-            return;
+            // Ask even after a failed round, because a peer that is refused may be why the cluster's list of
+            // pipelines can't be read.
+            self.update_raft_warnings();
+        } else if self.is_nats_check_due() && is_reconciled {
+            self.update_nats_warnings();
         }
+    }
+
+    /// Stores what Raft reports about the peers.
+    fn update_raft_warnings(&self) {
+        // Only NATS uses the pipelines that this call is given.
+        let reported = self.backend().check_streams(&[]);
+        lock(&self.state).findings.backend = reported.into_iter().map(Warning::Backend).collect();
+    }
+
+    fn is_nats_check_due(&self) -> bool {
         let checked = lock(&self.state).findings.nats_checked;
-        if is_reconciled && checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL) {
-            let id = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.id);
-            let ids: Vec<_> = lock(&self.replicas).iter().map(id).collect();
-            let reported = self.backend().check_streams(&ids);
-            let findings = &mut lock(&self.state).findings;
-            findings.backend = reported.into_iter().map(Warning::Backend).collect();
-            findings.nats_checked = Some(Instant::now());
-        }
+        checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL)
+    }
+
+    /// Has the streams in NATS checked, and stores the problems that remain, with the time of the check.
+    fn update_nats_warnings(&self) {
+        let name_and_id = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.id);
+        let pipelines: Vec<_> = lock(&self.replicas).iter().map(name_and_id).collect();
+        let reported = self.backend().check_streams(&pipelines);
+        let findings = &mut lock(&self.state).findings;
+        findings.backend = reported.into_iter().map(Warning::Backend).collect();
+        findings.nats_checked = Some(Instant::now());
     }
 
     /// On NATS, records the voters that gossip doesn't know, and since when. Such a voter may belong to

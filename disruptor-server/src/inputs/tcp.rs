@@ -208,21 +208,23 @@ struct LongLine {
 }
 
 impl LongLine {
-    /// Reserves or releases the memory, depending on the length of the incomplete line. Returns false if the
-    /// client is too slow while other connections wait for memory.
-    fn update(&mut self, buffered_bytes: usize, progress: &Progress) -> bool {
+    /// Whether an incomplete long line has held its memory for too long, while other connections wait for it.
+    fn is_too_slow(&self, buffered_bytes: usize) -> bool {
+        let holds_long_line = buffered_bytes > CHUNK_BYTES && self.reservation.bytes() != 0;
+        holds_long_line
+            && self.since.elapsed() >= LONG_LINE_TIMEOUT
+            && self.reservation.account().is_contended(Use::Inputs)
+    }
+
+    /// Reserves the memory if the incomplete line is longer than a chunk, and otherwise releases it.
+    fn adjust_memory(&mut self, buffered_bytes: usize, progress: &Progress) {
         if buffered_bytes <= CHUNK_BYTES {
             self.reservation.resize(0);
-            return true;
-        }
-        if self.reservation.bytes() == 0 {
+        } else if self.reservation.bytes() == 0 {
             // The connection isn't read during this wait, so TCP applies backpressure to the client.
             memory::wait(&mut self.reservation, LONG_LINE_BYTES, Duration::MAX, progress);
             self.since = Instant::now();
-            return true;
         }
-        let is_in_time = self.since.elapsed() < LONG_LINE_TIMEOUT;
-        is_in_time || !self.reservation.account().is_contended(Use::Inputs)
     }
 }
 
@@ -239,81 +241,127 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
     let client = stream.peer_addr().map_or_else(|_| "a client".to_owned(), |address| address.to_string());
     let lost = |error: io::Error| format!("{client}: the connection was interrupted: {error}");
     set_socket_options(&stream).map_err(lost)?;
-    let mut options = reading::options(Some(input.form), &input.csv, "");
-    options.max_event_bytes = MAX_EVENT_BYTES;
-    let mut decoder = Decoder::new(options);
+    let mut decoder = new_decoder(input);
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut line = LongLine { reservation: account.empty(Use::Inputs), since: Instant::now() };
     while !feed.progress.is_stopped() {
-        if !line.update(decoder.buffered_bytes(), &feed.progress) {
+        if line.is_too_slow(decoder.buffered_bytes()) {
             let text = "a long line arrives too slowly, and other connections need its memory";
             turn_away(stream, input, text);
             feed.progress.skip(format!("{client}: {text}"));
             break;
         }
-        let length = match stream.read(&mut chunk) {
-            Ok(length) => length,
-            Err(error) if TIMEOUTS.contains(&error.kind()) => continue,
-            Err(error) => return Err(lost(error)),
-        };
-        let has_closed = length == 0;
-        if has_closed {
-            decoder.finish();
-        } else {
-            decoder.push(Bytes::copy_from_slice(&chunk[..length]));
+        line.adjust_memory(decoder.buffered_bytes(), &feed.progress);
+
+        let received = receive(&mut stream, &mut chunk, &mut decoder).map_err(lost)?;
+        if received == Received::Nothing {
+            continue;
         }
+
         let mut responses = Vec::new();
-        let result = publish(&mut decoder, &mut feed, input.answers.then_some(&mut responses));
+        let published = if input.answers {
+            publish_with_responses(&mut decoder, &mut feed, &mut responses)
+        } else {
+            publish_without_responses(&mut decoder, &mut feed)
+        };
+        // The client gets the responses so far even if publishing has stopped.
         stream.write_all(&responses).map_err(lost)?;
-        match result {
-            Ok(()) if has_closed => break,
-            Ok(()) => {}
-            Err(Stop::Asked) => break,
-            Err(Stop::Error(reason)) => {
-                feed.progress.skip(format!("{client}: {reason}"));
-                break;
+        if let Err(Stop::Error(reason)) = &published {
+            feed.progress.skip(format!("{client}: {reason}"));
+        }
+        if published.is_err() || received == Received::End {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn new_decoder(input: &TcpInput) -> Decoder {
+    let mut options = reading::options(Some(input.form), &input.csv, "");
+    options.max_event_bytes = MAX_EVENT_BYTES;
+    Decoder::new(options)
+}
+
+/// What one read from a connection has found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Received {
+    Data,
+    /// No data has arrived in time.
+    Nothing,
+    /// The client has closed its side of the connection.
+    End,
+}
+
+/// Reads once from the connection, and passes the data or its end to the decoder. `chunk` is only a buffer.
+fn receive(stream: &mut TcpStream, chunk: &mut [u8], decoder: &mut Decoder) -> io::Result<Received> {
+    match stream.read(chunk) {
+        Ok(0) => {
+            decoder.finish();
+            Ok(Received::End)
+        }
+        Ok(length) => {
+            decoder.push(Bytes::copy_from_slice(&chunk[..length]));
+            Ok(Received::Data)
+        }
+        Err(error) if TIMEOUTS.contains(&error.kind()) => Ok(Received::Nothing),
+        Err(error) => Err(error),
+    }
+}
+
+/// Publishes the decoder's complete events for a client that gets no responses. Fails at the first invalid or
+/// rejected event. That closes the connection, so that the client notices.
+fn publish_without_responses(decoder: &mut Decoder, feed: &mut Feed) -> Result<(), Stop> {
+    let skips_errors = false;
+    for found in decoder {
+        let events = found.map_err(|error| Stop::Error(reading::with_formats(error).to_string()))?;
+        for outcome in feed.publish(&events, None, skips_errors)? {
+            if let Outcome::Refused(reason) = outcome {
+                return Err(Stop::Error(reason));
             }
         }
     }
     Ok(())
 }
 
-/// Publishes the complete events, and appends a line to `responses` for each event or error. `responses` is
-/// `None` if acks are disabled. An invalid or rejected event then makes this fail, which closes the
-/// connection, so that the client notices.
-fn publish(decoder: &mut Decoder, feed: &mut Feed, mut responses: Option<&mut Vec<u8>>) -> Result<(), Stop> {
-    let responds = responses.is_some();
-    let mut respond = |line: fmt::Arguments<'_>| {
-        if let Some(responses) = &mut responses {
-            writeln!(responses, "{line}").expect("a vector takes any line");
-        }
-    };
+/// Publishes the decoder's complete events, and appends a line to `responses` for each event or error. It
+/// goes on after an invalid or rejected event, unless the rest of the data can't be decoded.
+fn publish_with_responses(
+    decoder: &mut Decoder,
+    feed: &mut Feed,
+    responses: &mut Vec<u8>,
+) -> Result<(), Stop> {
+    let skips_errors = true;
     for found in decoder {
-        let events = match found.map_err(reading::with_formats) {
-            Ok(events) => events,
+        match found.map_err(reading::with_formats) {
+            Ok(events) => {
+                for outcome in feed.publish(&events, None, skips_errors)? {
+                    append_outcome(responses, outcome);
+                }
+            }
             Err(error) => {
-                respond(format_args!("{}", json!({"detail": error.text, "help": error.help})));
-                if error.is_fatal || !responds {
+                append_line(responses, json!({"detail": error.text, "help": error.help}));
+                if error.is_fatal {
                     return Err(Stop::Error(error.to_string()));
                 }
-                continue;
-            }
-        };
-        let skips_errors = responds;
-        for outcome in feed.publish(&events, None, skips_errors)? {
-            match outcome {
-                Outcome::Published { events, last } => {
-                    let first = last + 1 - events as Sequence;
-                    for sequence in first..=last {
-                        respond(format_args!("{{\"sequence\":{sequence}}}"));
-                    }
-                }
-                Outcome::Refused(reason) if responds => {
-                    respond(format_args!("{}", json!({"detail": reason})))
-                }
-                Outcome::Refused(reason) => return Err(Stop::Error(reason)),
             }
         }
     }
     Ok(())
+}
+
+/// Appends a line with the sequence of each published event, or one with the reason for a rejection.
+fn append_outcome(responses: &mut Vec<u8>, outcome: Outcome) {
+    match outcome {
+        Outcome::Published { events, last } => {
+            let first = last + 1 - events as Sequence;
+            for sequence in first..=last {
+                append_line(responses, format_args!("{{\"sequence\":{sequence}}}"));
+            }
+        }
+        Outcome::Refused(reason) => append_line(responses, json!({"detail": reason})),
+    }
+}
+
+fn append_line(responses: &mut Vec<u8>, line: impl fmt::Display) {
+    writeln!(responses, "{line}").expect("a vector takes any line");
 }

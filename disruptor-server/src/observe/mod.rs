@@ -150,16 +150,15 @@ impl Observer {
         Some(source.sample(name).status)
     }
 
-    /// Samples the sources whose names pass `is_wanted`, and the pipelines that can't be opened.
+    /// Returns a sample of each source, and of each pipeline that can't be opened, if its name passes
+    /// `is_wanted`. A pipeline that has one of the `outages` is shown as unavailable.
     fn samples(&self, outages: &Outages, is_wanted: impl Fn(&str) -> bool) -> Vec<Sample> {
         let sources = self.sources().into_iter().filter(|(name, _)| is_wanted(name));
         let mut samples: Vec<_> = sources.map(|(name, source)| source.sample(&name)).collect();
         for name in self.pipelines.failures().into_keys().filter(|name| is_wanted(name)) {
-            if !samples.iter().any(|sample| sample.status.name == name) {
-                // Start with the state `Running`. It is replaced if the pipeline has an outage; otherwise the
-                // pipeline is just a replica that is closed for a handover.
-                let status = build!(PipelineStatus { name, state: PipelineState::Running });
-                samples.push(Sample { is_closed: true, ..Sample::new(status) });
+            let is_sampled = samples.iter().any(|sample| sample.status.name == name);
+            if !is_sampled {
+                samples.push(closed_sample(name));
             }
         }
         for sample in &mut samples {
@@ -257,6 +256,13 @@ impl Observer {
         let is_wanted = |alert: &&Alert| pipeline.is_none() || alert.pipeline.as_deref() == pipeline;
         lock(&self.last_alerts).iter().filter(is_wanted).cloned().collect()
     }
+}
+
+/// Returns the sample of a pipeline that isn't open. Its state is `Running` until an outage replaces that.
+/// Without an outage, the pipeline is just a replica that is closed for a handover.
+fn closed_sample(name: String) -> Sample {
+    let status = build!(PipelineStatus { name, state: PipelineState::Running });
+    Sample { is_closed: true, ..Sample::new(status) }
 }
 
 /// Returns what the cluster knows: its problems, and which pipelines other servers lead.

@@ -22,11 +22,12 @@ use crate::util::if_there;
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const REOPEN_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Makes the directories and the definition durable that an earlier creation, restore or change has left. It
-/// may have ended between making a name and syncing it, and the next attempt syncs only what it makes itself.
+/// Makes a pipeline's directories and its definition durable. An earlier creation, restore or change may have
+/// created them and ended before the sync, and the next attempt syncs only what it creates itself.
 pub(super) fn sync_unfinished(directory: &Path) -> Result<(), Vec<Problem>> {
     let stream = directory.join(STREAM);
     for path in [directory, stream.as_path(), stream.join("journal").as_path()] {
+        // Syncing a parent makes all names in it durable. The definition has the same parent as `stream`.
         if_there(files::sync_parent(path))
             .map_err(|error| vec![file_failed(&format!("cannot create {}", path.display()), &error)])?;
     }
@@ -60,26 +61,39 @@ impl Pipelines {
         }
         // Validate first, because validation also rejects names that would escape the directory.
         let kinds = self.kinds();
-        let name = definition.name.clone();
         Pipeline::validate(&definition, &kinds)?;
-        let directory = self.directory.join(&name);
-        // If a replica were opened as a local pipeline, it would accept events that the other replicas never
-        // receive.
-        if is_replica(&directory) || self.cluster().is_some_and(|cluster| cluster.has(&name)) {
-            let problem = Problem::new(format!("there is a replicated pipeline `{name}`"));
-            return Err(Refusal::Conflict(problem.help("choose another name")));
-        }
-        if let Some(problems) = self.failure(&name)
-            && Pipeline::exists(&directory)
-        {
-            if may_pass(&problems) {
-                sync_unfinished(&directory)?;
-            }
-            // Try again with its stored definition, because a creation must not change an existing pipeline.
-            return Ok(Created::existing(self.open_stored(&name)?, &definition));
+        let directory = self.directory.join(&definition.name);
+        self.check_name_is_not_replicated(&definition.name, &directory)?;
+        if let Some(stored) = self.open_after_failure(&definition.name, &directory)? {
+            return Ok(Created::existing(stored, &definition));
         }
         self.prepare_cycle_check(&definition);
         self.create_new(definition).map(Created::New)
+    }
+
+    /// Fails if a replicated pipeline has this name or this directory. If a replica were opened as a local
+    /// pipeline, it would accept events that the other replicas never receive.
+    fn check_name_is_not_replicated(&self, name: &str, directory: &Path) -> Result<(), Refusal> {
+        if is_replica(directory) || self.cluster().is_some_and(|cluster| cluster.has(name)) {
+            let problem = Problem::new(format!("there is a replicated pipeline `{name}`"));
+            return Err(Refusal::Conflict(problem.help("choose another name")));
+        }
+        Ok(())
+    }
+
+    /// Tries again to open a pipeline that exists in `directory`, but has failed to open. Returns `None` if
+    /// there is no such pipeline.
+    fn open_after_failure(&self, name: &str, directory: &Path) -> Result<Option<Arc<Hosted>>, Refusal> {
+        let Some(problems) = self.failure(name) else { return Ok(None) };
+        if !Pipeline::exists(directory) {
+            return Ok(None);
+        }
+        // A failure that may go away by itself, such as a full disk, may have come before a sync.
+        if may_pass(&problems) {
+            sync_unfinished(directory)?;
+        }
+        // Use its stored definition, because a creation must not change an existing pipeline.
+        Ok(Some(self.open_stored(name)?))
     }
 
     /// Creates a local pipeline that doesn't exist yet.
@@ -123,8 +137,10 @@ impl Pipelines {
         }
     }
 
-    /// Changes a pipeline's definition. With `original`, it fails if the pipeline has been changed or
-    /// recreated since. The stages have up to `limit` to finish their current event.
+    /// Changes a pipeline's definition. The stages have up to `limit` to finish their current event.
+    ///
+    /// `original` is the pipeline as the client has read it. If it is given, this fails if the pipeline has
+    /// since been recreated, or changed to a definition other than the requested one.
     pub(crate) fn change(
         &self,
         definition: Definition,
@@ -146,19 +162,32 @@ impl Pipelines {
         if original.is_some_and(|original| original.is_replaced_by(known.instance)) {
             return Err(Refusal::Outdated);
         }
+        // This comes before the next check, so that a client can repeat a change that has succeeded.
         if old == definition {
             return Ok(known);
         }
         if original.is_some_and(|original| original.definition != old) {
             return Err(Refusal::Outdated);
         }
-        Pipeline::validate(&definition, &self.kinds())?;
-        self.capacity.check(&definition, Some(&old)).map_err(Refusal::NoRoom)?;
-        self.prepare_cycle_check(&definition);
+        self.switch_definition(known, &old, &definition, limit)
+    }
+
+    /// Checks the `new` definition, closes a local pipeline, and opens it with that definition. If it can't
+    /// be opened, this goes back to the `old` one. The caller holds the change lock.
+    fn switch_definition(
+        &self,
+        known: Arc<Hosted>,
+        old: &Definition,
+        new: &Definition,
+        limit: Duration,
+    ) -> Result<Arc<Hosted>, Refusal> {
+        Pipeline::validate(new, &self.kinds())?;
+        self.capacity.check(new, Some(old)).map_err(Refusal::NoRoom)?;
+        self.prepare_cycle_check(new);
         self.close_local(known, limit)?;
-        self.reopen_local(&definition).map_err(|problems| {
+        self.reopen_local(new).map_err(|problems| {
             // If reopening the old definition also fails, the reason is reported to clients.
-            let _ = self.reopen_local(&old);
+            let _ = self.reopen_local(old);
             problems.into()
         })
     }

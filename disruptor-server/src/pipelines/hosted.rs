@@ -141,18 +141,18 @@ impl Hosted {
         while Instant::now() < deadline {
             // Listen before the attempt, so that room which appears in between isn't missed.
             let room = stream.room();
-            match self.with_publisher(&mut publish) {
-                // After the timeout, the loop ends.
-                Err(PublishError::Full) => drop(timeout_at(deadline.into(), room).await),
-                published => return published,
+            let published = self.with_publisher(&mut publish);
+            if !matches!(published, Err(PublishError::Full)) {
+                return published;
             }
+            // Ignore a timeout, because the loop's condition notices it.
+            let _ = timeout_at(deadline.into(), room).await;
         }
-        let reason = "the pipeline is idle, and too many other pipelines are waking".to_owned();
-        Err(if stream.idle_since().is_some() {
-            PublishError::Unavailable { reason }
-        } else {
-            PublishError::Full
-        })
+        if stream.idle_since().is_some() {
+            let reason = "the pipeline is idle, and too many other pipelines are waking".to_owned();
+            return Err(PublishError::Unavailable { reason });
+        }
+        Err(PublishError::Full)
     }
 
     /// Syncs the events that wait for a later sync, which makes them readable. A service's outputs are synced

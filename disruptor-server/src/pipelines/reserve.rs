@@ -17,19 +17,26 @@ const MAX_RESERVE_BYTES: u64 = 2 << 20;
 pub(crate) fn adjust_reserve(directory: &Path) {
     let Ok(system) = rustix::fs::statvfs(directory) else { return };
     let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
-    let free = bytes(system.f_bavail);
-    let reserve = MAX_RESERVE_BYTES.min(bytes(system.f_blocks) / 64);
+    let free_bytes = bytes(system.f_bavail);
+    let disk_bytes = bytes(system.f_blocks);
+    let reserve_bytes = MAX_RESERVE_BYTES.min(disk_bytes / 64);
+    let is_nearly_full = free_bytes < reserve_bytes / 4;
+    let has_plenty_of_room = free_bytes >= 4 * reserve_bytes;
     let path = directory.join(FILE);
-    if free < reserve / 4 {
+    if is_nearly_full {
         let _ = fs::remove_file(path);
-    } else if free >= 4 * reserve
-        && let Ok(mut file) = File::create_new(&path)
-    {
-        // Random bytes take their space even on a file system that compresses.
-        let mut contents = vec![0; reserve as usize];
-        fastrand::fill(&mut contents);
-        if file.write_all(&contents).is_err() {
-            let _ = fs::remove_file(path);
-        }
+    } else if has_plenty_of_room {
+        create_reserve(&path, reserve_bytes);
+    }
+}
+
+/// Creates the reserve file with this size, unless it exists. If it can't be filled, it is removed again.
+fn create_reserve(path: &Path, bytes: u64) {
+    let Ok(mut file) = File::create_new(path) else { return };
+    // Random bytes take their space even on a file system that compresses.
+    let mut contents = vec![0; bytes as usize];
+    fastrand::fill(&mut contents);
+    if file.write_all(&contents).is_err() {
+        let _ = fs::remove_file(path);
     }
 }

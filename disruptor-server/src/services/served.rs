@@ -381,11 +381,12 @@ impl<D: Declaration> Backend for Served<D> {
         if let Some(caller) = caller {
             request = request.caller(caller);
         }
-        // The caller applies the timeout with tokio's timer, which avoids waking another thread for each
-        // call.
         let is_json = self.formats.syntax == Syntax::Json;
         let body = Body::new(body, is_json);
-        let answer = request.send_parsed(body, input.as_ref().map_err(String::as_str))?;
+        let input_or_error = input.as_ref().map_err(String::as_str);
+        // No timeout is set here. Whoever awaits the reply applies it with tokio's timer, which avoids waking
+        // another thread for each call.
+        let answer = request.send_parsed(body, input_or_error)?;
         let formats = Arc::clone(&self.formats);
         Ok(Box::pin(async move {
             let answer = answer.await?;

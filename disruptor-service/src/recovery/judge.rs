@@ -78,14 +78,16 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Records that this build lacks the `vanished` stages. The ids of the stateful ones are never used
-    /// again, and the results of earlier entries can't be reproduced without those stages. `UNRECORDED`
-    /// stands for the end of the log, until a leader fills in that sequence.
+    /// Records in the manifest which stateful stages this build has removed. `UNRECORDED` stands for the end
+    /// of the log, until a leader fills in that sequence.
     fn retire(&mut self, vanished: &[&Stage]) {
         for stage in vanished.iter().filter(|stage| !stage.is_effect) {
+            // The stage's id is never used again.
             self.manifest.retired.push(stage.id.clone());
+            // Without the stage, a replay can't reproduce the results of the entries so far.
             self.manifest.replays_from = UNRECORDED;
             if stage.sends && !self.is_empty {
+                // Nor can it reproduce the messages that the stage may have sent to other services.
                 self.manifest.messages_from = UNRECORDED;
             }
         }
@@ -110,66 +112,87 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Creates the manifest's record of a stage that the stored data lacks. An effect, or a stage that the
-    /// program has announced with the setting `new_stage`, starts at the end of the log. Any other stage must
-    /// replay the whole log, so it is refused if the run starts from a snapshot.
+    /// Creates the manifest's record of a stage that the stored data lacks. An effect starts at the end of
+    /// the log, and so does a stage that the setting `new_stage` names. Any other stage starts at sequence 0.
     fn new_stage(&mut self, info: &StageInfo) -> Result<Stage, Failure> {
         let is_effect = info.kind == StageKind::Effect;
         let starts_at_end = is_effect || self.config.new_stages.iter().any(|name| name == info.name);
-        if !starts_at_end {
-            if let Some(chosen) = self.chosen {
-                let reason = "the stored data has no such stage; `new_stage` lets a new stage start \
-                              empty, and `renamed_stage` keeps the state of a renamed stage";
-                return Err(unloadable(info, &chosen.snapshot, reason));
-            }
-            self.rebuilds |= self.survey.knows_stages;
-        }
-        let first = if starts_at_end { UNRECORDED } else { 0 };
-        Ok(Stage {
-            id: unused_id(info.name, &self.survey.manifest),
-            ..Stage::new(info.name, is_effect, first)
-        })
+        let first = if starts_at_end {
+            UNRECORDED
+        } else {
+            self.require_whole_log(info)?;
+            0
+        };
+        let id = unused_id(info.name, &self.survey.manifest);
+        Ok(Stage { id, ..Stage::new(info.name, is_effect, first) })
     }
 
-    /// Records a reshard in `stage` if this build sends calls to other workers than the stored stage did.
-    /// Without a snapshot, the states are then rebuilt from the whole log. If the chosen snapshot's states
-    /// must move to other workers, this adds the stage to `resharded`, or fails if the build can't move them.
-    fn change_workers(&mut self, stage: &mut Stage, info: &StageInfo) -> Result<(), Failure> {
-        let is_rerouted = self.survey.rerouted.contains(&info.name);
-        let change = if self.is_empty { None } else { layout_change(stage, info, self.config, is_rerouted) };
-        if change.is_some() {
-            stage.resharded_at = UNRECORDED;
-            stage.reshards += 1;
-            self.manifest.hashes_from = UNRECORDED;
-            self.rebuilds |= self.chosen.is_none();
+    /// Plans that a new stage gets its state from the whole log. Fails if the run starts from a snapshot.
+    fn require_whole_log(&mut self, info: &StageInfo) -> Result<(), Failure> {
+        if let Some(chosen) = self.chosen {
+            let reason = "the stored data has no such stage; `new_stage` lets a new stage start \
+                          empty, and `renamed_stage` keeps the state of a renamed stage";
+            return Err(unloadable(info, &chosen.snapshot, reason));
         }
-        if let Some(chosen) = self.chosen
-            && !stage.is_effect
-            && must_reshard(stage, info, self.config, chosen, change.as_deref())?
-        {
+        // If the stored stages are unknown, the stage needn't be new, so this doesn't count as a rebuild.
+        if self.survey.knows_stages {
+            self.rebuilds = true;
+        }
+        Ok(())
+    }
+
+    /// Records a change of the stage's workers, if there is one. Adds the stage to `resharded` if its states
+    /// in the chosen snapshot must move to other workers, or fails if this build can't start from them.
+    fn change_workers(&mut self, stage: &mut Stage, info: &StageInfo) -> Result<(), Failure> {
+        let change = self.record_layout_change(stage, info);
+        let Some(chosen) = self.chosen else { return Ok(()) };
+        if !stage.is_effect && must_reshard(stage, info, self.config, chosen, change.as_deref())? {
             self.resharded.push(info.name.to_owned());
+            // The new workers can't reproduce the results of the calls that the old workers handled.
             self.manifest.replays_from = self.manifest.replays_from.max(stage.resharded_at);
         }
         Ok(())
     }
 
-    /// Records in the manifest what no longer holds for the earlier snapshots. A rebuild outdates the
-    /// snapshots themselves. If stateful stages were only removed or reordered, the snapshots stay usable,
-    /// but their hashes can no longer be compared.
+    /// If this build sends calls to other workers than the stored stage did, records that in the stage and in
+    /// the manifest, and returns a description of the change.
+    fn record_layout_change(&mut self, stage: &mut Stage, info: &StageInfo) -> Option<String> {
+        if self.is_empty {
+            return None;
+        }
+        let is_rerouted = self.survey.rerouted.contains(&info.name);
+        let change = layout_change(stage, info, self.config, is_rerouted)?;
+        stage.resharded_at = UNRECORDED;
+        stage.reshards += 1;
+        // The hashes of the earlier snapshots cover the old workers.
+        self.manifest.hashes_from = UNRECORDED;
+        // Without a snapshot, the new workers compute their states from the whole log.
+        if self.chosen.is_none() {
+            self.rebuilds = true;
+        }
+        Some(change)
+    }
+
+    /// Records in the manifest what no longer holds for the earlier snapshots.
     fn outdate_snapshots(&mut self) {
-        let old = &self.survey.manifest;
-        let is_new = |stage: &Stage| !old.stages.iter().any(|stored| stored.id == stage.id);
-        // A new stage that starts at the end of the log adds nothing to the earlier hashes.
-        let hashed_ids = |manifest: &Manifest| -> Vec<String> {
-            let hashed = manifest.stages.iter().filter(|stage| !stage.is_effect && !is_new(stage));
-            hashed.map(|stage| stage.id.clone()).collect()
-        };
-        if self.rebuilds || hashed_ids(&self.manifest) != hashed_ids(old) {
+        if self.rebuilds {
+            // Both their states and their hashes are outdated.
+            self.manifest.rebuilt_at = UNRECORDED;
+            self.manifest.hashes_from = UNRECORDED;
+        } else if self.removes_or_reorders_stages() {
+            // Their states stay usable, but their hashes can no longer be compared.
             self.manifest.hashes_from = UNRECORDED;
         }
-        if self.rebuilds {
-            self.manifest.rebuilt_at = UNRECORDED;
-        }
+    }
+
+    /// Whether this build lacks one of the stored stateful stages, or has them in another order.
+    fn removes_or_reorders_stages(&self) -> bool {
+        let old = &self.survey.manifest;
+        let old_ids = stateful_stages(old).map(|stage| &stage.id);
+        let new_ids = stateful_stages(&self.manifest).map(|stage| &stage.id);
+        // Ignore the added stages: one that starts at the end of the log adds nothing to the earlier hashes.
+        let kept_ids = new_ids.filter(|&id| old.stages.iter().any(|stored| stored.id == *id));
+        kept_ids.ne(old_ids)
     }
 
     /// Increases the manifest's generation if this plan changes anything.
@@ -187,13 +210,22 @@ impl Draft<'_> {
     /// Returns true if the run must write a snapshot, because its states or its stateful stages differ from
     /// the stored ones.
     fn needs_snapshot(&self) -> bool {
+        if self.is_empty {
+            return false;
+        }
+        if self.rebuilds || !self.resharded.is_empty() {
+            return true;
+        }
         let old = &self.survey.manifest;
+        let has_stored_manifest = old.generation > 0;
         // A snapshot has a copy of the manifest, so a new one also protects a changed manifest against
         // damage.
-        let stateful = |it: &Manifest| Vec::from_iter(it.stages.iter().filter(|it| !it.is_effect).cloned());
-        let has_changed = old.generation > 0 && stateful(&self.manifest) != stateful(old);
-        !self.is_empty && (self.rebuilds || has_changed || !self.resharded.is_empty())
+        has_stored_manifest && stateful_stages(&self.manifest).ne(stateful_stages(old))
     }
+}
+
+fn stateful_stages(manifest: &Manifest) -> impl Iterator<Item = &Stage> {
+    manifest.stages.iter().filter(|stage| !stage.is_effect)
 }
 
 /// Fails if the recovery would replay entries for which a stage that is now removed may have sent messages to
@@ -209,25 +241,40 @@ fn check_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(),
     Err(Failure::new(FailureKind::Settings, reason).at(sequence))
 }
 
-/// Keeps only the manifest's schemas of data that this build will read, and adds the build's schemas. Fails
-/// if its types can't read that data.
-fn judge_types(
-    Manifest { stages, schemas, .. }: &mut Manifest,
-    config: &Config,
-    is_empty: bool,
-) -> Result<(), Failure> {
-    let is_loaded = |id: &str| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
-    schemas.0.retain(|key, _| match key.strip_prefix(STATE_PREFIX) {
-        Some(stage_id) => !is_empty && is_loaded(stage_id),
-        None => !is_empty,
-    });
-    // The contract names a state by its stage's name, and the manifest by the stage's id.
-    let key_of = |part: &str| {
-        let stage = stages.iter().find(|stage| part.strip_prefix(STATE_PREFIX) == Some(&stage.name));
-        stage.map_or_else(|| part.to_owned(), |stage| format!("{STATE_PREFIX}{}", stage.id))
-    };
+/// Adds the schemas of this build's types to the manifest. Fails if those types can't read the stored data.
+fn judge_types(manifest: &mut Manifest, config: &Config, is_empty: bool) -> Result<(), Failure> {
+    // Only the schemas of data that this build will read matter, and an empty log has no such data.
+    if is_empty {
+        manifest.schemas.0.clear();
+    } else {
+        forget_schemas_of_unloaded_states(manifest, config);
+    }
+    let Manifest { stages, schemas, .. } = manifest;
+    let key_of = |part: &str| schema_key(part, stages.as_slice());
     let admitted = schemas.admit(&config.contract, key_of, Rollback::JudgedByData);
     admitted.map_err(|reason| Failure::new(FailureKind::Settings, reason))
+}
+
+/// Removes the schemas of the states of removed stages, or with `ignore_snapshots`, those of all states.
+fn forget_schemas_of_unloaded_states(manifest: &mut Manifest, config: &Config) {
+    let Manifest { stages, schemas, .. } = manifest;
+    let is_loaded = |id: &str| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
+    schemas.0.retain(|key, _| match key.strip_prefix(STATE_PREFIX) {
+        Some(stage_id) => is_loaded(stage_id),
+        // This isn't the schema of a state.
+        None => true,
+    });
+}
+
+/// Returns the key under which the manifest stores the schema of a part of the contract, such as `input`.
+/// The two differ only for a state: the contract uses its stage's name, and the manifest the stage's id.
+fn schema_key(part: &str, stages: &[Stage]) -> String {
+    if let Some(stage_name) = part.strip_prefix(STATE_PREFIX)
+        && let Some(stage) = stages.iter().find(|stage| stage.name == stage_name)
+    {
+        return format!("{STATE_PREFIX}{}", stage.id);
+    }
+    part.to_owned()
 }
 
 /// Takes the snapshot from which the run starts out of the survey. Returns `None` if the run replays the
@@ -242,32 +289,47 @@ fn take_snapshot(survey: &mut Survey, config: &Config) -> Result<Option<Candidat
 /// Returns the index of the newest snapshot from which the log and the outputs can continue, or `None` if the
 /// run must replay the whole log instead. Fails if neither is possible.
 fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Failure> {
-    let Survey { log, manifest, written, .. } = survey;
-    let rebuilt = Age { next: manifest.rebuilt_at, generation: manifest.rebuilt_in };
-    let is_outdated = |it: &Snapshot| it.age() < rebuilt;
-    let snapshots = survey.snapshots.iter().map(|it| &*it.snapshot).enumerate();
-    let usable: Vec<_> = snapshots
-        .filter(|(_, it)| !config.ignores_snapshots && (log.start..=log.end).contains(&it.cursor.next))
-        // An outdated snapshot is better than none, once retention has shortened the log.
-        .filter(|(_, it)| log.start > 0 || !is_outdated(it))
-        .collect();
-    let has_its_outputs = |it: &Snapshot| written.is_none_or(|written| written.includes(it.produced));
+    let newest_first = survey.snapshots.iter().map(|it| &*it.snapshot).enumerate();
+    let usable: Vec<_> = newest_first.filter(|(_, it)| is_usable(it, survey, config)).collect();
+    let Some((_, oldest)) = usable.last() else {
+        check_log_is_complete(survey)?;
+        return Ok(None);
+    };
+    let has_its_outputs = |it: &Snapshot| survey.written.is_none_or(|written| written.includes(it.produced));
     if let Some((index, _)) = usable.iter().find(|(_, it)| has_its_outputs(it)) {
         return Ok(Some(*index));
     }
-    // A complete log needs no snapshot. But once `reshard` has moved a state, only a later snapshot leads to
-    // the current states, so the whole log is replayed only if no snapshot is usable.
-    let must_use_snapshot = manifest.moved_at() != 0 && !usable.is_empty();
-    if log.start == 0 && !must_use_snapshot {
+    // All usable snapshots are ahead of the stored outputs. A complete log can replace them, unless `reshard`
+    // has moved a state: then only a later snapshot leads to the current states.
+    let has_moved_states = survey.manifest.moved_at() != 0;
+    if survey.log.start == 0 && !has_moved_states {
         return Ok(None);
     }
-    if let Some((_, oldest)) = usable.last() {
-        let reason = "the output stream ends before the oldest snapshot";
-        return Err(Failure::new(FailureKind::OutputsBehind, reason).at(oldest.cursor.next));
+    let reason = "the output stream ends before the oldest snapshot";
+    Err(Failure::new(FailureKind::OutputsBehind, reason).at(oldest.cursor.next))
+}
+
+/// Whether a run may start from this snapshot. This doesn't check the outputs.
+fn is_usable(snapshot: &Snapshot, survey: &Survey, config: &Config) -> bool {
+    let Survey { log, manifest, .. } = survey;
+    let is_within_log = (log.start..=log.end).contains(&snapshot.cursor.next);
+    if config.ignores_snapshots || !is_within_log {
+        return false;
+    }
+    let last_rebuild = Age { next: manifest.rebuilt_at, generation: manifest.rebuilt_in };
+    let is_outdated = snapshot.age() < last_rebuild;
+    // An outdated snapshot is better than none, once retention has shortened the log.
+    !is_outdated || log.start > 0
+}
+
+/// Fails if retention has removed the beginning of the log, which a run without a snapshot needs.
+fn check_log_is_complete(survey: &Survey) -> Result<(), Failure> {
+    if survey.log.start == 0 {
+        return Ok(());
     }
     let cause = survey.problem.as_deref().unwrap_or("there is no usable snapshot");
     let reason = format!("retention has removed the log before this sequence, and {cause}");
-    Err(Failure::new(FailureKind::Snapshot, reason).at(log.start))
+    Err(Failure::new(FailureKind::Snapshot, reason).at(survey.log.start))
 }
 
 struct Matches<'a> {
@@ -288,42 +350,58 @@ impl Matches<'_> {
         }
     }
 
-    /// Fails if a stateful stage has vanished without `removed_stage`. With `ignore_snapshots`, it pairs that
-    /// stage with its obvious successor or lets it go, and fails only if a rename is ambiguous.
+    /// Fails if a stage is lost: it is stateful, and has vanished without `removed_stage`. With
+    /// `ignore_snapshots`, this fails only if the stage may have been renamed, and it is unclear how.
     fn settle_lost(&mut self, declared: &[&StageInfo], config: &Config) -> Result<(), Failure> {
         let is_lost = |stage: &Stage| !stage.is_effect && !config.removed_stages.contains(&stage.name);
         let Some(lost_index) = self.vanished.iter().position(|&stage| is_lost(stage)) else { return Ok(()) };
         let lost = self.vanished[lost_index];
-        let is_only_loss = self.vanished.iter().filter(|&&stage| is_lost(stage)).count() == 1;
-        let successors: Vec<usize> = (0..declared.len())
-            .filter(|&index| self.continued[index].is_none() && may_continue(lost, declared[index], config))
-            .collect();
+        let successors = self.possible_successors(lost, declared, config);
+        if !config.ignores_snapshots {
+            return Err(lost_stage(lost, &successors, declared));
+        }
         // `ignore_snapshots` gives up all saved states, so only the random seed of a renamed stage is at
-        // stake. One lost stage and one added stage are then taken for a rename, which keeps that seed.
-        if config.ignores_snapshots && successors.is_empty() {
-            return Ok(());
+        // stake.
+        let is_only_loss = self.vanished.iter().filter(|&&stage| is_lost(stage)).count() == 1;
+        match successors.as_slice() {
+            // No added stage can be its successor, so the stage was removed.
+            [] => Ok(()),
+            // One lost stage and one added stage are taken for a rename, which keeps the seed.
+            [successor] if is_only_loss => {
+                self.continued[*successor] = Some(self.vanished.remove(lost_index));
+                Ok(())
+            }
+            _ => Err(lost_stage(lost, &successors, declared)),
         }
-        if config.ignores_snapshots && is_only_loss && successors.len() == 1 {
-            self.continued[successors[0]] = Some(self.vanished.remove(lost_index));
-            return Ok(());
-        }
-        let name = &lost.name;
-        let renamed = successors.first().map_or("NEW_NAME", |index| declared[*index].name);
-        let reason = format!(
-            "the stored data has a stateful stage `{name}` that this build lacks; call \
-             `removed_stage({name:?})` to drop its state, or \
-             `renamed_stage({name:?}, {renamed:?})` to keep it"
-        );
-        Err(Failure::new(FailureKind::Settings, reason))
+    }
+
+    /// Returns the indexes of the declared stages that are unmatched, and may be `lost` under another name.
+    fn possible_successors(&self, lost: &Stage, declared: &[&StageInfo], config: &Config) -> Vec<usize> {
+        (0..declared.len())
+            .filter(|&index| self.continued[index].is_none() && may_continue(lost, declared[index], config))
+            .collect()
     }
 }
 
-/// Returns true if the declared stage may be the stored one under another name: both are effects or neither
-/// is, and the program has announced neither the one as new nor the other as removed.
+/// Returns the failure for a stateful stage that this build lacks. It suggests a rename to the first of
+/// `successors`, which are indexes into `declared`.
+fn lost_stage(lost: &Stage, successors: &[usize], declared: &[&StageInfo]) -> Failure {
+    let name = &lost.name;
+    let renamed = successors.first().map_or("NEW_NAME", |index| declared[*index].name);
+    let reason = format!(
+        "the stored data has a stateful stage `{name}` that this build lacks; call \
+         `removed_stage({name:?})` to drop its state, or \
+         `renamed_stage({name:?}, {renamed:?})` to keep it"
+    );
+    Failure::new(FailureKind::Settings, reason)
+}
+
+/// Whether the declared stage may be the stored one under another name.
 fn may_continue(stored: &Stage, info: &StageInfo, config: &Config) -> bool {
-    stored.is(&stored.name, info)
-        && !config.new_stages.iter().any(|name| name == info.name)
-        && !config.removed_stages.contains(&stored.name)
+    let has_same_kind = stored.is_effect == (info.kind == StageKind::Effect);
+    let is_announced_as_new = config.new_stages.iter().any(|name| name == info.name);
+    let is_announced_as_removed = config.removed_stages.contains(&stored.name);
+    has_same_kind && !is_announced_as_new && !is_announced_as_removed
 }
 
 /// Returns the program's renames of stages that the stored manifest doesn't have yet. Fails if the old and
@@ -405,45 +483,84 @@ fn layout_change(stored: &Stage, info: &StageInfo, config: &Config, is_rerouted:
     ))
 }
 
-/// Returns true if the stage's states in this snapshot must move to other workers. Fails if the snapshot
-/// should have states and lacks them, or if this build can't move them. `change` is the result of
-/// [`layout_change`].
+/// Returns true if the stage's states in the chosen snapshot must move to other workers. Fails if this build
+/// can't start the stage from that snapshot. `change` describes how the build's workers differ from the
+/// stored stage's, if they do.
 fn must_reshard(
     stage: &Stage,
     info: &StageInfo,
     config: &Config,
-    Candidate { snapshot, next_change, .. }: &Candidate,
+    chosen: &Candidate,
     change: Option<&str>,
 ) -> Result<bool, Failure> {
-    let saved_workers = snapshot.states.iter().filter(|saved| saved.stage == stage.id).count();
-    let has_states = saved_workers > 0;
-    if !has_states && stage.first < snapshot.cursor.next {
-        return Err(unloadable(info, snapshot, "the snapshot has no state for this stage"));
-    }
-    // The snapshot may be from before a recorded change, so compare the build with the snapshot as well.
-    let saved_stage = snapshot.manifest.iter().flat_map(|it| &it.stages).find(|it| it.id == stage.id);
-    let saved_reshards = saved_stage.map_or(0, |it| it.reshards);
-    let has_other_workers = saved_workers != info.workers || saved_reshards != stage.reshards;
-    let change = match change {
-        Some(change) => change,
-        None if has_states && has_other_workers => "the snapshot has other workers",
-        None => return Ok(false),
-    };
-    // The stage had handled no call, so the new workers start empty.
-    if !has_states && next_change.is_none() {
+    if count_states(&chosen.snapshot, stage) == 0 {
+        check_start_without_states(stage, info, config, chosen, change)?;
         return Ok(false);
     }
-    let refusal = |way_out: &str| unloadable(info, snapshot, &format!("{change}; {way_out}"));
-    if !config.reshards.iter().any(|(name, _)| *name == info.name) {
+    let change = match change {
+        Some(change) => change,
+        // The snapshot may be from before a recorded change, so compare the build with the snapshot as well.
+        None if has_other_workers(&chosen.snapshot, stage, info) => "the snapshot has other workers",
+        None => return Ok(false),
+    };
+    check_reshard(stage, info, config, chosen, change)?;
+    Ok(true)
+}
+
+/// Returns how many states a snapshot has for a stage. Each worker saves one.
+fn count_states(snapshot: &Snapshot, stage: &Stage) -> usize {
+    snapshot.states.iter().filter(|saved| saved.stage == stage.id).count()
+}
+
+/// Whether the snapshot has another number of workers for the stage than this build, or another count of
+/// reshards than the stage has now.
+fn has_other_workers(snapshot: &Snapshot, stage: &Stage, info: &StageInfo) -> bool {
+    let saved_stage = snapshot.manifest.iter().flat_map(|it| &it.stages).find(|it| it.id == stage.id);
+    let saved_reshards = saved_stage.map_or(0, |it| it.reshards);
+    count_states(snapshot, stage) != info.workers || saved_reshards != stage.reshards
+}
+
+/// Fails unless a stage can start from a snapshot that has no state for it. `change` is as in `must_reshard`.
+fn check_start_without_states(
+    stage: &Stage,
+    info: &StageInfo,
+    config: &Config,
+    chosen: &Candidate,
+    change: Option<&str>,
+) -> Result<(), Failure> {
+    let began_before_snapshot = stage.first < chosen.snapshot.cursor.next;
+    if began_before_snapshot {
+        return Err(unloadable(info, &chosen.snapshot, "the snapshot has no state for this stage"));
+    }
+    let Some(change) = change else { return Ok(()) };
+    // If no later entry can change a state, the stage has handled no call, so the new workers start empty.
+    if chosen.next_change.is_none() {
+        return Ok(());
+    }
+    check_reshard(stage, info, config, chosen, change)
+}
+
+/// Fails unless this build can move the stage's states to the new workers. `change` says how those differ.
+fn check_reshard(
+    stage: &Stage,
+    info: &StageInfo,
+    config: &Config,
+    chosen: &Candidate,
+    change: &str,
+) -> Result<(), Failure> {
+    let refusal = |way_out: &str| unloadable(info, &chosen.snapshot, &format!("{change}; {way_out}"));
+    let has_reshard_setting = config.reshards.iter().any(|(name, _)| *name == info.name);
+    if !has_reshard_setting {
         return Err(refusal("call `reshard` to move the state to the new workers"));
     }
-    if next_change.is_some_and(|sequence| sequence < stage.resharded_at) {
+    // `next_change` is the first entry after the snapshot that can change a state.
+    if chosen.next_change.is_some_and(|sequence| sequence < stage.resharded_at) {
         return Err(refusal(
             "the old workers have handled calls since their last snapshot, so start the old build and stop \
              it gracefully first",
         ));
     }
-    Ok(has_states)
+    Ok(())
 }
 
 fn unloadable(info: &StageInfo, snapshot: &Snapshot, reason: &str) -> Failure {
@@ -452,6 +569,8 @@ fn unloadable(info: &StageInfo, snapshot: &Snapshot, reason: &str) -> Failure {
 
 /// Fails if the new manifest drops an effect that still has calls to handle, unless `removed_stage` names it.
 /// Only a leader can tell, because a standby's positions lag.
+///
+/// For each effect with such calls, `pending` has the name of its stored position, and the first such call.
 pub(crate) fn pending_effect(
     old: &Manifest,
     new: &Manifest,
@@ -459,22 +578,38 @@ pub(crate) fn pending_effect(
     config: &Config,
 ) -> Result<(), Failure> {
     for (position, first_pending) in pending {
-        let owns_position = |stage: &Stage| position_name(&stage.id) == *position;
-        if new.effects().any(owns_position) {
-            continue;
-        }
-        let name = match old.effects().find(|&stage| owns_position(stage)) {
-            Some(stage) => stage.name.as_str(),
-            None => &position[EFFECT_PREFIX.len()..],
-        };
-        let names_effect = |removed: &String| removed == name || position_name(removed) == *position;
-        if !config.removed_stages.iter().any(names_effect) {
-            let reason = format!(
-                "this build lacks the effect `{name}`, which hasn't handled the calls from this sequence on; \
-                 call `removed_stage` to discard the pending effects, or `renamed_stage` to keep them"
-            );
-            return Err(Failure::new(FailureKind::Settings, reason).at(*first_pending));
+        let is_dropped = owner_of_position(new, position).is_none();
+        if is_dropped {
+            check_dropped_effect(old, position, *first_pending, config)?;
         }
     }
     Ok(())
+}
+
+/// Returns the effect that stores its position under this name.
+fn owner_of_position<'a>(manifest: &'a Manifest, position: &str) -> Option<&'a Stage> {
+    manifest.effects().find(|stage| position_name(&stage.id) == position)
+}
+
+/// Fails unless `removed_stage` names the effect that stores its position under the name `position`.
+fn check_dropped_effect(
+    old: &Manifest,
+    position: &str,
+    first_pending: Sequence,
+    config: &Config,
+) -> Result<(), Failure> {
+    let name = match owner_of_position(old, position) {
+        Some(stage) => stage.name.as_str(),
+        // No manifest has the effect, so use its escaped id, which follows the prefix in `position`.
+        None => &position[EFFECT_PREFIX.len()..],
+    };
+    // The setting may give the effect's name or its id.
+    if config.removed_stages.iter().any(|removed| removed == name || position_name(removed) == position) {
+        return Ok(());
+    }
+    let reason = format!(
+        "this build lacks the effect `{name}`, which hasn't handled the calls from this sequence on; \
+         call `removed_stage` to discard the pending effects, or `renamed_stage` to keep them"
+    );
+    Err(Failure::new(FailureKind::Settings, reason).at(first_pending))
 }

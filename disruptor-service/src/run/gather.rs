@@ -30,41 +30,57 @@ pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
     if wiring.elsewhere.is_empty() {
         return Ok(());
     }
-    let unusable = |error| Failure::storage(format!("cannot listen in {}: {error}", directory.display()));
-    let listener = Listener::bind(directory).map_err(unusable)?;
-    let ring = ring_name(directory, wiring.ports.has_side_run.get()).map_err(unusable)?;
-    let mut missing = wiring.elsewhere.clone();
+    let listener = Listener::bind(directory).map_err(|error| cannot_listen(directory, error))?;
+    let has_side_run = wiring.ports.has_side_run.get();
+    let ring = ring_name(directory, has_side_run).map_err(|error| cannot_listen(directory, error))?;
     let mut links = Vec::new();
+    let gathered = accept_processes::<D>(shared, &listener, directory, wiring.elsewhere.clone(), &mut links);
+    // Even if the wait has failed, the status is cleared, and `wiring` gets the links so far.
+    shared.update(|current| current.status.missing_stages.clear());
+    let shared = Arc::clone(shared);
+    wiring.role = Some(Role::Main { ring, links, is_stopping: Box::new(move || shared.is_stopping()) });
+    gathered
+}
+
+/// Accepts processes until each of the `missing` stages has one, and adds a link for each to `links`. Fails
+/// if the service stops first, or if the listener fails.
+fn accept_processes<D: Declaration>(
+    shared: &Arc<Shared<D>>,
+    listener: &Listener,
+    directory: &Path,
+    mut missing: Vec<usize>,
+    links: &mut Vec<Arc<Link>>,
+) -> Result<(), Failure> {
     let mut warn_at = Some(Instant::now() + WARNING_DELAY);
-    let gathered = loop {
+    loop {
         let names: Vec<_> = missing.iter().map(|stage| D::STAGES[*stage].name).collect();
         if lock(&shared.current).status.missing_stages != names {
             shared.update(|current| current.status.missing_stages.clone_from(&names));
         }
         if missing.is_empty() {
-            break Ok(());
+            return Ok(());
         }
         if shared.is_stopping() {
-            break Err(stopping());
+            return Err(stopping());
         }
-        if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
+        if warn_at.is_some_and(|at| Instant::now() >= at) {
+            // Warn only once.
+            warn_at = None;
             warn::<D>(&names, directory);
         }
-        match listener.accept(STOP_POLL_INTERVAL) {
-            Ok(None) => {}
-            Ok(Some(stream)) => {
-                // A process that isn't admitted sees the connection close, and tries again.
-                if let Ok(Some(link)) = admit::<D>(stream, shared, &mut missing) {
-                    links.push(link);
-                }
-            }
-            Err(error) => break Err(unusable(error)),
+        let accepted =
+            listener.accept(STOP_POLL_INTERVAL).map_err(|error| cannot_listen(directory, error))?;
+        let Some(stream) = accepted else { continue };
+        // `admit` removes the process's stages from `missing`. A process that isn't admitted sees the
+        // connection close, and tries again.
+        if let Ok(Some(link)) = admit::<D>(stream, shared, &mut missing) {
+            links.push(link);
         }
-    };
-    shared.update(|current| current.status.missing_stages.clear());
-    let shared = Arc::clone(shared);
-    wiring.role = Some(Role::Main { ring, links, is_stopping: Box::new(move || shared.is_stopping()) });
-    gathered
+    }
+}
+
+fn cannot_listen(directory: &Path, error: io::Error) -> Failure {
+    Failure::storage(format!("cannot listen in {}: {error}", directory.display()))
 }
 
 /// Removes the shared-memory ring that a run has left behind because it ended before every stage had

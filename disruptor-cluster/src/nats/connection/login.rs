@@ -13,27 +13,33 @@ use percent_encoding::percent_decode_str;
 use crate::Error;
 use crate::access::{Access, Address, hide_login, split};
 
-impl Access {
-    /// Moves the credentials from the URLs into connect options, and returns both. The NATS client ignores
-    /// credentials in a URL.
-    pub(crate) fn options(&self, addresses: &[String]) -> Result<(Vec<ServerAddr>, ConnectOptions), Error> {
-        let mut servers = Vec::new();
-        let mut first_login = None;
-        for address in addresses {
-            let wrong = |remedy| Error::Setting { setting: "nats", value: hide_login(address), remedy };
-            let Address { scheme, login, host } = split(address.trim());
-            first_login = first_login.or(login);
-            if login.is_some() && login != first_login {
-                return Err(wrong(
-                    "put the same login in every address, or put it only in the first address",
-                ));
-            }
-            let server = format!("{scheme}{host}").parse();
-            servers.push(server.map_err(|error| {
-                Error::nats("connect to the NATS servers", format_args!("{}: {error}", hide_login(address)))
-            })?);
+/// Returns the servers' addresses without their logins, and the login if any address has one. Fails if two
+/// addresses have different logins.
+fn parse_addresses(addresses: &[String]) -> Result<(Vec<ServerAddr>, Option<&str>), Error> {
+    let mut servers = Vec::new();
+    let mut first_login: Option<&str> = None;
+    for address in addresses {
+        let Address { scheme, login, host } = split(address.trim());
+        if first_login.is_none() {
+            first_login = login;
+        } else if login.is_some() && login != first_login {
+            let remedy = "put the same login in every address, or put it only in the first address";
+            return Err(Error::Setting { setting: "nats", value: hide_login(address), remedy });
         }
-        let mut options = self.login(first_login)?;
+        let server = format!("{scheme}{host}").parse::<ServerAddr>().map_err(|error| {
+            Error::nats("connect to the NATS servers", format_args!("{}: {error}", hide_login(address)))
+        })?;
+        servers.push(server);
+    }
+    Ok((servers, first_login))
+}
+
+impl Access {
+    /// Returns the servers' addresses, and the options for logging in and for TLS. A login in an address
+    /// moves to the options, because the NATS client ignores credentials in a URL.
+    pub(crate) fn options(&self, addresses: &[String]) -> Result<(Vec<ServerAddr>, ConnectOptions), Error> {
+        let (servers, login) = parse_addresses(addresses)?;
+        let mut options = self.login(login)?;
         if self.ca_file.is_some() || self.certificate_file.is_some() || self.key_file.is_some() {
             options = options.tls_client_config(self.tls()?).require_tls(true);
         }

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use disruptor_journal::BoxError;
+use disruptor_runtime::Sequence;
 
 use super::feed::{End, Place};
 use crate::agents::MessageType;
 use crate::agents::ring::AgentPoller;
-use crate::supervise::{AgentState, Retry, catch};
+use crate::supervise::{AgentState, Failure, Retry, catch};
 
 /// Runs one agent until the engine stops. Each call of `feed` creates the agent anew, and feeds it messages.
 pub(crate) fn run<M: MessageType>(
@@ -40,30 +41,51 @@ fn prepare_restart<M: MessageType>(
     reason: String,
     handled_before: u64,
 ) {
-    let shared = &place.shared;
-    let progress = &shared.progress;
-    let failed_message = progress.message();
+    // This is `None` if the agent wasn't handling a message.
+    let failed_message = place.shared.progress.message();
+    let failure = report_failure(place, failed_message, reason);
+    // If the message is at fault, `gives_up` also counts this failure against its attempts.
+    if let Some(message) = failed_message
+        && retry.gives_up(&failure, message)
+    {
+        make_dead_letter(place, message, &failure);
+        retry.reset();
+    } else {
+        back_off(place, retry, &failure, handled_before);
+    }
+    place.shared.progress.restart();
+}
+
+/// Ends the failed attempt, and shows the failure in the agent's status.
+fn report_failure<M: MessageType>(
+    place: &mut Place<M>,
+    failed_message: Option<Sequence>,
+    reason: String,
+) -> Failure {
     let failure = place.output.fail(reason);
-    let reason = failure.reason().to_owned();
     let halts = false;
-    progress.fail(reason.clone(), halts);
+    place.shared.progress.fail(failure.reason().to_owned(), halts);
+    // If the agent handles urgent messages first, none of them may overtake the failed message.
     if let Some(overtaking) = &mut place.overtaking
         && let Some(message) = failed_message
     {
         overtaking.note_failure(message);
     }
-    if let Some(message) = failed_message
-        && retry.gives_up(&failure, message)
-    {
-        shared.give_up(message, place.ring);
-        place.dead = Some((message, reason));
+    failure
+}
+
+fn make_dead_letter<M: MessageType>(place: &mut Place<M>, message: Sequence, failure: &Failure) {
+    place.shared.give_up(message, place.ring);
+    // The poller will deliver the message again, so the next run must know that it is a dead letter.
+    place.dead = Some((message, failure.reason().to_owned()));
+}
+
+/// Waits until the next attempt is due, or until the agent is told to stop. The delays start over if the
+/// agent's count of handled messages has changed from `handled_before`.
+fn back_off<M: MessageType>(place: &Place<M>, retry: &mut Retry, failure: &Failure, handled_before: u64) {
+    let shared = &place.shared;
+    if shared.progress.handled() != handled_before {
         retry.reset();
-    } else {
-        let has_made_progress = progress.handled() != handled_before;
-        if has_made_progress {
-            retry.reset();
-        }
-        progress.wait(retry.delay(&failure), |_| shared.stops());
     }
-    progress.restart();
+    shared.progress.wait(retry.delay(failure), |_| shared.stops());
 }

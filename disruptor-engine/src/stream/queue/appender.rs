@@ -64,11 +64,8 @@ impl<'a> Appender<'a> {
         }
     }
 
-    /// Publishes the new events, and returns the sequence of the first.
-    ///
-    /// Their sync starts at once, unless they wait for further events: for up to `linger`, or without a
-    /// linger, until a cork is dropped. They don't wait if several batches are waiting, or if the queue is
-    /// half full.
+    /// Publishes the new events, and returns the sequence of the first. Their sync may wait for up to
+    /// `linger`, so that further events share it. Zero means no linger.
     #[inline]
     pub(crate) fn finish(self, events: usize, linger: Duration) -> Sequence {
         let Self { queue, mut inner, reservation } = self;
@@ -78,19 +75,34 @@ impl<'a> Appender<'a> {
         debug_assert_eq!(inner.waiting.batches.last().map(Batch::end), Some(inner.next));
         let since = *inner.waiting.since.get_or_insert_with(Instant::now);
         inner.is_lingering = !linger.is_zero();
-        let has_several_batches = inner.waiting.batches.len() > 1;
-        if queue.is_half_full(&inner) || has_several_batches {
-            queue.wake(inner);
-            return first;
-        }
-        let is_delayed = inner.is_lingering || cork::holds_back(&mut inner.has_cork, || queue.this.upgrade());
-        if !is_delayed {
-            queue.wake(inner);
-        } else if inner.is_lingering && inner.lingers_until.is_none() {
+        schedule_sync(queue, inner, since, linger);
+        first
+    }
+}
+
+/// Starts the sync of the waiting events, or lets it wait for further events, and unlocks the queue. The
+/// first of these events was appended at `since`.
+#[inline]
+fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant, linger: Duration) {
+    // With this many events, nothing delays the sync.
+    let has_several_batches = inner.waiting.batches.len() > 1;
+    if queue.is_half_full(&inner) || has_several_batches {
+        queue.wake(inner);
+        return;
+    }
+    // With a linger, the sync waits for a deadline, which later events don't move.
+    if inner.is_lingering {
+        if inner.lingers_until.is_none() {
             inner.lingers_until = since.checked_add(linger);
             // The journal's thread only has to learn the new deadline.
             queue.unpark(inner);
         }
-        first
+        return;
+    }
+    // A publisher inside `corked` may delay the sync too, until a `Cork` is dropped. This call creates that
+    // guard if necessary.
+    let waits_for_cork = cork::holds_back(&mut inner.has_cork, || queue.this.upgrade());
+    if !waits_for_cork {
+        queue.wake(inner);
     }
 }

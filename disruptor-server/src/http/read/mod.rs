@@ -8,13 +8,16 @@ mod socket;
 mod start;
 
 use std::io;
+use std::ops::ControlFlow;
 
 use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::{State, WebSocketUpgrade};
 use axum::http::HeaderMap;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_KEY, USER_AGENT, VARY};
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, SEC_WEBSOCKET_KEY, USER_AGENT, VARY,
+};
 use axum::response::{IntoResponse, Response};
 use disruptor_engine::{Sequence, Start};
 use futures_util::{StreamExt, stream};
@@ -34,6 +37,7 @@ use super::last_event::LastEvent;
 use super::lookup::{check_stage, find};
 use super::problem::{ApiError, OtherResponses};
 use crate::lines::{Frame, Writer};
+use crate::pipeline::Reader;
 use crate::pipelines::Hosted;
 use outlet::Outlet;
 use reading::{End, Reading, Step, id_block};
@@ -164,49 +168,129 @@ pub(super) async fn read(
     }
     hosted.flush().await;
     let beginning = Beginning::find(&app, &pipeline, &hosted, &query, caller, &headers).await?;
-    let mut consumer = hosted.pipeline.reader(query.after.as_deref(), Start::At(beginning.sequence))?;
-    if let Some(key) = &query.key {
-        consumer = consumer.with_key(key);
-    }
-    // Browsers reconnect when an SSE stream ends, so SSE requests follow new events by default.
-    let follows = query.follow.unwrap_or(matches!(frame, Frame::ServerSent | Frame::Nothing));
-    let stream = hosted.pipeline.stream();
-    let end = stream.committed();
-    let writer = Writer::new(frame, query.bare.unwrap_or(false)).converting(hosted.pipeline.output_as_json());
-    let default_limit = if frame == Frame::Array { page::DEFAULT_EVENTS } else { u64::MAX };
-    let limit = query.limit.map_or(default_limit, |limit| limit.0);
-    let outlet = Outlet::new(connection.clone(), stream.memory().clone().with_client(caller.address));
-    let until = if follows { None } else { Some(end) };
-    let mut reading = Reading::new(&app, &hosted, consumer, writer, until, limit, outlet);
-    if !beginning.is_named {
-        reading.allow_later_start(beginning.sequence);
-    }
+    let consumer = open_consumer(&hosted, &query, beginning.sequence)?;
+    let plan = ReadPlan::new(&hosted, &query, frame, beginning);
+    let reading = plan.start(&app, consumer, &connection, caller);
     if let (Ok(_), Some(Extension(upgrade))) = (handshake, on_upgrade) {
         return Ok(socket::accept(&headers, upgrade, reading));
     }
-    if follows {
+
+    if plan.follows {
         connection.end_when_closed();
     }
-    let resume = beginning.event_before(&hosted, follows);
+    let resume = plan.beginning.event_before(&hosted, plan.follows);
     let body = match frame {
-        Frame::ServerSent => {
-            // Send the id of the event before the first requested event, so that a browser resumes there.
-            // Skip this if that event doesn't exist yet, because the server would reject the id as belonging
-            // to another pipeline.
-            let greets = beginning.last.is_none() && resume.sequence < stream.committed();
-            let greeting = if greets { Some(id_block(resume)) } else { None };
-            let empty_comment = ":\n\n";
-            streamed_body(reading, frame, greeting, Some(empty_comment))
-        }
-        Frame::Array => page::body(reading, beginning.sequence..end).await?,
-        Frame::Lines | Frame::Nothing => {
-            // The NDJSON heartbeat is a space, which parsers skip as whitespace before the next event. A
-            // newline would create an empty line, which isn't valid JSON.
-            let heartbeat = if takes_heartbeats(&headers) { Some(" ") } else { None };
-            streamed_body(reading, frame, None, heartbeat)
-        }
+        Frame::ServerSent => plan.server_sent_body(reading, resume),
+        Frame::Array => page::body(reading, plan.beginning.sequence..plan.end).await?,
+        Frame::Lines | Frame::Nothing => plan.lines_body(reading, &headers),
     };
-    Ok(with_headers(body, frame, &hosted, &query, &beginning, resume, until))
+    Ok(plan.with_headers(body, resume))
+}
+
+/// Returns a consumer of the events that the query's `after` and `key` select, from the sequence `first` on.
+fn open_consumer(hosted: &Hosted, query: &ReadQuery, first: Sequence) -> Result<Reader, ApiError> {
+    let mut consumer = hosted.pipeline.reader(query.after.as_deref(), Start::At(first))?;
+    if let Some(key) = &query.key {
+        consumer = consumer.with_key(key);
+    }
+    Ok(consumer)
+}
+
+/// Which events a request gets, and in which format.
+struct ReadPlan<'a> {
+    hosted: &'a Hosted,
+    query: &'a ReadQuery,
+    frame: Frame,
+    beginning: Beginning,
+    /// The sequence after the last event that was committed when reading began.
+    end: Sequence,
+    /// Whether reading goes on with new events, instead of stopping at `end`.
+    follows: bool,
+}
+
+impl<'a> ReadPlan<'a> {
+    fn new(hosted: &'a Hosted, query: &'a ReadQuery, frame: Frame, beginning: Beginning) -> Self {
+        // Browsers reconnect when an SSE stream ends, so SSE requests follow new events by default. So do
+        // WebSockets, whose frame is `Nothing`.
+        let follows = query.follow.unwrap_or(matches!(frame, Frame::ServerSent | Frame::Nothing));
+        let end = hosted.pipeline.stream().committed();
+        Self { hosted, query, frame, beginning, end, follows }
+    }
+
+    /// Returns the `Reading` that serializes the consumer's events for this client.
+    fn start(&self, app: &Shared, consumer: Reader, connection: &Connection, caller: Caller) -> Reading {
+        let pipeline = &self.hosted.pipeline;
+        let is_bare = self.query.bare.unwrap_or(false);
+        let writer = Writer::new(self.frame, is_bare).converting(pipeline.output_as_json());
+        let outlet =
+            Outlet::new(connection.clone(), pipeline.stream().memory().clone().with_client(caller.address));
+        let until = if self.follows { None } else { Some(self.end) };
+        let mut reading = Reading::new(app, self.hosted, consumer, writer, until, self.max_events(), outlet);
+        // A request that doesn't name its first event takes whatever retention has left.
+        if !self.beginning.is_named {
+            reading.allow_later_start(self.beginning.sequence);
+        }
+        reading
+    }
+
+    /// Returns the query's `limit`. Without one, only a page has a limit.
+    fn max_events(&self) -> u64 {
+        let default_limit = if self.frame == Frame::Array { page::DEFAULT_EVENTS } else { u64::MAX };
+        self.query.limit.map_or(default_limit, |limit| limit.0)
+    }
+
+    /// Returns a body of server-sent events. `resume` is the id of the event before the first requested one.
+    fn server_sent_body(&self, reading: Reading, resume: LastEvent) -> Body {
+        // A browser that has no id yet gets this one first, so that it resumes there. But the event must
+        // exist, or the server would reject the id as belonging to another pipeline.
+        let has_id = self.beginning.last.is_some();
+        let sends_id = !has_id && resume.sequence < self.hosted.pipeline.stream().committed();
+        let greeting = if sends_id { Some(id_block(resume)) } else { None };
+        let empty_comment = ":\n\n";
+        streamed_body(reading, self.frame, greeting, Some(empty_comment))
+    }
+
+    /// Returns a body of NDJSON.
+    fn lines_body(&self, reading: Reading, headers: &HeaderMap) -> Body {
+        // The heartbeat is a space, which parsers skip as whitespace before the next event. A newline would
+        // create an empty line, which isn't valid JSON.
+        let heartbeat = if takes_heartbeats(headers) { Some(" ") } else { None };
+        streamed_body(reading, self.frame, None, heartbeat)
+    }
+
+    /// Returns the response with this body. `resume` is the id with which the reader resumes if it receives
+    /// no event.
+    fn with_headers(&self, body: Body, resume: LastEvent) -> Response {
+        let headers = [
+            (CONTENT_TYPE, HeaderValue::from_static(media_type(self.frame))),
+            (CACHE_CONTROL, HeaderValue::from_static("no-store")),
+            (RESUME_ID, resume.to_header()),
+            (VARY, HeaderValue::from_static("accept")),
+            UNBUFFERED,
+        ];
+        // `Volatile` keeps a matching `ETag`, which changes only with a new event, from leading to 304.
+        let volatile = if self.may_change_without_new_event() { Some(Extension(Volatile)) } else { None };
+        let instance = self.hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
+        let tag = if self.follows { None } else { Some([self.etag_header()]) };
+        (headers, instance, volatile, tag, body).into_response()
+    }
+
+    /// Whether the same request may get another response although the pipeline has no new event.
+    fn may_change_without_new_event(&self) -> bool {
+        let depends_on_stage = self.query.after.is_some();
+        // Once retention removes events, it moves the beginning of a request that names no first event.
+        let depends_on_retention = self.beginning.oldest > 0 && !self.beginning.is_named;
+        depends_on_stage || depends_on_retention
+    }
+
+    /// Returns the `ETag`: the sequence of the last event, or with `strict_etag`, that event's whole id.
+    fn etag_header(&self) -> (HeaderName, HeaderValue) {
+        let last = self.end - 1;
+        match self.query.strict_etag {
+            Some(true) => LastEvent::of(self.hosted, last).to_tag(),
+            _ => entity_tag(last),
+        }
+    }
 }
 
 /// Chooses the format of a response that isn't a WebSocket.
@@ -222,41 +306,12 @@ fn choose_frame(headers: &HeaderMap, query: &ReadQuery) -> Frame {
     }
 }
 
-/// Returns the response to a read, with its headers. `resume` is the id with which the reader resumes if it
-/// receives no event. `until` is the sequence at which reading ends. It is `None` for a reader that follows
-/// new events, whose response has no `ETag`.
-fn with_headers(
-    body: Body,
-    frame: Frame,
-    hosted: &Hosted,
-    query: &ReadQuery,
-    beginning: &Beginning,
-    resume: LastEvent,
-    until: Option<Sequence>,
-) -> Response {
-    let media = match frame {
+fn media_type(frame: Frame) -> &'static str {
+    match frame {
         Frame::ServerSent => "text/event-stream",
         Frame::Array => "application/json",
         Frame::Lines | Frame::Nothing => "application/x-ndjson",
-    };
-    let headers = [
-        (CONTENT_TYPE, HeaderValue::from_static(media)),
-        (CACHE_CONTROL, HeaderValue::from_static("no-store")),
-        (RESUME_ID, resume.to_header()),
-        (VARY, HeaderValue::from_static("accept")),
-        UNBUFFERED,
-    ];
-    // The `ETag` changes only with a new event, but the response also changes with the progress of the stage
-    // in `after`, and with retention unless the request names its first event. In those cases, `Volatile`
-    // keeps a matching tag from leading to 304.
-    let is_volatile = query.after.is_some() || (beginning.oldest > 0 && !beginning.is_named);
-    let volatile = if is_volatile { Some(Extension(Volatile)) } else { None };
-    let instance = hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
-    let tag = until.map(|end| match query.strict_etag {
-        Some(true) => [LastEvent::of(hosted, end - 1).to_tag()],
-        _ => [entity_tag(end - 1)],
-    });
-    (headers, instance, volatile, tag, body).into_response()
+    }
 }
 
 /// Whether the client can handle NDJSON heartbeats. Older releases of the Rust client can't parse a line that
@@ -276,21 +331,31 @@ fn streamed_body(
     greeting: Option<String>,
     heartbeat: Option<&'static str>,
 ) -> Body {
+    // The state of this stream is the `Reading`, or `None` once the last part has been sent.
     let parts = stream::unfold(Some(Box::new(reading)), move |reading| async move {
         let mut reading = reading?;
-        loop {
-            match reading.next(WRITE_BYTES).await {
-                Step::Events { bytes, .. } => return Some((Ok(bytes), Some(reading))),
-                Step::Heartbeat => {
-                    if let Some(heartbeat) = heartbeat {
-                        return Some((Ok(Bytes::from(heartbeat)), Some(reading)));
-                    }
-                }
-                Step::End(end) => return last_part(end, &reading, frame).map(|part| (part, None)),
-            }
+        let next = next_bytes(&mut reading, heartbeat).await;
+        match next {
+            ControlFlow::Continue(bytes) => Some((Ok(bytes), Some(reading))),
+            ControlFlow::Break(end) => last_part(end, &reading, frame).map(|part| (part, None)),
         }
     });
     Body::from_stream(stream::iter(greeting.map(Bytes::from).map(Ok)).chain(parts))
+}
+
+/// Waits for the next bytes of a body, which are events or the `heartbeat`, or for the end of reading.
+async fn next_bytes(reading: &mut Reading, heartbeat: Option<&'static str>) -> ControlFlow<End, Bytes> {
+    loop {
+        match reading.next(WRITE_BYTES).await {
+            Step::Events { bytes, .. } => return ControlFlow::Continue(bytes),
+            Step::Heartbeat => {
+                if let Some(heartbeat) = heartbeat {
+                    return ControlFlow::Continue(Bytes::from(heartbeat));
+                }
+            }
+            Step::End(end) => return ControlFlow::Break(end),
+        }
+    }
 }
 
 /// Returns what follows the events of a body after reading has ended, if anything.

@@ -18,17 +18,23 @@ impl Reader {
     /// Runs the job after all earlier jobs. If no thread can start, the waiting jobs are dropped.
     pub(crate) fn run(self: &Arc<Self>, job: impl FnOnce() + Send + 'static) {
         let mut jobs = lock(&self.0);
-        let has_thread = jobs.is_some();
+        // The queue exists only while a thread works on it, so whoever creates it must start the thread.
+        let needs_thread = jobs.is_none();
         jobs.get_or_insert_default().push_back(Box::new(job));
         drop(jobs);
-        if !has_thread {
-            let thread = thread::Builder::new().name("service/retries".to_owned());
-            let reader = Arc::clone(self);
-            if background::spawn(thread, move || reader.work()).is_err() {
-                // Dropping a job can wake its caller, so that happens outside the lock.
-                let jobs = lock(&self.0).take();
-                drop(jobs);
-            }
+        if needs_thread {
+            self.start_thread();
+        }
+    }
+
+    /// Starts the thread that runs the jobs. If that fails, it drops the queue with the waiting jobs.
+    fn start_thread(self: &Arc<Self>) {
+        let thread = thread::Builder::new().name("service/retries".to_owned());
+        let reader = Arc::clone(self);
+        if background::spawn(thread, move || reader.work()).is_err() {
+            // Dropping a job can wake its caller, so that happens outside the lock.
+            let jobs = lock(&self.0).take();
+            drop(jobs);
         }
     }
 
