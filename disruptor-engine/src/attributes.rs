@@ -67,9 +67,12 @@ impl Attributes {
     #[must_use]
     pub fn remove_content_type(stored: &str) -> Option<String> {
         let (encoded, correlation) = split(stored);
-        let others = pairs(encoded.unwrap_or_default()).filter(|(name, _)| *name != Self::CONTENT_TYPE);
-        let others: String = others.map(|(name, value)| format!("{SEPARATOR}{name}={value}")).collect();
-        if others.is_empty() { correlation.map(str::to_owned) } else { Some(join(&others, correlation)) }
+        let kept = encode_without(encoded.unwrap_or_default(), Self::CONTENT_TYPE);
+        if kept.is_empty() {
+            // Without attributes, the correlation id is stored as it is.
+            return correlation.map(str::to_owned);
+        }
+        Some(join(&kept, correlation))
     }
 
     pub(crate) fn encoded(&self) -> Option<&str> {
@@ -80,6 +83,12 @@ impl Attributes {
 /// Returns the names and values of encoded attributes.
 pub(crate) fn pairs(encoded: &str) -> impl Iterator<Item = (&str, &str)> {
     encoded.split(SEPARATOR).filter_map(|pair| pair.split_once('='))
+}
+
+/// Returns encoded attributes without the one whose name is `left_out`.
+fn encode_without(encoded: &str, left_out: &str) -> String {
+    let kept = pairs(encoded).filter(|(name, _)| *name != left_out);
+    kept.map(|(name, value)| format!("{SEPARATOR}{name}={value}")).collect()
 }
 
 /// Returns the stored string that holds both the attributes and the correlation id.

@@ -69,19 +69,30 @@ impl Reader {
     /// # Errors
     /// Returns a [`ConsumeError`] if the event can't be read.
     pub fn next_within(&mut self, limit: Duration) -> Result<Option<Event<'_>>, ConsumeError> {
-        let sequence = loop {
-            let Some(event) = self.follow.next_event()? else {
-                if self.follow.wait(limit)? {
-                    continue;
-                }
+        loop {
+            if let Some(sequence) = self.copy_next_event()? {
+                let event =
+                    Event::decode(sequence, &self.stored).ok_or(ConsumeError::Envelope { sequence })?;
+                return Ok(Some(event));
+            }
+            let has_more = self.follow.wait(limit)?;
+            if !has_more {
                 return Ok(None);
-            };
+            }
+        }
+    }
+
+    /// Copies the next event that isn't a timer into `stored`, and returns its sequence. Returns `None` if
+    /// the journal has no such event yet.
+    #[inline]
+    fn copy_next_event(&mut self) -> Result<Option<Sequence>, ConsumeError> {
+        while let Some(event) = self.follow.next_event()? {
             if !Event::is_timer(event.bytes) {
                 self.stored.clear();
                 self.stored.extend_from_slice(event.bytes);
-                break event.sequence;
+                return Ok(Some(event.sequence));
             }
-        };
-        Event::decode(sequence, &self.stored).map(Some).ok_or(ConsumeError::Envelope { sequence })
+        }
+        Ok(None)
     }
 }

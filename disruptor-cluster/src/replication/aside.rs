@@ -20,15 +20,24 @@ const INFIX: &str = ".aside-";
 /// Returns the OS error if the directory can't be renamed, or its parent can't be listed.
 pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     let (parent, prefix) = parent_and_prefix(directory)?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    // The names must sort in the order of the moves, even if the clock was set back.
-    let newest = try_moved_aside(directory)?.iter().filter_map(|path| seconds_in(path)).max();
-    let first_seconds = now.max(newest.unwrap_or(0));
-    let mut paths = (first_seconds..).map(|seconds| parent.join(format!("{prefix}{seconds}")));
-    let aside = paths.find(|path| !path.exists()).expect("the numbers don't end");
+    let mut seconds = earliest_seconds(directory)?;
+    let path_at = |seconds: u64| parent.join(format!("{prefix}{seconds}"));
+    let mut aside = path_at(seconds);
+    while aside.exists() {
+        seconds += 1;
+        aside = path_at(seconds);
+    }
     fs::rename(directory, &aside)?;
     File::open(parent)?.sync_all()?;
     Ok(aside)
+}
+
+/// Returns the earliest time for the name of a directory that is moved aside now, in seconds since 1970.
+fn earliest_seconds(directory: &Path) -> io::Result<u64> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    // The names must sort in the order of the moves, even if the clock was set back.
+    let last_move = try_moved_aside(directory)?.iter().filter_map(|path| seconds_in(path)).max();
+    Ok(now.max(last_move.unwrap_or(0)))
 }
 
 /// Returns the directories that were [moved aside](move_aside) from this path and still exist, oldest first.
@@ -63,20 +72,28 @@ pub fn try_moved_aside(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Whether a stream has nothing that is worth moving aside. Timers, dead letters and consumers outlive its
-/// events.
+/// Whether a stream has nothing that is worth moving aside.
 pub(crate) fn is_blank(stream: &Stream) -> bool {
-    let has_nothing = || -> Result<bool, ConsumeError> {
-        if stream.first_sequence()? < stream.synced() {
-            return Ok(false);
-        }
-        let source = Source::new(stream, REPLICATE)?;
-        let has_timers = !source.old_timers()?.is_empty();
-        let has_dead_letters = !source.dead_letters(0, 1)?.is_empty();
-        let has_consumers = source.consumers().iter().any(|name| name != REPLICATE);
-        Ok(!has_timers && !has_dead_letters && !has_consumers)
-    };
-    stream.synced() == 0 || has_nothing().unwrap_or(false)
+    if stream.synced() == 0 {
+        return true;
+    }
+    // A stream that can't be read may have data.
+    let may_have_data = has_data(stream).unwrap_or(true);
+    !may_have_data
+}
+
+/// Whether a stream has events, timers, dead letters, or a consumer other than that of the replication.
+fn has_data(stream: &Stream) -> Result<bool, ConsumeError> {
+    let has_events = stream.first_sequence()? < stream.synced();
+    if has_events {
+        return Ok(true);
+    }
+    // These outlive the events.
+    let source = Source::new(stream, REPLICATE)?;
+    let has_timers = !source.old_timers()?.is_empty();
+    let has_dead_letters = !source.dead_letters(0, 1)?.is_empty();
+    let has_consumers = source.consumers().iter().any(|name| name != REPLICATE);
+    Ok(has_timers || has_dead_letters || has_consumers)
 }
 
 /// Returns the time in the name of a directory that was moved aside.

@@ -55,6 +55,92 @@ fn open_consumers<M: MessageType>(
     Ok((consumers, slowest_position))
 }
 
+/// Creates the state that a durable worker shares with the engine.
+fn durable_state(worker: &str, agent: &str, started: Instant, consumer: &Consumer) -> Arc<Shared> {
+    let shared = Arc::new(Shared::new(worker, agent, started, Some(consumer.stopper())));
+    // Assume that the agent has messages to replay, until its thread has checked.
+    shared.progress.set_starting(consumer.next_sequence() > 0);
+    shared
+}
+
+/// What the workers of an engine in memory need to know about their ring and about each other.
+struct InMemory {
+    slots: usize,
+    notes: Arc<ring::Notes>,
+    /// For each agent, the states of all workers that must handle a message before it.
+    upstream_states: BTreeMap<String, Vec<Arc<Shared>>>,
+}
+
+impl InMemory {
+    /// Returns everything that one worker needs in order to run.
+    fn setup<M: MessageType>(
+        &self,
+        settings: &Arc<Settings<M>>,
+        shared: &Arc<Shared>,
+        route: Route<M>,
+        output: Output<M>,
+    ) -> memory::Place<M> {
+        memory::Place {
+            route,
+            output,
+            before: self.upstream_states[&settings.name].clone(),
+            settings: Arc::clone(settings),
+            shared: Arc::clone(shared),
+            ring: self.slots,
+            notes: Arc::clone(&self.notes),
+            state: None,
+            dead: None,
+            overtaking: if settings.is_urgent_first { Some(memory::Overtaking::default()) } else { None },
+        }
+    }
+}
+
+fn agent_error(agent: &str, problem: &str) -> Error {
+    Error::Agent { agent: agent.to_owned(), problem: problem.to_owned() }
+}
+
+/// Fails if an agent uses `after`, which a stream that the user has opened doesn't support.
+fn refuse_after<M: MessageType>(agents: &[AgentOptions<M>]) -> Result<(), Error> {
+    let Some(agent) = agents.iter().find(|agent| !agent.settings.after.is_empty()) else { return Ok(()) };
+    let problem = "`after` needs an engine that opens its own stream; use `durable` instead of `on`";
+    Err(agent_error(&agent.settings.name, problem))
+}
+
+/// Returns the names of an agent's workers. Fails if the agent's name or its number of workers is invalid.
+fn worker_names<M: MessageType>(agent: &Settings<M>) -> Result<Vec<String>, Error> {
+    let name = &agent.name;
+    let is_name = name.starts_with(|first: char| first.is_ascii_alphabetic())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    if !is_name {
+        let problem = "choose a name of ASCII letters, digits and `_`, with a letter first";
+        return Err(agent_error(name, problem));
+    }
+    match agent.workers {
+        None => Ok(vec![name.clone()]),
+        Some(0) => Err(agent_error(name, "give it at least one worker")),
+        Some(count) => Ok((0..count).map(|index| format!("{name}_{index}")).collect()),
+    }
+}
+
+/// Returns an agent's chain: `< OWN >`, or `< UPSTREAM -> OWN >` if it waits for other agents.
+fn chain<M: MessageType>(agent: &Settings<M>, workers: &Workers) -> String {
+    let own: Vec<&str> = workers[&agent.name].iter().map(String::as_str).collect();
+    if agent.after.is_empty() {
+        return format!("< {} >", group(&own));
+    }
+    let upstream: Vec<&str> =
+        agent.after.iter().flat_map(|name| &workers[name]).map(String::as_str).collect();
+    format!("< {} -> {} >", group(&upstream), group(&own))
+}
+
+/// Writes the names of workers as one step of a chain: `a`, or `(a, b)` for several.
+fn group(names: &[&str]) -> String {
+    match names {
+        [name] => (*name).to_owned(),
+        _ => format!("({})", names.join(", ")),
+    }
+}
+
 impl<M: MessageType> EngineBuilder<M> {
     /// Starts all agents.
     ///
@@ -87,20 +173,18 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Opens the stream, unless the user has, and starts a thread with a named consumer for each worker.
     fn start_durable(self, workers: &Workers) -> Result<Engine<M>, Error> {
         let started = Instant::now();
-        let agent_with_upstream =
-            self.agents.iter().map(|agent| &agent.settings).find(|agent| !agent.after.is_empty());
-        let order = if agent_with_upstream.is_some() { Some(self.order(workers)) } else { None };
-        let (log, codec) = self.durable.expect("checked before");
+        let has_order = self.settings().any(|agent| !agent.after.is_empty());
+        let order = if has_order { Some(self.order(workers)) } else { None };
         let ring = self.ring.unwrap_or(self.stream.ring);
-        let stream = match (log, agent_with_upstream) {
-            (Log::Directory(directory), _) => Options { order, ring, ..self.stream }.open(directory)?,
-            (Log::Open(stream), None) => stream,
-            (Log::Open(_), Some(agent)) => {
-                let problem =
-                    "`after` needs an engine that opens its own stream; use `durable` instead of `on`";
-                return Err(Error::Agent { agent: agent.name.clone(), problem: problem.to_owned() });
+        let (log, codec) = self.durable.expect("checked before");
+        let stream = match log {
+            Log::Directory(directory) => Options { order, ring, ..self.stream }.open(directory)?,
+            Log::Open(stream) => {
+                refuse_after(&self.agents)?;
+                stream
             }
         };
+
         let mut engine = Engine::new(Backend::Durable(stream.clone(), codec), &self.agents);
         let mut places = self.places.of(&self.agents, workers)?.into_iter();
         for AgentOptions { settings, factory } in self.agents {
@@ -109,17 +193,13 @@ impl<M: MessageType> EngineBuilder<M> {
             let (consumers, slowest_position) = open_consumers(&stream, &settings, workers)?;
             let taken = Arc::new(Taken::from(slowest_position));
             for (index, (name, consumer)) in names.iter().zip(consumers).enumerate() {
-                let shared = Arc::new(Shared::new(name, &settings.name, started, Some(consumer.stopper())));
-                let route = Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&taken));
-                let output = engine.output(&settings, &shared);
-                // Assume that the agent has messages to replay, until its thread has checked.
-                shared.progress.set_starting(consumer.next_sequence() > 0);
+                let shared = durable_state(name, &settings.name, started, &consumer);
                 let setup = durable::Setup {
+                    route: Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&taken)),
+                    output: engine.output(&settings, &shared),
                     settings: Arc::clone(&settings),
                     factory: Arc::clone(&factory),
-                    route,
                     codec,
-                    output,
                     shared: Arc::clone(&shared),
                 };
                 let place = places.next().expect("each thread has one");
@@ -131,42 +211,29 @@ impl<M: MessageType> EngineBuilder<M> {
 
     /// Creates the ring, and starts a thread with a poller for each worker.
     fn start_in_memory(self, workers: &Workers) -> Result<Engine<M>, Error> {
-        let names = self.settings().flat_map(|agent| workers[&agent.name].clone()).collect();
+        let all_names = self.settings().flat_map(|agent| workers[&agent.name].clone()).collect();
         let slots = self.ring.unwrap_or(self.stream.ring);
-        let (ring, mut pollers) = ring::open(slots, &self.memory, &self.order(workers), names)?;
+        let (ring, mut pollers) = ring::open(slots, &self.memory, &self.order(workers), all_names)?;
         let notes = Arc::clone(&ring.notes);
         let mut engine = Engine::new(Backend::Memory(ring), &self.agents);
-        let mut thread_places = self.places.of(&self.agents, workers)?.into_iter();
+        let mut places = self.places.of(&self.agents, workers)?.into_iter();
         let states = shared_states(workers, notes.started);
-        let upstream_states = self.upstream_states(workers, &states);
+        let in_memory = InMemory { slots, notes, upstream_states: self.upstream_states(workers, &states) };
+
         for AgentOptions { settings, factory } in self.agents {
             let settings = Arc::new(settings);
             let names = &workers[&settings.name];
             let taken = Arc::new(Taken::default());
             for (index, name) in names.iter().enumerate() {
                 let shared = Arc::clone(&states[name]);
-                let place = memory::Place {
-                    route: Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&taken)),
-                    output: engine.output(&settings, &shared),
-                    before: upstream_states[&settings.name].clone(),
-                    settings: Arc::clone(&settings),
-                    shared: Arc::clone(&shared),
-                    ring: slots,
-                    notes: Arc::clone(&notes),
-                    state: None,
-                    dead: None,
-                    overtaking: if settings.is_urgent_first {
-                        Some(memory::Overtaking::default())
-                    } else {
-                        None
-                    },
-                };
+                let route = Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&taken));
+                let setup = in_memory.setup(&settings, &shared, route, engine.output(&settings, &shared));
                 let poller = pollers.take(name).expect("each worker has one");
                 let factory = Arc::clone(&factory);
                 let run = move || {
-                    memory::run(place, poller, |place, poller| factory.handle_in_memory(place, poller))
+                    memory::run(setup, poller, |setup, poller| factory.handle_in_memory(setup, poller))
                 };
-                engine.spawn(shared, thread_places.next().expect("each thread has one"), run)?;
+                engine.spawn(shared, places.next().expect("each thread has one"), run)?;
             }
         }
         Ok(engine)
@@ -194,73 +261,59 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Returns the names of all agents that must handle a message before this one, directly or not.
     fn all_before<'a>(&'a self, agent: &'a Settings<M>) -> Vec<&'a String> {
         let mut found: Vec<&String> = agent.after.iter().collect();
-        let mut next = 0;
-        while let Some(name) = found.get(next) {
-            let after = self.settings().filter(|agent| agent.name == **name).flat_map(|agent| &agent.after);
-            let new: Vec<_> = after.filter(|before| !found.contains(before)).collect();
+        // Visit each agent that was found, and append those directly before it, which are then visited too.
+        let mut visited = 0;
+        while visited < found.len() {
+            let upstream = self.directly_before(found[visited]);
+            let new: Vec<_> = upstream.filter(|name| !found.contains(name)).collect();
             found.extend(new);
-            next += 1;
+            visited += 1;
         }
         found
     }
 
+    /// Returns the names that the agent with this name has given to `after`.
+    fn directly_before<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a String> {
+        self.settings().filter(move |agent| agent.name == name).flat_map(|agent| &agent.after)
+    }
+
     /// Checks the agents' names and options, and returns the names of each agent's workers.
     fn workers(&self) -> Result<Workers, Error> {
-        let wrong = |agent: &str, problem: &str| Error::Agent {
-            agent: agent.to_owned(),
-            problem: problem.to_owned(),
-        };
-        let mut workers = BTreeMap::new();
-        for Settings { name, workers: count, .. } in self.settings() {
-            let is_name = name.starts_with(|first: char| first.is_ascii_alphabetic())
-                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-            if !is_name {
-                return Err(wrong(
-                    name,
-                    "choose a name of ASCII letters, digits and `_`, with a letter first",
-                ));
-            }
-            let names = match count {
-                None => vec![name.clone()],
-                Some(0) => return Err(wrong(name, "give it at least one worker")),
-                Some(count) => (0..*count).map(|index| format!("{name}_{index}")).collect(),
-            };
-            if workers.insert(name.clone(), names).is_some() {
-                return Err(wrong(name, "another agent has this name, so choose another one"));
+        let mut workers = Workers::new();
+        for agent in self.settings() {
+            let names = worker_names(agent)?;
+            if workers.insert(agent.name.clone(), names).is_some() {
+                return Err(agent_error(&agent.name, "another agent has this name, so choose another one"));
             }
         }
+        // An agent's options may name an agent that was added later, so they are checked in a second pass.
         for agent in self.settings() {
-            if agent.is_urgent_first && self.durable.is_some() {
-                return Err(wrong(&agent.name, "a durable stream has one order, so remove `urgent_first`"));
-            }
-            if agent.is_urgent_first && agent.share.is_by_load() {
-                return Err(wrong(
-                    &agent.name,
-                    "`urgent_first` needs `workers` instead of `workers_by_load`",
-                ));
-            }
-            if let Some(unknown) = agent.after.iter().find(|before| !workers.contains_key(*before)) {
-                let problem =
-                    format!("its upstream agent `{unknown}` doesn't exist: add an agent with that name");
-                return Err(wrong(&agent.name, &problem));
-            }
+            self.check_options(agent, &workers)?;
         }
         Ok(workers)
     }
 
+    /// Checks an agent's options `urgent_first` and `after`.
+    fn check_options(&self, agent: &Settings<M>, workers: &Workers) -> Result<(), Error> {
+        let refuse = |problem: &str| Err(agent_error(&agent.name, problem));
+        if agent.is_urgent_first && self.durable.is_some() {
+            return refuse("a durable stream has one order, so remove `urgent_first`");
+        }
+        if agent.is_urgent_first && agent.share.is_by_load() {
+            return refuse("`urgent_first` needs `workers` instead of `workers_by_load`");
+        }
+        if let Some(unknown) = agent.after.iter().find(|before| !workers.contains_key(*before)) {
+            let problem =
+                format!("its upstream agent `{unknown}` doesn't exist: add an agent with that name");
+            return refuse(&problem);
+        }
+        Ok(())
+    }
+
     /// Returns the order of all workers as chains, such as `< check > < check -> (save_0, save_1) >`.
     fn order(&self, workers: &Workers) -> String {
-        let group = |names: Vec<&str>| match &names[..] {
-            [name] => (*name).to_owned(),
-            names => format!("({})", names.join(", ")),
-        };
-        let names = |agent: &String| workers[agent].iter().map(String::as_str);
-        let chains = self.settings().map(|agent| {
-            let own = group(names(&agent.name).collect());
-            let before: Vec<_> = agent.after.iter().flat_map(names).collect();
-            if before.is_empty() { format!("< {own} >") } else { format!("< {} -> {own} >", group(before)) }
-        });
-        chains.collect::<Vec<_>>().join(" ")
+        let chains: Vec<_> = self.settings().map(|agent| chain(agent, workers)).collect();
+        chains.join(" ")
     }
 }
 

@@ -64,7 +64,7 @@ impl Consumers {
             files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         }
         let fence = Arc::new(Fence::take_over(stream));
-        let all = Self {
+        let empty = Self {
             directory,
             fence,
             memory,
@@ -75,23 +75,37 @@ impl Consumers {
             rolled_back: Mutex::default(),
         };
         let mut by_name = ByName::new();
-        let directory = &all.directory;
-        // The order lists each consumer after its upstream consumers.
-        for (name, upstream_names) in order.map_or(Ok(Vec::new()), order::read)? {
-            check_name(&name)?;
-            let upstream = upstream_names.iter().map(|it| Arc::clone(&by_name[it])).collect();
-            by_name.insert(name.clone(), Arc::new(all.open_named(&name, upstream)?));
+        if let Some(order) = order {
+            empty.open_ordered(order, &mut by_name)?;
         }
+        empty.open_remaining(&mut by_name)?;
+        Ok(Self { by_name: RwLock::new(by_name), ..empty })
+    }
+
+    /// Opens the consumers that `order` names, each with its upstream consumers, and adds them to `by_name`.
+    fn open_ordered(&self, order: &str, by_name: &mut ByName) -> Result<(), Error> {
+        for (name, upstream_names) in order::read(order)? {
+            check_name(&name)?;
+            // The order lists each consumer after its upstream consumers, so those are open already.
+            let upstream = upstream_names.iter().map(|it| Arc::clone(&by_name[it])).collect();
+            by_name.insert(name.clone(), Arc::new(self.open_named(&name, upstream)?));
+        }
+        Ok(())
+    }
+
+    /// Opens the consumers that have a directory and aren't in `by_name` yet, and adds them to it.
+    fn open_remaining(&self, by_name: &mut ByName) -> Result<(), Error> {
+        let directory = &self.directory;
         for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
             let entry = entry.map_err(Error::io("list", directory))?;
             if let Ok(name) = entry.file_name().into_string()
                 && check_name(&name).is_ok()
                 && !by_name.contains_key(&name)
             {
-                by_name.insert(name.clone(), Arc::new(all.open_named(&name, Vec::new())?));
+                by_name.insert(name.clone(), Arc::new(self.open_named(&name, Vec::new())?));
             }
         }
-        Ok(Self { by_name: RwLock::new(by_name), ..all })
+        Ok(())
     }
 
     fn open_named(&self, name: &str, upstream: Vec<Arc<Named>>) -> Result<Named, Error> {
@@ -189,8 +203,8 @@ impl Consumers {
     /// Returns the first event that any consumer may need, now or after a restart, or `None` if no consumer
     /// has a position.
     ///
-    /// The leader has removed the events below `released`. Groups and stateless consumers can skip those
-    /// events. A consumer whose name has the `HOLD_PREFIX` never counts as stateless.
+    /// The leader has removed the events below `released`. `Named::can_skip_events` says which consumers can
+    /// do without those.
     pub(crate) fn needed(&self, released: Sequence) -> Option<Sequence> {
         let by_name = self.read();
         by_name.values().filter_map(|consumer| consumer.needed(released)).min()

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use super::file::LazyFile;
 use crate::Error;
 
+const CHECKSUM_BYTES: usize = 4;
+
 /// The size of the checksum, the length and the counter.
 const HEAD_BYTES: usize = 16;
 
@@ -23,15 +25,22 @@ pub(super) struct Slots {
     writes: u64,
 }
 
+/// What an intact file holds.
+struct Save<'a> {
+    /// The counter: how many saves there have been, including this one.
+    writes: u64,
+    contents: &'a [u8],
+}
+
 impl Slots {
     pub(super) fn open(directory: &Path) -> Result<Self, Error> {
         let (first, first_bytes) = LazyFile::read(&path(directory, 0))?;
         let (second, second_bytes) = LazyFile::read(&path(directory, 1))?;
-        let writes = [first_bytes, second_bytes].iter().filter_map(|bytes| Some(decode(bytes)?.0)).max();
+        let writes = [first_bytes, second_bytes].iter().filter_map(|bytes| decode_counter(bytes)).max();
         Ok(Self { directory: directory.to_owned(), files: [first, second], writes: writes.unwrap_or(0) })
     }
 
-    /// Returns the contents of the last complete save.
+    /// Returns the contents of the last complete save, or `None` if there has been none.
     pub(super) fn read(&self) -> Result<Option<Vec<u8>>, Error> {
         let current = path(&self.directory, self.writes);
         let bytes = match std::fs::read(&current) {
@@ -39,7 +48,7 @@ impl Slots {
             read => read.map_err(Error::io("read", &current))?,
         };
         match decode(&bytes) {
-            Some((_, contents)) => Ok(Some(contents.to_vec())),
+            Some(save) => Ok(Some(save.contents.to_vec())),
             // No save has completed. The first save goes to file 1, so file 0 is empty even if that save was
             // torn.
             None if self.writes == 0 && bytes.is_empty() => Ok(None),
@@ -47,33 +56,40 @@ impl Slots {
         }
     }
 
-    /// Saves the contents durably, in the file that doesn't have the last complete save.
+    /// Saves the contents durably.
     pub(super) fn write(&mut self, contents: &[u8]) -> Result<(), Error> {
-        let writes = self.writes + 1;
-        let length = (contents.len() as u32).to_le_bytes();
-        let mut bytes = [&[0; 4], &length, &writes.to_le_bytes()[..], contents].concat();
-        let checksum = crc32c::crc32c(&bytes[4..]);
-        bytes[..4].copy_from_slice(&checksum.to_le_bytes());
-        bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
-        let file = &mut self.files[writes as usize % 2];
-        file.write_at(&bytes, 0)?;
-        // The file is opened for each save, because a stream may have a thousand groups.
-        file.sync()?;
-        file.close();
-        // After a failure, the next save overwrites the same file, so the last complete save stays intact.
-        self.writes = writes;
+        self.write_next_file(contents)?;
         // The first save also goes to the other file, to allocate its space. A group can then save
         // acknowledgements on a full disk, which lets retention free the disk.
-        if writes == 1 { self.write(contents) } else { Ok(()) }
+        if self.writes == 1 {
+            self.write_next_file(contents)?;
+        }
+        Ok(())
+    }
+
+    /// Writes and syncs the file that doesn't have the last complete save.
+    fn write_next_file(&mut self, contents: &[u8]) -> Result<(), Error> {
+        let writes = self.writes + 1;
+        let bytes = encode(writes, contents);
+        let file = &mut self.files[writes as usize % 2];
+        file.write_at(&bytes, 0)?;
+        file.sync()?;
+        // The file isn't kept open, because a stream may have a thousand groups.
+        file.close();
+        // Count the save only now. After a failure, the next save then overwrites the same file, so the last
+        // complete save stays intact.
+        self.writes = writes;
+        Ok(())
     }
 }
 
-/// Returns the index of a file that has lost a save, which may have been the last one. The first save goes to
-/// file 1 and the second to file 0, so both files must be readable once there was a second save.
+/// Returns the index of a file that has lost a save, which may have been the last one.
 pub(super) fn find_lost(files: [&[u8]; 2]) -> Option<usize> {
-    match files.map(|bytes| decode(bytes).map(|(writes, _)| writes)) {
+    match files.map(decode_counter) {
+        // Once there was a second save, both files must be intact.
         [Some(writes), None] if writes > 1 => Some(1),
         [None, Some(writes)] if writes > 1 => Some(0),
+        // The first save goes to file 1. So bytes in file 0 show that a save was complete, and now none is.
         [None, None] if !files[0].is_empty() => Some(0),
         _ => None,
     }
@@ -87,16 +103,33 @@ fn path(directory: &Path, writes: u64) -> PathBuf {
     directory.join(format!("snapshot.{}", writes % 2))
 }
 
-/// Returns the counter and the contents, if the checksum is right.
-fn decode(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (checksum, rest) = bytes.split_first_chunk()?;
-    let (length, rest) = rest.split_first_chunk()?;
-    let end = HEAD_BYTES + u32::from_le_bytes(*length) as usize;
-    let is_whole = crc32c::crc32c(bytes.get(4..end)?) == u32::from_le_bytes(*checksum);
-    if !is_whole {
+/// Returns a file's bytes: the checksum, the length of the contents, the counter, the contents, and padding.
+fn encode(writes: u64, contents: &[u8]) -> Vec<u8> {
+    let length = (contents.len() as u32).to_le_bytes();
+    // The checksum covers what follows it, so it is filled in afterwards.
+    let mut bytes = [&[0; CHECKSUM_BYTES][..], &length[..], &writes.to_le_bytes()[..], contents].concat();
+    let checksum = crc32c::crc32c(&bytes[CHECKSUM_BYTES..]);
+    bytes[..CHECKSUM_BYTES].copy_from_slice(&checksum.to_le_bytes());
+    bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
+    bytes
+}
+
+/// Reads what `encode` has written. Returns `None` if the bytes are too short, or the checksum is wrong.
+fn decode(bytes: &[u8]) -> Option<Save<'_>> {
+    let (checksum, rest) = bytes.split_first_chunk::<CHECKSUM_BYTES>()?;
+    let (length, rest) = rest.split_first_chunk::<4>()?;
+    let (writes, rest) = rest.split_first_chunk::<8>()?;
+    let contents = rest.get(..u32::from_le_bytes(*length) as usize)?;
+    let covered = &bytes[CHECKSUM_BYTES..HEAD_BYTES + contents.len()];
+    if crc32c::crc32c(covered) != u32::from_le_bytes(*checksum) {
         return None;
     }
-    Some((u64::from_le_bytes(*rest.first_chunk()?), &bytes[HEAD_BYTES..end]))
+    Some(Save { writes: u64::from_le_bytes(*writes), contents })
+}
+
+/// Returns a file's counter, if the file is intact.
+fn decode_counter(bytes: &[u8]) -> Option<u64> {
+    decode(bytes).map(|save| save.writes)
 }
 
 #[cfg(test)]

@@ -38,14 +38,8 @@ impl Cluster {
         let tombstones = Tombstones::read(data).map_err(|error| unreadable(data, error))?;
         let mut settings = settings.clone();
         let backend = start_backend(&mut settings, options, url, data)?;
-        // On Raft, the list itself waits for the other servers.
-        let is_alone = settings.seeds.is_empty() || backend.is_raft();
-        let restores = unfinished_restores(data);
-        let state = State {
-            restored: restores.definitions,
-            knows_restored: restores.is_complete,
-            ..State::default()
-        };
+        let join_timeout = join_timeout(&settings, &backend);
+        let state = initial_state(data);
         let cluster = Arc::new(Self {
             node: backend.settings().node.clone(),
             url: url.to_owned(),
@@ -64,13 +58,15 @@ impl Cluster {
             state: Mutex::new(state),
         });
         cluster.connect_pipelines();
-        // An announcement must wait until the replicas on disk are known, or it would start one of them
-        // twice, or start another pipeline in its directory.
+
+        // Another server's announcement of a pipeline must wait until the replicas on disk are known, or it
+        // would start one of them twice, or start another pipeline in its directory.
         let one_at_a_time = cluster.pipelines.lock_changes();
         dispatch::serve(&cluster).map_err(failed)?;
         cluster.open_replicas(records)?;
         drop(one_at_a_time);
-        cluster.start_threads(is_alone)?;
+
+        cluster.start_threads(join_timeout)?;
         Ok(cluster)
     }
 
@@ -82,15 +78,10 @@ impl Cluster {
         self.pipelines.kinds().relay_through(Box::new(Arc::downgrade(self)));
     }
 
-    /// Starts the replicas on this server's disk, without waiting for the list. The caller holds the change
-    /// lock.
+    /// Starts the replicas on this server's disk, without waiting for the cluster's list of pipelines. The
+    /// caller holds the change lock.
     fn open_replicas(&self, records: BTreeMap<String, Record>) -> Result<(), Error> {
-        // `find_replicas` has recorded each replica as lacking a cluster, which is no longer the reason.
-        for name in self.pipelines.failures().into_keys() {
-            if is_replica(&self.pipelines.directory().join(&name)) {
-                self.pipelines.fail(&name, vec![unopened(records.contains_key(&name))]);
-            }
-        }
+        self.explain_unopened_replicas(&records);
         for (name, record) in records {
             if lock(&self.tombstones).has(&name, record.listing.id) {
                 // The pipeline was deleted. Register the replica without starting it, so that the first
@@ -103,9 +94,21 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts the threads that gossip, probe the disk, look after each service, and reconcile with the list.
-    /// With `is_alone`, this server declares its pipelines without waiting for its seeds.
-    fn start_threads(self: &Arc<Self>, is_alone: bool) -> Result<(), Error> {
+    /// Corrects the recorded reason why each replica isn't open. Before the cluster started, `find_replicas`
+    /// recorded that it lacks a cluster.
+    fn explain_unopened_replicas(&self, records: &BTreeMap<String, Record>) {
+        for name in self.pipelines.failures().into_keys() {
+            if is_replica(&self.pipelines.directory().join(&name)) {
+                let has_id = records.contains_key(&name);
+                self.pipelines.fail(&name, vec![unopened(has_id)]);
+            }
+        }
+    }
+
+    /// Starts the cluster's threads: one that gossips, one that probes the disk, one for each service, and
+    /// one that follows the cluster's list of pipelines. The last waits up to `join_timeout` for another
+    /// server before it declares this server's pipelines.
+    fn start_threads(self: &Arc<Self>, join_timeout: Duration) -> Result<(), Error> {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {
             balancer.turn(cluster);
@@ -122,7 +125,7 @@ impl Cluster {
             let mut keeper = Keeper::new(Arc::clone(host));
             self.repeat("cluster-service", move |cluster| keeper.turn(cluster))?;
         }
-        let alone_until = Instant::now() + if is_alone { Duration::ZERO } else { JOIN_TIMEOUT };
+        let alone_until = Instant::now() + join_timeout;
         self.repeat("cluster-pipelines", move |cluster| cluster.keep_up(alone_until))
     }
 
@@ -140,6 +143,19 @@ impl Cluster {
         };
         thread::Builder::new().name(name.to_owned()).spawn(run).map(drop).map_err(Error::Start)
     }
+}
+
+/// Returns how long this server waits for its seeds before it declares pipelines.
+fn join_timeout(settings: &ClusterSettings, backend: &Backend) -> Duration {
+    // On Raft, the cluster's list of pipelines itself waits for the other servers.
+    if settings.seeds.is_empty() || backend.is_raft() { Duration::ZERO } else { JOIN_TIMEOUT }
+}
+
+/// Returns the state at startup. It has the pipelines that were restored from a backup, and may still have to
+/// be replicated.
+fn initial_state(data: &Path) -> State {
+    let restores = unfinished_restores(data);
+    State { restored: restores.definitions, knows_restored: restores.is_complete, ..State::default() }
 }
 
 /// Starts Raft if this server has peers, and otherwise connects to NATS.

@@ -91,17 +91,21 @@ impl Rules {
     }
 
     /// Returns a request's rule and the decoded name of the pipeline in its path. If no route matches, the
-    /// error has the methods that the path accepts.
+    /// error has the methods that the path accepts, which are none for an unknown path.
     pub(super) fn find<'a>(
         &self,
         method: &Method,
         path: &'a str,
     ) -> Result<(Rule, Option<Cow<'a, str>>), &Methods> {
-        let found = self.0.at(path).map_err(|_| &[][..])?;
+        let Ok(route) = self.0.at(path) else { return Err(&[][..]) };
+        let accepted = route.value.as_slice();
         let method = if method == Method::HEAD { &Method::GET } else { method };
-        let (_, rule) = found.value.iter().find(|(known, _)| known == method).ok_or(&found.value[..])?;
-        let name = found.params.get("pipeline");
-        Ok((*rule, name.map(|name| percent_encoding::percent_decode_str(name).decode_utf8_lossy())))
+        let Some((_, rule)) = accepted.iter().find(|(known, _)| known == method) else {
+            return Err(accepted);
+        };
+        let encoded_name = route.params.get("pipeline");
+        let name = encoded_name.map(|name| percent_encoding::percent_decode_str(name).decode_utf8_lossy());
+        Ok((*rule, name))
     }
 }
 

@@ -105,26 +105,37 @@ impl ServiceHost {
         Arc::strong_count(&self.connections) - 1
     }
 
-    /// Adjusts the options of the outputs stream, and chooses its first sequence in case it is new. That is
-    /// the sequence from `set_first_output`, or else the one after the outputs that the log's snapshot
-    /// covers, because a recovery doesn't produce those outputs again.
+    /// Adjusts the options of the outputs stream, and chooses its first sequence in case it is new.
     pub(crate) fn outputs_options(&self, options: Options) -> Options {
         let options = options.fallocate_in_bulk();
         let options = if self.replica.is_clustered() { options.share_retention() } else { options };
-        if let Some(first) = lock(&self.streams).first_output {
-            return options.first_sequence(first);
+        match self.choose_first_output() {
+            Some(first) => options.first_sequence(first),
+            None => options,
         }
-        let Some(log) = lock(&self.streams).log.clone() else { return options };
+    }
+
+    /// Returns the sequence at which a new outputs stream begins, or `None` to leave that option as it is.
+    fn choose_first_output(&self) -> Option<Sequence> {
+        let chosen_by_cluster = lock(&self.streams).first_output;
+        if chosen_by_cluster.is_some() {
+            return chosen_by_cluster;
+        }
+        let log = lock(&self.streams).log.clone()?;
+        // The next step reads a whole snapshot, so avoid it for an existing stream.
+        if self.has_outputs_beside(&log) {
+            return None;
+        }
+        // Begin after the outputs that the log's snapshot covers, because a recovery doesn't produce those
+        // again. If the snapshot can't be read, the service's recovery reports the error.
+        Some(disruptor_service::first_output(&log).unwrap_or(0))
+    }
+
+    /// Whether the outputs stream exists in the data directory that holds `log`.
+    fn has_outputs_beside(&self, log: &Stream) -> bool {
         // The log's stream is in `DATA/NAME/stream`.
-        let data = log.directory().ancestors().nth(2);
-        let has_outputs =
-            data.is_some_and(|data| data.join(outputs_name(&self.name)).join("stream").exists());
-        // `first_output` reads a whole snapshot, so avoid it for an existing stream.
-        if has_outputs {
-            return options;
-        }
-        // If the snapshot can't be read, the service's recovery reports the error.
-        options.first_sequence(disruptor_service::first_output(&log).unwrap_or(0))
+        let Some(data) = log.directory().ancestors().nth(2) else { return false };
+        data.join(outputs_name(&self.name)).join("stream").exists()
     }
 
     /// Gives the service the stream of one of its pipelines. Once the service has both streams, it starts to
@@ -138,22 +149,34 @@ impl ServiceHost {
         let is_log = is_log(definition);
         let mut streams = lock(&self.streams);
         if is_log {
-            // The stream starts to measure latencies only when they are first requested. Request them now, so
-            // that the first calls count too.
-            drop(stream.latencies());
-            streams.log = Some(stream);
-            self.replica.set_unconverted(self.replica.needs_replication() && !definition.is_replicated());
-            if let Some(isolation) = isolation {
-                self.backend.isolate(isolation);
-            }
-            streams.log_state =
-                if definition.is_replicated() { LogState::Restoring } else { LogState::Usable };
+            self.link_log(&mut streams, definition, stream, isolation);
         } else {
             streams.outputs = Some(stream);
             streams.first_output = None;
         }
         self.attach(&streams);
         Link { host: Arc::clone(self), is_log, is_released: AtomicBool::new(false) }
+    }
+
+    /// Makes `stream` the service's log. A replicated log isn't usable until it has been restored.
+    fn link_log(
+        &self,
+        streams: &mut Streams,
+        definition: &Definition,
+        stream: Stream,
+        isolation: Option<Arc<dyn Isolation>>,
+    ) {
+        // The stream starts to measure latencies only when they are first requested. Request them now, so
+        // that the first calls count too.
+        drop(stream.latencies());
+        streams.log = Some(stream);
+        let is_local = !definition.is_replicated();
+        // The service refuses calls while a log that must be replicated is still local.
+        self.replica.set_unconverted(self.replica.needs_replication() && is_local);
+        if let Some(isolation) = isolation {
+            self.backend.isolate(isolation);
+        }
+        streams.log_state = if is_local { LogState::Usable } else { LogState::Restoring };
     }
 
     /// Starts the service if it has both streams, and its log is usable.
@@ -219,12 +242,16 @@ impl Link {
     /// the outputs, for a released link, or while the log still waits to be replicated.
     pub(crate) fn lead(&self) {
         let mut streams = lock(&self.host.streams);
+        if streams.leads {
+            return;
+        }
         // Relaxed: the lock orders all accesses.
         let is_released = self.is_released.load(Ordering::Relaxed);
-        if !self.is_log || streams.leads || is_released || self.host.replica.is_unconverted() {
+        if !self.is_log || is_released || self.host.replica.is_unconverted() {
             return;
         }
         streams.leads = true;
+        // A service that isn't running yet gets the lead from `attach`.
         if streams.both().is_some() {
             self.host.backend.lead();
         }

@@ -44,24 +44,27 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Decides how many entries the feeder's next batch may have, and whether the feeder yields after it. A
-    /// standby uses small batches and yields, unless it has been behind for `MAX_YIELDING_TIME`.
+    /// Decides how many entries the feeder's next batch may have, and whether the feeder yields after it.
     pub(super) fn next_turn(&mut self, role: Role, clock: impl FnOnce() -> Instant) -> Turn {
+        let bulk = Turn { max_entries: BULK_ENTRIES, yields: false };
         match role {
             Role::Live { has_effects: false } => Turn { max_entries: LIVE_ENTRIES, yields: false },
-            Role::Standby if self.time_behind(clock()) < MAX_YIELDING_TIME => {
-                Turn { max_entries: STANDBY_ENTRIES, yields: true }
+            Role::Live { has_effects: true } | Role::Replaying => bulk,
+            Role::Standby => {
+                let now = clock();
+                // A standby counts as behind from its first turn after `note_caught_up`.
+                let behind_since = *self.behind_since.get_or_insert(now);
+                if now - behind_since < MAX_YIELDING_TIME {
+                    Turn { max_entries: STANDBY_ENTRIES, yields: true }
+                } else {
+                    bulk
+                }
             }
-            _ => Turn { max_entries: BULK_ENTRIES, yields: false },
         }
     }
 
     pub(super) fn note_caught_up(&mut self) {
         self.behind_since = None;
-    }
-
-    fn time_behind(&mut self, now: Instant) -> Duration {
-        now - *self.behind_since.get_or_insert(now)
     }
 }
 

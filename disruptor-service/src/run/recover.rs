@@ -20,6 +20,7 @@ use std::time::Duration;
 use disruptor_engine::{Consumer, HOLD_PREFIX, Position, Start, Stream};
 use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::HostWork;
+use disruptor_pipeline::Monitor;
 
 use super::effects;
 use super::feeder::{Feeder, Replicate};
@@ -36,7 +37,7 @@ use crate::base::sync::{catch, lock, time};
 use crate::calls::clients::Clients;
 use crate::channels::SavedChannels;
 use crate::recovery::watch::Watch;
-use crate::recovery::{judge, survey};
+use crate::recovery::{Survey, judge, survey};
 use crate::ring::effect_port::EffectPort;
 use crate::ring::parts::Part;
 use crate::ring::placement::{Placement, pin};
@@ -56,8 +57,10 @@ use crate::stored::manifest::{self, Manifest};
 use crate::stored::outputs::{self, OutputWriter, Produced, Tail, Written};
 use crate::stored::replies::Replies;
 
-/// Starts a run from the stored data. If `side_effects` are given, they are the effects' ports of a
-/// [side run](crate::ring::side_run), which then runs the effects instead of this run.
+/// Starts a run from the stored data.
+///
+/// If a [side run](crate::ring::side_run) runs the effects in place of this run, `side_effects` has the
+/// ports of those effects.
 pub(super) fn start<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -68,12 +71,15 @@ pub(super) fn start<D: Declaration>(
     if let Some(Err(reason)) = shared.signals.with_isolation(|it| it.begin_recovery()) {
         return Err(Failure::new(FailureKind::Crash, reason));
     }
+
+    // Read the stored data.
     let store = Store::open(log)?;
     let outputs_hold = hold_outputs(outputs)?;
     let (recovery, loaded) = Recovery::plan(shared, streams, decisions)?;
-    let tail = outputs::read_tail(outputs, recovery.cursor.next.max(recovery.decisions.accepted_below))?;
+    let tail = recovery.read_outputs_to_compare()?;
     recovery.report(loaded.status);
 
+    // Start the stages from the snapshot's contents.
     let (sender, parts) = channel();
     let ports = recovery.open_ports(side_effects, loaded.sessions, &loaded.states, sender)?;
     ports.channels.restore(loaded.channels, D::TARGETS);
@@ -81,15 +87,9 @@ pub(super) fn start<D: Declaration>(
     let mut wiring = recovery.wire(&ports, loaded.states, collector)?;
     let Launched { feed, monitor, join, host, replicate } = launch(shared, &mut wiring)?;
 
+    // Start the threads that write snapshots, feed the log to the stages, and run queries.
     let consumer = log.consumer(Start::At(recovery.cursor.next));
-    let handle = Arc::new(RunHandle {
-        stalls: Mutex::new(vec![None; ports.effects.len()]),
-        ports,
-        monitor,
-        stopper: consumer.stopper(),
-        requests: Mutex::default(),
-        watch: Mutex::new(recovery.watch()),
-    });
+    let handle = recovery.run_handle(ports, monitor, &consumer);
     let writer = recovery.snapshot_writer(&handle, store, outputs_hold, loaded.hash);
     let sequencer = recovery.sequencer(&handle.ports, loaded.continued);
     let feeder = recovery.feeder(&writer, consumer, sequencer, replicate, &wiring.placement);
@@ -99,6 +99,7 @@ pub(super) fn start<D: Declaration>(
         feeder: spawn_feeder(feeder, feed, host, &wiring.placement),
     };
     spawn_queries::<D>(&handle.ports);
+
     shared.update(|current| current.run = Some(Arc::clone(&handle)));
     Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, recovery.preconditions))
 }
@@ -108,6 +109,21 @@ pub(super) fn start<D: Declaration>(
 fn hold_outputs(outputs: &Stream) -> Result<Position, Failure> {
     let first = outputs.first_sequence().map_err(outputs::unavailable)?;
     outputs.position(&format!("{HOLD_PREFIX}service"), first).map_err(outputs::unavailable)
+}
+
+/// Returns the samples of the newest stored snapshot, if there is one.
+fn newest_samples(found: &Survey) -> Vec<Sample> {
+    found.snapshots.first().map_or_else(Vec::new, |newest| newest.snapshot.samples.clone())
+}
+
+/// Returns the sequence below which the log's entries were certainly handled, as the newest snapshot or the
+/// last stored output shows.
+fn handled_end(found: &Survey, written: Written) -> Sequence {
+    let snapshot_end = found.snapshots.first().map_or(0, |newest| newest.snapshot.cursor.next);
+    match written {
+        Written::UpTo(last_output) => snapshot_end.max(last_output.sequence + 1),
+        Written::Count(_) => snapshot_end,
+    }
 }
 
 /// The parts of the chosen snapshot that a run takes over, or those of an empty log.
@@ -197,26 +213,26 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let leads = shared.signals.leads.get();
         let note_version = log.note_version(manifest::NOTE);
         let found = survey(log, &lock(&shared.recipe), &shared.config, &decisions, Some(written))?;
+
+        // `judge` consumes the survey, so first copy what the run needs from it.
         let stored = found.manifest.clone();
         let snapshot_problem = found.problem.clone();
         let log_end = found.log.end;
-        let newest = found.snapshots.first().map(|newest| &newest.snapshot);
-        let samples = newest.map_or_else(Vec::new, |it| it.samples.clone());
-        let newest_end = newest.map_or(0, |it| it.cursor.next);
-        let handled_below = match written {
-            Written::UpTo(last_output) => newest_end.max(last_output.sequence + 1),
-            Written::Count(_) => newest_end,
-        };
-
+        let samples = newest_samples(&found);
+        let handled_below = handled_end(&found, written);
         let Plan { manifest, snapshot, snapshot_bytes, resharded, needs_snapshot } =
             judge(D::STAGES, &shared.config, found, leads)?;
-        let cursor = snapshot.as_ref().map_or(Cursor::START, |it| it.cursor);
+
+        let (cursor, produced) = match &snapshot {
+            Some(snapshot) => (snapshot.cursor, snapshot.produced),
+            None => (Cursor::START, Produced::NONE),
+        };
         assert!(cursor.next <= log_end, "the judge chooses only a snapshot that the log reaches");
-        let produced = snapshot.as_ref().map_or(Produced::NONE, |it| it.produced);
         let loaded = match snapshot {
             Some(snapshot) => Loaded::of::<D>(Arc::unwrap_or_clone(snapshot), snapshot_bytes)?,
             None => Loaded::empty(),
         };
+
         let preconditions =
             Preconditions { handled_below, needs_snapshot, has_resharded: !resharded.is_empty() };
         let planned_at = if leads { Some(log_end) } else { None };
@@ -242,7 +258,14 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         Ok((recovery, loaded))
     }
 
-    /// Shows in the status where the recovery begins and ends.
+    /// Reads the newest stored outputs, with which the replay compares its own.
+    fn read_outputs_to_compare(&self) -> Result<Tail, Failure> {
+        let first_compared = self.cursor.next.max(self.decisions.accepted_below);
+        outputs::read_tail(self.outputs, first_compared)
+    }
+
+    /// Tells the rest of the service what this recovery starts from: its range of the log, its snapshot, its
+    /// skips and its manifest.
     fn report(&self, snapshot: Option<SnapshotStatus>) {
         let first = self.cursor.next;
         self.shared.gate.set_processed(first);
@@ -254,19 +277,22 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             status.snapshot_problem.clone_from(&self.snapshot_problem);
             status.skips.clone_from(&self.decisions.skips);
             // A stored skip has the id of its stage, and the status shows the name.
-            for id in status.skips.iter_mut().filter_map(|skip| skip.stage.as_mut()) {
-                if let Some(stage) = self.manifest.stages.iter().find(|stage| stage.id == *id) {
-                    id.clone_from(&stage.name);
-                }
+            for stage in status.skips.iter_mut().filter_map(|skip| skip.stage.as_mut()) {
+                self.replace_id_with_name(stage);
             }
             current.manifest = Some(self.manifest.clone());
             current.followed_skips.extend(self.decisions.skipped_inputs());
         });
     }
 
-    /// Creates the ports, which the run's threads share. With `side_effects`, the effects' ports are those of
-    /// the side run, and otherwise their stored positions are opened. Of `states`, only the size is used, to
-    /// estimate what a clone for a snapshot would cost.
+    /// Replaces a stage's id with the stage's name, if the manifest has that id.
+    fn replace_id_with_name(&self, id: &mut String) {
+        if let Some(stage) = self.manifest.stages.iter().find(|stage| stage.id == *id) {
+            id.clone_from(&stage.name);
+        }
+    }
+
+    /// Creates the ports, which the run's threads share.
     fn open_ports(
         &self,
         side_effects: Option<Arc<[EffectPort]>>,
@@ -276,20 +302,27 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     ) -> Result<Arc<Ports>, Failure> {
         let has_side_run = side_effects.is_some();
         let effects = match side_effects {
+            // The side run runs the effects, so use its ports for them.
             Some(effects) => effects,
+            // This run has the effects, which resume at their stored positions.
             None => effects::open::<D>(self.log, &self.manifest)?.into(),
         };
         let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::clone(&self.shared.signals), parts));
         ports.has_side_run.set(has_side_run);
+        self.estimate_clone_cost(&ports, states);
+        ports.strict_from.set(self.manifest.strict_from);
+        ports.version.set(self.cursor.version.into());
+        ports.outputs.set(self.produced.count as i64);
+        Ok(ports)
+    }
+
+    /// Estimates from the size of the loaded `states` what it would cost to clone them for a snapshot.
+    fn estimate_clone_cost(&self, ports: &Ports, states: &[Saved]) {
         let loaded_bytes = states.iter().map(|saved| saved.bytes.len()).sum();
         *lock(&ports.clone_cost) = CloneCost::of_loaded(loaded_bytes, ports.usage());
         if self.shared.config.always_clones_states {
             lock(&ports.clone_cost).forbid_replays();
         }
-        ports.strict_from.set(self.manifest.strict_from);
-        ports.version.set(self.cursor.version.into());
-        ports.outputs.set(self.produced.count as i64);
-        Ok(ports)
     }
 
     fn collector(&self, replies: Replies, clients: Clients<D::Reply>, tail: Tail) -> Setup<D::Reply> {
@@ -334,6 +367,18 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         wiring.placement = lock(placement).clone();
         wiring.elsewhere = lock(recipe).places.elsewhere(D::STAGES, config).map_err(Failure::storage)?;
         Ok(wiring)
+    }
+
+    /// Creates the handle through which other threads reach the run. `consumer` is the feeder's.
+    fn run_handle(&self, ports: Arc<Ports>, monitor: Monitor, consumer: &Consumer) -> Arc<RunHandle> {
+        Arc::new(RunHandle {
+            stalls: Mutex::new(vec![None; ports.effects.len()]),
+            ports,
+            monitor,
+            stopper: consumer.stopper(),
+            requests: Mutex::default(),
+            watch: Mutex::new(self.watch()),
+        })
     }
 
     /// Creates the `Watch`, with which the run notices a manifest or a skip that is stored after it has
@@ -393,8 +438,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         sequencer
     }
 
-    /// Creates the feeder. The feeder and `writer` share one table of snapshot hashes: the feeder adds the
-    /// leader's hashes from the log, and `writer` adds this replica's, so that they are compared.
+    /// Creates the feeder, which passes the entries from `consumer` to the stages.
     fn feeder(
         &self,
         writer: &SnapshotWriter<D>,
@@ -403,8 +447,6 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         replicate: Option<usize>,
         placement: &Placement,
     ) -> Feeder<D> {
-        let skips = &self.decisions.skips;
-        let skipped_effects = skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
         Feeder {
             shared: Arc::clone(self.shared),
             holds_entry: false,
@@ -413,13 +455,28 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             replicate: Replicate::new(replicate),
             sequencer,
             handle: Arc::clone(&writer.handle),
+            // Both share this table. The feeder adds the leader's hashes from the log, and `writer` adds this
+            // replica's, so that they are compared.
             snapshot_hashes: Arc::clone(&writer.snapshot_hashes),
             accepted_below: self.decisions.accepted_below,
-            checked_from: skips.iter().map(|skip| skip.sequence + 1).fold(self.cursor.next, i64::max),
-            skipped_effects: skipped_effects.map(|skip| skip.sequence).collect(),
+            checked_from: self.first_after_skips(),
+            skipped_effects: self.skipped_effects(),
             effect_origins: self.manifest.effects().map(|effect| origin_of(&effect.id)).collect(),
             effects_version: None,
         }
+    }
+
+    /// Returns the first sequence of this run that comes after every skip.
+    fn first_after_skips(&self) -> Sequence {
+        let first = self.cursor.next;
+        let last_skipped = self.decisions.skips.iter().map(|skip| skip.sequence).max();
+        last_skipped.map_or(first, |last| first.max(last + 1))
+    }
+
+    /// Returns the sequences at which an effect is skipped.
+    fn skipped_effects(&self) -> Vec<Sequence> {
+        let of_effects = self.decisions.skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
+        of_effects.map(|skip| skip.sequence).collect()
     }
 }
 
@@ -454,9 +511,7 @@ fn spawn_snapshots<D: Declaration>(
     spawn::<D>("snapshots", &ports, move || writer.run(&parts))
 }
 
-/// Starts the feeder. If it also runs stages, the ring has already started a thread for it, to which `host`
-/// sends it, and the result is `None`. Otherwise the feeder gets a new thread, which is returned. If that
-/// thread can't start, the run fails.
+/// Starts the feeder. Returns its thread if it has got one of its own.
 fn spawn_feeder<D: Declaration>(
     feeder: Feeder<D>,
     feed: Box<dyn Feed<D::Event>>,
@@ -464,19 +519,24 @@ fn spawn_feeder<D: Declaration>(
     placement: &Placement,
 ) -> Option<JoinHandle<()>> {
     if let Some(host) = host {
-        // If that thread has ended, the ring has failed, which the supervisor notices.
+        // The feeder also runs stages, so the ring has already started a thread that waits for it. If that
+        // thread has ended, the ring has failed, which the supervisor notices.
         drop(host.send(Box::new(move |guests| feeder.run(feed, Some(guests)))));
         return None;
     }
     let core = placement.cores.first().copied();
     let ports = Arc::clone(&feeder.handle.ports);
-    spawn::<D>("feeder", &ports, move || {
-        let pinned = core.map(pin);
-        if let Some(Err(error)) = &pinned {
-            feeder.handle.ports.fail(Failure::storage(error));
-        }
-        feeder.run(feed, None);
-    })
+    spawn::<D>("feeder", &ports, move || run_feeder_on(core, feeder, feed))
+}
+
+/// Runs the feeder on this thread, pinned to `core` if there is one. If the pinning fails, so does the run.
+fn run_feeder_on<D: Declaration>(core: Option<usize>, feeder: Feeder<D>, feed: Box<dyn Feed<D::Event>>) {
+    // Other pipelines avoid the core for as long as this value lives.
+    let pinned = core.map(pin);
+    if let Some(Err(error)) = &pinned {
+        feeder.handle.ports.fail(Failure::storage(error));
+    }
+    feeder.run(feed, None);
 }
 
 /// Starts the thread that runs queries, if any stage has a state. Nobody joins it, because a query may never

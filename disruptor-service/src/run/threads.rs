@@ -29,16 +29,24 @@ impl Threads {
         let ports = &handle.ports;
         ports.is_stopping.set(true);
         handle.ask(|requests| requests.stop = true);
-        (self.stages)(timeout);
+        let stop_stages = self.stages;
+        stop_stages(timeout);
+
         ports.has_ended.set(true);
-        ports.contribute(Part::End);
-        ports.queries.wake();
-        ports.channels.changed.notify(usize::MAX);
-        for port in &ports.workers {
-            port.desk.close();
-        }
+        end_waits(ports);
         join(self.snapshots);
         join(self.feeder);
+    }
+}
+
+/// Wakes the threads that wait for snapshots, queries or channels, so that they notice the end of the run,
+/// and fails the queries that are still queued.
+fn end_waits(ports: &Ports) {
+    ports.contribute(Part::End);
+    ports.queries.wake();
+    ports.channels.changed.notify(usize::MAX);
+    for port in &ports.workers {
+        port.desk.close();
     }
 }
 

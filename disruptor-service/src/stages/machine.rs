@@ -14,7 +14,7 @@ use crate::base::identity::Identity;
 use crate::base::slot::{Header, Slot};
 use crate::base::stamp::Stamp;
 use crate::base::sync::{catch, lock};
-use crate::channels::ChannelPorts;
+use crate::channels::{ChannelPorts, SavedChannels};
 use crate::config::Config;
 use crate::handler::state::State;
 use crate::ring::effect_port::EffectPort;
@@ -87,6 +87,38 @@ impl Results {
     }
 }
 
+/// The parts of a snapshot that a machine starts from.
+struct Loaded {
+    sessions: Sessions,
+    channels: SavedChannels,
+    cursor: Cursor,
+    continued: Identity,
+    states: Vec<Saved>,
+}
+
+impl Loaded {
+    /// Returns the parts for the start of the log.
+    fn empty() -> Self {
+        Self {
+            sessions: Sessions::default(),
+            channels: SavedChannels::default(),
+            cursor: Cursor::START,
+            continued: Identity::default(),
+            states: Vec::new(),
+        }
+    }
+
+    fn of(snapshot: Snapshot) -> Result<Self, Failure> {
+        Ok(Self {
+            sessions: snapshot.sessions()?,
+            channels: snapshot.channels,
+            cursor: snapshot.cursor,
+            continued: snapshot.continued,
+            states: snapshot.states,
+        })
+    }
+}
+
 pub(crate) struct Machine<D: Declaration> {
     ports: Arc<Ports>,
     parts: Receiver<Part>,
@@ -119,10 +151,11 @@ impl<D: Declaration> Machine<D> {
         )
     }
 
-    /// Returns a machine that repeats a live run from the entry after `snapshot`, without its effects. It
-    /// skips the checks of inputs and outputs, which the live run has already made for the entries below
-    /// `end`. [`freeze`](Self::freeze) moves the states out of this machine instead of cloning them, so call
-    /// `freeze` last.
+    /// Returns a machine that repeats a live run from the entry after `snapshot`, without its effects. The
+    /// live run has handled the entries below `end`.
+    ///
+    /// Call [`freeze`](Self::freeze) last, because it moves the states out of this machine instead of
+    /// cloning them.
     pub(crate) fn repeating(
         recipe: &Recipe<D>,
         config: &Config,
@@ -130,9 +163,11 @@ impl<D: Declaration> Machine<D> {
         basis: Basis,
         end: Sequence,
     ) -> Result<Self, Failure> {
-        let effects = effect_stages::<D>();
-        let mut machine = Self::wire(recipe, config, snapshot, basis, effects.collect())?;
+        let left_out = effect_stages::<D>().collect();
+        let mut machine = Self::wire(recipe, config, snapshot, basis, left_out)?;
+        // The live run has already checked the outputs of these entries.
         machine.sequencer.handled_below = end;
+        // It has also checked that no input has fields of a later build.
         machine.sequencer.has_later_input = false;
         machine.ports.gives_up_states.set(true);
         Ok(machine)
@@ -160,27 +195,27 @@ impl<D: Declaration> Machine<D> {
     fn wire(
         recipe: &Recipe<D>,
         config: &Config,
-        mut snapshot: Option<Snapshot>,
+        snapshot: Option<Snapshot>,
         basis: Basis,
         left_out: Vec<usize>,
     ) -> Result<Self, Failure> {
-        let sessions = snapshot.as_ref().map(Snapshot::sessions).transpose()?.unwrap_or_default();
-        let channels = snapshot.as_mut().map(|it| std::mem::take(&mut it.channels)).unwrap_or_default();
-        let cursor = snapshot.as_ref().map_or(Cursor::START, |it| it.cursor);
-        let (continued, states) = snapshot.map(|it| (it.continued, it.states)).unwrap_or_default();
+        let loaded = match snapshot {
+            Some(snapshot) => Loaded::of(snapshot)?,
+            None => Loaded::empty(),
+        };
 
         let effects = EffectPort::unstored::<D>();
         let (sender, parts) = channel();
-        let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::default(), sender));
-        ports.channels.restore(channels, D::TARGETS);
+        let ports = Arc::new(Ports::new::<D>(effects, loaded.sessions, Arc::default(), sender));
+        ports.channels.restore(loaded.channels, D::TARGETS);
 
         let skipped = basis.decisions.skipped_inputs();
         let manifest = basis.manifest.clone();
-        let mut sequencer = Sequencer::new(cursor, continued, config.version, skipped, &ports);
+        let mut sequencer = Sequencer::new(loaded.cursor, loaded.continued, config.version, skipped, &ports);
         sequencer.has_later_input = manifest.schemas.has_later_input(&config.contract);
         sequencer.strict_from = manifest.strict_from;
 
-        let mut wiring = Wiring::new(Arc::clone(&ports), basis, states, config);
+        let mut wiring = Wiring::new(Arc::clone(&ports), basis, loaded.states, config);
         wiring.elsewhere = left_out;
         let inline = recipe.inline(&mut wiring)?;
         let slot = Slot::new(D::event());
@@ -191,19 +226,29 @@ impl<D: Declaration> Machine<D> {
     /// Returns the stage's name and the worker's index for each stateful worker that gets this input. The
     /// result is empty if the input can't be decoded, or if a stage fails.
     pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
-        let call = Entry::Call { input, has_id: false, origin: Origin::Client, caller: None };
-        let is_routed =
-            self.sequencer.fill(&mut self.slot, Stamp::new(0, 0), call).is_ok() && self.run_slot().is_ok();
+        // A router's stateful workers don't run their handlers. A call only sets their `has_ignored_call`,
+        // which must be clear again for the next call.
+        if self.run_call(input).is_err() {
+            for port in &self.ports.workers {
+                port.has_ignored_call.set(false);
+            }
+            return Vec::new();
+        }
         let mut reached = Vec::new();
         for port in &self.ports.workers {
-            // A router's stateful workers don't run their handlers, and only set this flag when they get a
-            // call. `set` returns the flag's previous value.
-            let has_call = port.has_ignored_call.set(false);
-            if has_call && is_routed {
+            let was_set = port.has_ignored_call.set(false);
+            if was_set {
                 reached.push((D::STAGES[port.stage].name, port.worker as u32));
             }
         }
         reached
+    }
+
+    /// Runs an input through a router's stages, as a client's call with the sequence 0.
+    fn run_call(&mut self, input: &[u8]) -> Result<(), Failure> {
+        let call = Entry::Call { input, has_id: false, origin: Origin::Client, caller: None };
+        self.sequencer.fill(&mut self.slot, Stamp::new(0, 0), call)?;
+        self.run_slot()
     }
 
     /// Returns the sequence of the next entry.
@@ -290,39 +335,56 @@ impl<D: Declaration> Machine<D> {
         Ok(results)
     }
 
-    /// Does what the collector does in a running service: applies the entry's changes to the sessions and the
-    /// channels, and passes on its messages. Adds the outputs and the messages to `results`, and keeps the
-    /// changes of the scheduled calls in `schedule_changes`.
+    /// Finishes the entry as the collector does in a running service. Its outputs and messages go to
+    /// `results`, and its changes of the scheduled calls to `schedule_changes`.
     fn collect_outputs(&mut self, results: &mut Results) {
-        let mut all = Results::default();
-        for port in &self.ports.workers {
-            all.outputs.append(&mut lock(&port.outputs));
-        }
-        let header = &self.slot.header;
+        let produced = self.take_outputs();
         let mut sessions = lock(&self.ports.sessions);
+        self.update_sessions_and_channels(&mut sessions);
+        self.schedule_changes.clear();
+        for (output, encoded) in produced.outputs() {
+            if matches!(output.recipient, Recipient::Schedule) {
+                self.schedule_changes.push(output.payload.to_vec());
+            } else {
+                self.send_if_message(&output, &mut sessions);
+                results.outputs.extend_from_slice(encoded);
+            }
+        }
+        // The sessions' clients may now read the messages up to and including this entry's.
+        sessions.release(self.slot.header.sequence + 1);
+    }
+
+    /// Takes everything that the workers have produced, in the order of the workers.
+    fn take_outputs(&self) -> Results {
+        let mut produced = Results::default();
+        for port in &self.ports.workers {
+            produced.outputs.append(&mut lock(&port.outputs));
+        }
+        produced
+    }
+
+    /// Applies what the entry itself changes in the sessions or the channels, if anything.
+    fn update_sessions_and_channels(&self, sessions: &mut Sessions) {
+        let header = &self.slot.header;
         if header.has(Header::CHANGES_SESSIONS) {
             sessions.apply(header.stamp());
         }
         if header.has(Header::DELIVERY) {
             self.ports.channels.apply_delivery();
         }
-        self.schedule_changes.clear();
-        for (Output { recipient, payload, .. }, encoded) in all.outputs() {
-            match recipient {
-                Recipient::Stream(_) => {}
-                Recipient::Session(session) => sessions.push(session, header.stamp(), payload),
-                Recipient::Service(target) => {
-                    let max_backlog = usize::MAX;
-                    self.ports.channels.send(target, header.time, payload, max_backlog);
-                }
-                Recipient::Schedule => {
-                    self.schedule_changes.push(payload.to_vec());
-                    continue;
-                }
+    }
+
+    /// Queues an output for its recipient, if that is a session or another service.
+    fn send_if_message(&self, output: &Output<'_>, sessions: &mut Sessions) {
+        let header = &self.slot.header;
+        match output.recipient {
+            Recipient::Session(session) => sessions.push(session, header.stamp(), output.payload),
+            Recipient::Service(target) => {
+                let max_backlog = usize::MAX;
+                self.ports.channels.send(target, header.time, output.payload, max_backlog);
             }
-            results.outputs.extend_from_slice(encoded);
+            Recipient::Stream(_) | Recipient::Schedule => {}
         }
-        sessions.release(header.sequence + 1);
     }
 
     /// Runs the slot through all stages. An error is the failure that a wrapper has recorded, if there is
@@ -403,14 +465,19 @@ fn run_query(port: &Port, query: Query) {
     port.desk.serve();
 }
 
-/// Shows bytes as text if they are text, and otherwise in hexadecimal with the prefix `0x`.
+/// Shows bytes as text if they are plain text, and otherwise in hexadecimal with the prefix `0x`.
 pub(crate) fn show(bytes: &[u8]) -> String {
     match str::from_utf8(bytes) {
-        Ok(text) if !text.starts_with("0x") && text.trim() == text && !text.contains(char::is_control) => {
-            text.into()
-        }
+        Ok(text) if is_plain_text(text) => text.into(),
         _ => bytes.iter().fold("0x".to_owned(), |text, byte| text + &format!("{byte:02x}")),
     }
+}
+
+/// Whether a text can be shown as it is, without being misread.
+fn is_plain_text(text: &str) -> bool {
+    let looks_hexadecimal = text.starts_with("0x");
+    let has_outer_whitespace = text.trim() != text;
+    !looks_hexadecimal && !has_outer_whitespace && !text.contains(char::is_control)
 }
 
 /// Reads what [`show`] has written.

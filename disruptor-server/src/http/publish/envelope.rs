@@ -82,10 +82,9 @@ impl RequestKey {
         Some(Self { key: key.to_owned(), part: Some(number.parse().ok()?), end })
     }
 
-    /// Returns the stream's idempotency key for `events` consecutive events that follow `before` earlier
-    /// events of the request. The key marks them as the request's last events, unless the caller overrides
-    /// that with `followed_by`. Fails if the request has more than `MAX_EVENTS_WITH_KEY` events.
-    fn cover(&self, before: u64, events: usize) -> Result<IdempotencyKey<'_>, ApiError> {
+    /// Returns the stream's idempotency key for `events` events that follow `before` earlier ones, as if the
+    /// request ended with them. Fails if that makes more than `MAX_EVENTS_WITH_KEY` events in all.
+    fn stream_key(&self, before: u64, events: usize) -> Result<IdempotencyKey<'_>, ApiError> {
         if before + events as u64 > MAX_EVENTS_WITH_KEY {
             let detail =
                 format!("a request with an Idempotency-Key can have at most {MAX_EVENTS_WITH_KEY} events");
@@ -97,6 +96,17 @@ impl RequestKey {
             Some(part) => key.part(part),
             None => key,
         })
+    }
+}
+
+/// Adapts a request's key to a chunk that follows `before` earlier events of the request. `next` is what
+/// follows the chunk, or `None` at the end of the request, for which the key already says that.
+#[inline]
+fn key_for_chunk(key: IdempotencyKey<'_>, before: u64, next: Option<Next>) -> IdempotencyKey<'_> {
+    let key = key.after(before as u32);
+    match next {
+        Some(next) => key.followed_by(next),
+        None => key,
     }
 }
 
@@ -135,30 +145,32 @@ impl Envelope {
         media: Media,
         body: &[u8],
     ) -> Result<(), ApiError> {
-        // A binary CloudEvent already has the content type among its attributes.
-        if self.is_binary_cloud_event() {
-            return Ok(());
-        }
-        let is_structured = matches!(self.cloud_mode, Some(Mode::Structured));
-        let declared = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
-        let kept = match media {
-            Media::Lines | Media::Unknown => return Ok(()),
-            Media::Bytes => declared,
-            Media::Json if is_structured => content::CLOUD_EVENT,
-            Media::Json => {
-                let is_plain = content::essence(declared).eq_ignore_ascii_case(content::JSON);
-                // An array is split, and its type doesn't describe its elements.
-                if is_plain || body.trim_ascii_start().starts_with(b"[") {
-                    return Ok(());
-                }
-                declared
-            }
-        };
+        let Some(kept) = self.content_type_to_keep(headers, media, body) else { return Ok(()) };
         // A tab is the only control character that a header can have, and means the same as a space.
         let kept = kept.replace('\t', " ");
         let attributes = self.content_type.insert(Attributes::default());
         attributes.add(Attributes::CONTENT_TYPE, &kept)?;
         Ok(())
+    }
+
+    /// Returns the content type to store with each event of the request, if any.
+    fn content_type_to_keep<'a>(&self, headers: &'a HeaderMap, media: Media, body: &[u8]) -> Option<&'a str> {
+        // A binary CloudEvent already has the content type among its attributes.
+        if self.is_binary_cloud_event() {
+            return None;
+        }
+        let is_structured_cloud_event = matches!(self.cloud_mode, Some(Mode::Structured));
+        let declared = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
+        match media {
+            Media::Lines | Media::Unknown => None,
+            Media::Bytes => Some(declared),
+            Media::Json if is_structured_cloud_event => Some(content::CLOUD_EVENT),
+            // Plain JSON is stored without a type.
+            Media::Json if content::essence(declared).eq_ignore_ascii_case(content::JSON) => None,
+            // An array is split, and its type doesn't describe its elements.
+            Media::Json if body.trim_ascii_start().starts_with(b"[") => None,
+            Media::Json => Some(declared),
+        }
     }
 
     fn attributes(&self) -> Option<&Attributes> {
@@ -257,12 +269,13 @@ impl Envelope {
     pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), ApiError> {
         let Some(key) = &self.key else { return Ok(()) };
         let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part, before));
-        Ok(hosted.pipeline.stream().publisher().check_key(key.cover(before, events.len())?, messages)?)
+        let publisher = hosted.pipeline.stream().publisher();
+        Ok(publisher.check_key(key.stream_key(before, events.len())?, messages)?)
     }
 
-    /// Queues events in chunks of `max_events`, or all at once if the request has a condition. It doesn't
-    /// wait for their commit, but adds each chunk's receipt to `sent`, which keeps the earlier chunks after a
-    /// failure. The caller holds the [claim](Self::claim).
+    /// Queues events, and adds their receipts to `sent` without waiting for their commit. They go in chunks
+    /// of `max_events`, or all at once if the request has a condition. The caller holds the
+    /// [claim](Self::claim).
     pub(super) async fn publish(
         &self,
         hosted: &Hosted,
@@ -271,33 +284,50 @@ impl Envelope {
         place: Place<'_>,
         sent: &mut Vec<Sent>,
     ) -> Result<(), ApiError> {
-        let Place { mut before, previous, next } = place;
-        let has_fields = self.has_fields();
-        let request_key = self.key.as_ref().map(|key| key.cover(before, events.len())).transpose()?;
-        if let Some(expectation) = &self.expectation {
-            // Box this future, so that the futures of all other requests stay small.
-            let receipt = Box::pin(self.publish_if(hosted, expectation, request_key, events)).await?;
-            if !events.is_empty() {
-                sent.push(Sent { receipt, events: events.len() as u64 });
-            }
-            return Ok(());
+        let key = match &self.key {
+            Some(key) => Some(key.stream_key(place.before, events.len())?),
+            None => None,
+        };
+        let Some(expectation) = &self.expectation else {
+            return self.publish_chunks(hosted, key, events, max_events, place, sent).await;
+        };
+        // Box this future, so that the futures of all other requests stay small.
+        let receipt = Box::pin(self.publish_if(hosted, expectation, key, events)).await?;
+        if !events.is_empty() {
+            sent.push(Sent { receipt, events: events.len() as u64 });
         }
-        let events_at_end = before + events.len() as u64;
-        for part in events.parts(max_events) {
-            let has_more_parts = before + (part.len() as u64) < events_at_end;
-            let next = if has_more_parts { Some(Next::Event) } else { next };
-            let mut part_key = request_key.map(|key| key.after(before as u32));
-            if let Some(next) = next {
-                part_key = part_key.map(|key| key.followed_by(next));
-            }
-            let previous = sent.last().map(|sent| &sent.receipt).or(previous);
+        Ok(())
+    }
+
+    /// Queues events in chunks of `max_events`, and adds each chunk's receipt to `sent`. After a failure,
+    /// `sent` still has the earlier chunks.
+    async fn publish_chunks(
+        &self,
+        hosted: &Hosted,
+        key: Option<IdempotencyKey<'_>>,
+        events: &Events,
+        max_events: usize,
+        place: Place<'_>,
+        sent: &mut Vec<Sent>,
+    ) -> Result<(), ApiError> {
+        let has_fields = self.has_fields();
+        // These count events from the start of the request.
+        let mut start = place.before;
+        let end = start + events.len() as u64;
+        for chunk in events.parts(max_events) {
+            let length = chunk.len() as u64;
+            let is_last_chunk = start + length >= end;
+            let next = if is_last_chunk { place.next } else { Some(Next::Event) };
+            let chunk_key = key.map(|key| key_for_chunk(key, start, next));
+            // Nothing is published if the events before this chunk were lost, so the request has no gap.
+            let previous = sent.last().map(|sent| &sent.receipt).or(place.previous);
             let receipt = if has_fields {
-                hosted.publish(previous, part_key, self.messages(part, before)).await?
+                hosted.publish(previous, chunk_key, self.messages(chunk, start)).await?
             } else {
-                hosted.publish(previous, part_key, messages(part)).await?
+                hosted.publish(previous, chunk_key, messages(chunk)).await?
             };
-            before += part.len() as u64;
-            sent.push(Sent { receipt, events: part.len() as u64 });
+            sent.push(Sent { receipt, events: length });
+            start += length;
         }
         Ok(())
     }

@@ -16,8 +16,7 @@ use crate::pipelines::Hosted;
 
 impl LastEvent {
     /// Fails with 410 if the reader's last event isn't an event of this pipeline, as after the pipeline was
-    /// recreated. If the event isn't committed here, a standby asks the leader. Fails with 503 if the answer
-    /// isn't known yet.
+    /// recreated. Fails with 503 if the answer isn't known yet.
     pub(super) async fn verify(
         self,
         app: &Shared,
@@ -26,30 +25,51 @@ impl LastEvent {
         caller: Caller,
         headers: &HeaderMap,
     ) -> Result<(), ApiError> {
+        let outputs_of = replicated_service_of(app, name, hosted);
         // Don't compare instance ids for the outputs of a replicated service. Each replica has its own
         // outputs pipeline with a different id, although the events are the same.
-        let outputs_of = replicated_service_of(app, name, hosted);
-        let instance = if outputs_of.is_none() { self.instance } else { None };
-        if instance.is_some_and(|instance| hosted.lacks(instance, self.sequence)) {
-            return Err(replaced(name, self));
+        if outputs_of.is_none() {
+            self.check_instance(name, hosted)?;
         }
         if self.sequence < hosted.pipeline.stream().committed() {
-            let Some(time) = self.time else { return Ok(()) };
-            let has_other_time = hosted.time_of(self.sequence).is_some_and(|own| own != time);
-            return if has_other_time { Err(replaced(name, self)) } else { Ok(()) };
+            return self.check_time(name, hosted);
         }
-        // The event isn't committed here, but this replica may just be behind the server that the reader used
+        // The event isn't committed here, but a standby may just be behind the server that the reader used
         // before.
         if let Some(leader) = Leader::find(app, outputs_of.unwrap_or(name), headers).await? {
-            let is_unknown = self.is_unknown_to(leader, app, name, caller, headers).await?;
-            return if is_unknown { Err(replaced(name, self)) } else { Ok(()) };
+            return self.check_with_leader(leader, app, name, caller, headers).await;
         }
+        self.confirm_absent(app, name, hosted, outputs_of).await?;
+        Err(replaced(name, self))
+    }
+
+    /// Fails with 410 if the event's instance id shows that this pipeline lacks the event.
+    fn check_instance(self, name: &str, hosted: &Hosted) -> Result<(), ApiError> {
+        let Some(instance) = self.instance else { return Ok(()) };
+        if hosted.lacks(instance, self.sequence) { Err(replaced(name, self)) } else { Ok(()) }
+    }
+
+    /// Fails with 410 if the committed event with this sequence has another time.
+    fn check_time(self, name: &str, hosted: &Hosted) -> Result<(), ApiError> {
+        let Some(time) = self.time else { return Ok(()) };
+        let has_other_time = hosted.time_of(self.sequence).is_some_and(|own| own != time);
+        if has_other_time { Err(replaced(name, self)) } else { Ok(()) }
+    }
+
+    /// Succeeds only if this server lacks the event, both before and after it has confirmed that it leads.
+    async fn confirm_absent(
+        self,
+        app: &Shared,
+        name: &str,
+        hosted: &Hosted,
+        outputs_of: Option<&str>,
+    ) -> Result<(), ApiError> {
         self.check_absent(app, hosted, outputs_of)?;
         // This server may have lost the lead without knowing it, and its successor may have the event.
         confirm_end(app, outputs_of.unwrap_or(name)).await?;
+        // The event may have arrived during that wait.
         let current = find(app, name)?;
-        self.check_absent(app, &current, outputs_of)?;
-        Err(replaced(name, self))
+        self.check_absent(app, &current, outputs_of)
     }
 
     /// Succeeds only if this server has no event with this sequence, not even an uncommitted one, and isn't
@@ -64,15 +84,15 @@ impl LastEvent {
         Ok(())
     }
 
-    /// Asks the leader whether it would reject a reader that resumes after this event.
-    async fn is_unknown_to(
+    /// Fails with 410 if the leader would reject a reader that resumes after this event.
+    async fn check_with_leader(
         self,
         leader: Leader,
         app: &Shared,
         name: &str,
         caller: Caller,
         headers: &HeaderMap,
-    ) -> Result<bool, ApiError> {
+    ) -> Result<(), ApiError> {
         let request = Request::get(format!("/api/v1/disruptor/{name}/events?limit=0")).body(Body::empty());
         let mut request = request.expect("the name is that of a pipeline");
         request.headers_mut().clone_from(headers);
@@ -81,7 +101,7 @@ impl LastEvent {
         if status.is_server_error() {
             return Err(ApiError::later(format!("the leader can't confirm event {}", self.sequence)));
         }
-        Ok(status == StatusCode::GONE)
+        if status == StatusCode::GONE { Err(replaced(name, self)) } else { Ok(()) }
     }
 }
 

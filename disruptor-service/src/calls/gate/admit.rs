@@ -39,7 +39,8 @@ pub(crate) struct Opening<'a> {
 }
 
 impl<R> Inner<R> {
-    /// Fails unless this many calls that arrived at this time may be published now.
+    /// Checks that a batch of `calls` calls may be published now. `Busy` means that it must wait, either for
+    /// the stages or for a scheduled call that was due when it `arrived`.
     #[inline]
     fn check(
         &mut self,
@@ -53,20 +54,48 @@ impl<R> Inner<R> {
         if let Some(refusal) = &self.refusal {
             return Err(refusal.clone());
         }
-        let Some(room) = self.max_in_flight.checked_sub(calls) else {
+        let Some(max_earlier) = self.max_in_flight.checked_sub(calls) else {
             let reason =
                 format!("the batch has {calls} calls: split it into batches of {}", self.max_in_flight);
             return Err(CallError::Invalid { reason });
         };
         // Without this limit, the log could get arbitrarily far ahead of a slow stage.
-        let is_full = |last: &Receipt| {
-            let in_flight = last.sequence() + 1 - processed;
-            in_flight > room as Sequence && !last.is_lost()
-        };
-        if self.last.as_ref().is_some_and(is_full) || self.is_overtaking(arrived, processed) {
+        if self.has_more_in_flight_than(max_earlier, processed) {
+            return Err(CallError::Busy);
+        }
+        if self.is_overtaking(arrived, processed) {
             return Err(CallError::Busy);
         }
         Ok(())
+    }
+
+    /// Whether more than `limit` entries, up to the last call, have yet to be processed. Returns false if a
+    /// disk failure has lost that call.
+    #[inline]
+    fn has_more_in_flight_than(&self, limit: usize, processed: Sequence) -> bool {
+        let Some(last) = &self.last else { return false };
+        let in_flight = last.sequence() + 1 - processed;
+        in_flight > limit as Sequence && !last.is_lost()
+    }
+
+    /// Like `check`, for one call with an id, which may be a retry.
+    #[inline]
+    fn check_with_id(
+        &mut self,
+        id: &str,
+        arrived: Option<Instant>,
+        processed: Sequence,
+    ) -> Result<(), CallError> {
+        let checked = self.check(1, arrived, processed);
+        // `ChannelFull` promises that the call wasn't applied. So a retry, whose first call is in the log,
+        // must not get that error.
+        if matches!(checked, Err(CallError::ChannelFull { .. }))
+            && let Some(log) = &mut self.log
+            && sequence_of(log, id).is_some()
+        {
+            return Ok(());
+        }
+        checked
     }
 
     /// Publishes calls without ids. Returns the sequence of the first call, and leaves the receipt of the
@@ -81,6 +110,30 @@ impl<R> Inner<R> {
         let log = self.log.as_mut().ok_or(CallError::Closed)?;
         let published = log.try_publish_in_place(previous, calls, &mut self.last);
         self.note_room(published)
+    }
+
+    /// Publishes a call with an id, unless the log already has it. The receipt says whether it is new.
+    #[inline]
+    fn publish_with_id(
+        &mut self,
+        id: &str,
+        body_hash: Option<u32>,
+        call: Message<'_>,
+    ) -> Result<Receipt, CallError> {
+        let log = self.log.as_mut().ok_or(CallError::Closed)?;
+        let call = std::iter::once(call);
+        let published = match body_hash {
+            Some(hash) => publish_with_hash(log, id, hash, &mut self.hashed_at, call),
+            None => log.try_publish_once(IdempotencyKey::new(id), call),
+        };
+        self.note_room(published)
+    }
+
+    /// Registers a connection's request, which the collector answers once it has seen the receipt's entry.
+    fn answer_after(&mut self, receipt: &Receipt, request: Connect<R>) {
+        let end = receipt.sequence() + 1;
+        self.callers.connects.push(Waiting { end, receipt: receipt.clone(), request });
+        self.fence = Some(receipt.clone());
     }
 
     /// Makes `mailbox` the client's only connection, and returns the receipt of the log's last entry.
@@ -127,21 +180,8 @@ impl<R> Gate<R> {
         deadline: Option<Instant>,
     ) -> Result<(Pending<R>, Admission), CallError> {
         let inner = &mut *lock(&self.inner);
-        let call = std::iter::once(message(input, caller));
-        let checked = inner.check(1, arrived, self.processed());
-        let log = inner.log.as_mut().ok_or(CallError::Closed)?;
-        // `ChannelFull` promises that the call wasn't applied. So a retry, whose first call is in the log,
-        // must not get that error.
-        let is_channel_full = matches!(checked, Err(CallError::ChannelFull { .. }));
-        let is_exempt_retry = is_channel_full && sequence_of(log, id).is_some();
-        if !is_exempt_retry {
-            checked?;
-        }
-        let published = match body_hash {
-            Some(hash) => publish_with_hash(log, id, hash, &mut inner.hashed_at, call),
-            None => log.try_publish_once(IdempotencyKey::new(id), call),
-        };
-        let receipt = inner.note_room(published)?;
+        inner.check_with_id(id, arrived, self.processed())?;
+        let receipt = inner.publish_with_id(id, body_hash, message(input, caller))?;
         if receipt.is_new() {
             let receipt = inner.last.insert(receipt);
             let pending = inner.callers.push_single(receipt, Deadline::At(deadline));
@@ -155,19 +195,14 @@ impl<R> Gate<R> {
     /// Registers a caller for the reply to the call with this id, whatever its input was, and publishes
     /// nothing. Returns that call's sequence, or `None` if the log doesn't know the id.
     pub(crate) fn admit_retry(&self, id: &str, promise: Promise<R>) -> Result<Option<Sequence>, CallError> {
-        let mut inner = lock(&self.inner);
-        let Inner { log: Some(log), accepts_calls: true, last, callers, .. } = &mut *inner else {
+        let inner = &mut *lock(&self.inner);
+        if !inner.accepts_calls {
             return Err(CallError::Closed);
-        };
+        }
+        let log = inner.log.as_mut().ok_or(CallError::Closed)?;
         let Some(sequence) = sequence_of(log, id) else { return Ok(None) };
-        // The retry needs a receipt only to learn whether the first call is lost. If that call is lost,
-        // then so is the last call.
-        let receipt = match last {
-            Some(last) if last.sequence() >= sequence && !last.is_lost() => last.clone(),
-            // An empty batch publishes nothing, and only yields a receipt.
-            _ => log.try_publish_batch([])?,
-        };
-        callers.retries.push(Waiting { end: sequence + 1, receipt, request: promise });
+        let receipt = receipt_for_retry(log, inner.last.as_ref(), sequence)?;
+        inner.callers.retries.push(Waiting { end: sequence + 1, receipt, request: promise });
         Ok(Some(sequence))
     }
 
@@ -189,7 +224,10 @@ impl<R> Gate<R> {
         Ok(pending)
     }
 
-    /// Publishes at least one call of a connection, unless its `previous` call was lost.
+    /// Publishes one or more calls of a connection, and registers its mailbox for the replies.
+    ///
+    /// `previous` is the receipt of the connection's last call so far, and is updated. If a disk failure has
+    /// lost that call, nothing is published.
     pub(crate) fn admit_from_connection<'a>(
         &self,
         NumberedCalls { mailbox, number, causation, caller, arrived }: NumberedCalls<'_, R>,
@@ -197,11 +235,12 @@ impl<R> Gate<R> {
         previous: &mut Receipt,
     ) -> Result<(), CallError> {
         let inner = &mut *lock(&self.inner);
-        // Under this lock, because a new connection must find every call of the one that it closes.
+        // A new connection closes the old one, and must then find all of its calls. So check under the lock.
         if mailbox.is_closed() {
             return Err(CallError::Recovering);
         }
         inner.check(inputs.len(), Some(arrived), self.processed())?;
+        // Only the first call says who has sent it. The others are marked as coming from the same client.
         let calls = inputs.enumerate().map(|(index, input)| match index {
             0 => message(input, caller).causation(causation),
             _ => Message::new(input).version(SAME_CLIENT),
@@ -212,11 +251,11 @@ impl<R> Gate<R> {
         Ok(())
     }
 
-    /// Makes `mailbox` the client's only connection, and closes any earlier one. With `opening`, it instead
-    /// logs the entry that opens the session of a connection that was added before.
+    /// Takes a step of connecting a client. The first, without `opening`, makes `mailbox` the client's only
+    /// connection, and closes any earlier one. A second, with `opening`, logs the entry that opens a session.
     ///
-    /// The collector answers `request` once it has seen every entry that is then in the log. Returns the
-    /// receipt of the last of these entries.
+    /// Returns the receipt of the log's last entry. The collector answers `request` once it has seen that
+    /// entry.
     pub(crate) fn add_connection(
         &self,
         mailbox: &Arc<Mailbox<R>>,
@@ -224,23 +263,27 @@ impl<R> Gate<R> {
         opening: Option<Opening<'_>>,
     ) -> Result<Receipt, CallError> {
         let inner = &mut *lock(&self.inner);
-        let receipt = if let Some(Opening { entry, arrived }) = opening {
-            // A newer connection of this client may have opened the session since this one has looked.
-            if mailbox.is_closed() {
-                return Err(CallError::Recovering);
-            }
-            inner.check(1, Some(arrived), self.processed())?;
-            inner.publish_sessions(&[entry])?
-        } else {
-            inner.replace_connection(request.client, mailbox)?
+        let receipt = match opening {
+            None => inner.replace_connection(request.client, mailbox)?,
+            Some(opening) => self.log_opening(inner, mailbox, opening)?,
         };
-        inner.callers.connects.push(Waiting {
-            end: receipt.sequence() + 1,
-            receipt: receipt.clone(),
-            request,
-        });
-        inner.fence = Some(receipt.clone());
+        inner.answer_after(&receipt, request);
         Ok(receipt)
+    }
+
+    /// Logs the entry that opens the session of a connection, unless that connection was closed.
+    fn log_opening(
+        &self,
+        inner: &mut Inner<R>,
+        mailbox: &Mailbox<R>,
+        Opening { entry, arrived }: Opening<'_>,
+    ) -> Result<Receipt, CallError> {
+        // A newer connection of this client may have opened the session since this one has looked.
+        if mailbox.is_closed() {
+            return Err(CallError::Recovering);
+        }
+        inner.check(1, Some(arrived), self.processed())?;
+        inner.publish_sessions(&[entry])
     }
 
     /// Forgets a client's connection, unless a newer one has replaced it.
@@ -262,12 +305,23 @@ fn sequence_of(log: &mut Publisher, id: &str) -> Option<Sequence> {
     }
 }
 
-/// Like `try_publish_once` for one call, but also stores the hash of the call's body in the event's
-/// `version`. `hashed_at` is the time of the last call that was published this way.
-///
-/// When the log sees an id again, it compares the payload and the text fields, but not `version`. So with the
-/// hash in one of those, a leader of an earlier release would refuse an exact retry. An idempotency key would
-/// use `version` itself, so the call is published with a plain id.
+/// Returns the receipt by which a retry learns whether a disk failure has lost its first call, at `sequence`.
+/// `last` is the receipt of the last call that was published.
+fn receipt_for_retry(
+    log: &mut Publisher,
+    last: Option<&Receipt>,
+    sequence: Sequence,
+) -> Result<Receipt, PublishError> {
+    match last {
+        // This receipt will do, because a failure that loses the first call loses all later ones too.
+        Some(last) if last.sequence() >= sequence && !last.is_lost() => Ok(last.clone()),
+        // An empty batch publishes nothing, and only yields a receipt.
+        _ => log.try_publish_batch([]),
+    }
+}
+
+/// Like `try_publish_once` for one call, but also stores the hash of the call's body. `hashed_at` is the time
+/// of the last call that was published this way, and is updated.
 fn publish_with_hash<'a>(
     log: &mut Publisher,
     id: &str,
@@ -275,10 +329,16 @@ fn publish_with_hash<'a>(
     hashed_at: &mut SystemTime,
     call: impl Iterator<Item = Message<'a>> + Clone,
 ) -> Result<Receipt, PublishError> {
-    // The log would take the plain ids `a` and `a/1` for one batch if they had the same time.
-    let now = SystemTime::now();
-    let time = if now == *hashed_at { now + Duration::from_micros(1) } else { now };
-    let receipt = log.try_publish_batch(call.clone().map(|event| event.id(id).version(hash).time(time)))?;
+    // The log would take the ids `a` and `a/1` for one batch if their calls had the same time.
+    let time = now_other_than(*hashed_at);
+    let hashed_call = call.clone().map(|event| {
+        // Use a plain id, because an idempotency key would overwrite `version`.
+        let event = event.id(id).time(time);
+        // The hash goes into `version`, which the log ignores when it compares a retry. With the hash in the
+        // payload or in a text field, a leader of an earlier release would refuse an exact retry.
+        event.version(hash)
+    });
+    let receipt = log.try_publish_batch(hashed_call)?;
     if receipt.is_new() {
         *hashed_at = time;
     } else {
@@ -286,4 +346,10 @@ fn publish_with_hash<'a>(
         log.check_key(IdempotencyKey::new(id), call)?;
     }
     Ok(receipt)
+}
+
+/// Returns the current time, or a microsecond later if the current time equals `taken`.
+fn now_other_than(taken: SystemTime) -> SystemTime {
+    let now = SystemTime::now();
+    if now == taken { now + Duration::from_micros(1) } else { now }
 }

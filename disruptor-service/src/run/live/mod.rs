@@ -189,20 +189,24 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Describes why a stage has stopped the ring without recording a failure. The cause is an effect's
-    /// error, a panic in a hook, or a dead process, because the handlers' wrappers record all other failures.
+    /// Describes why a stage has stopped the ring without recording a failure.
     fn explain(&self, stopped: &disruptor_pipeline::Failure) -> Failure {
-        let ports = &self.handle.ports;
-        let effect = ports.effects.iter().find(|effect| D::STAGES[effect.stage].name == stopped.stage());
-        let effect_error = effect.and_then(|effect| lock(&effect.error).take());
-        if let Some(error) = effect_error
+        // The handlers' wrappers record all failures but three. The first is an effect's error.
+        if let Some(error) = self.take_effect_error(stopped.stage())
             && !stopped.is_panic()
         {
             return error;
         }
-        let has_process_died = ports.peers.get().is_some_and(|peers| peers.is_death(stopped));
+        // The others are a dead process, and a panic in a hook, which counts as a failed effect.
+        let has_process_died = self.handle.ports.peers.get().is_some_and(|peers| peers.is_death(stopped));
         let kind = if has_process_died { FailureKind::Process } else { FailureKind::Effect };
         Failure::new(kind, stopped.cause()).in_stage(stopped.stage())
+    }
+
+    /// Takes the error that the stage with this name has left in its port, if the stage is an effect.
+    fn take_effect_error(&self, stage: &str) -> Option<Failure> {
+        let effect = self.handle.ports.effects.iter().find(|effect| D::STAGES[effect.stage].name == stage)?;
+        lock(&effect.error).take()
     }
 
     /// Takes a snapshot without appending an `Entry::Snapshot` to the log. Waits until the snapshot is
