@@ -42,11 +42,16 @@ pub(super) fn run_of(lease: u64) -> u64 {
 
 /// Whether this is a range lease that includes the event.
 pub(super) fn covers(lease: u64, sequence: Sequence) -> bool {
+    if lease & IS_RANGE == 0 {
+        return false;
+    }
+    // Unpack the two fields that `of_range` has packed.
     let first = (lease >> LENGTH_BITS) % (1 << FIRST_BITS);
     let last_offset = lease % (1 << LENGTH_BITS);
-    // The lease has only the low bits of the first sequence, so the offset wraps around.
+    // `first` has only the low bits of the first sequence, so the event's offset from it is computed in
+    // those bits too.
     let offset = sequence.cast_unsigned().wrapping_sub(first) % (1 << FIRST_BITS);
-    lease & IS_RANGE != 0 && offset <= last_offset
+    offset <= last_offset
 }
 
 #[cfg(test)]

@@ -43,23 +43,16 @@ impl Mirror {
         read(&mut reader(&self.0, events.start)?, events.end, into, most)
     }
 
-    /// Returns the progress of every consumer that has started, apart from groups and holds. If a consumer
-    /// has many outcomes, they begin at the position of the slowest consumer.
+    /// Returns the progress of every consumer that has started. Groups are left out, and so are positions
+    /// that only hold back retention, because each machine manages its own retention.
+    ///
+    /// If a consumer has many outcomes, they begin at the position of the slowest consumer.
     #[must_use]
     pub fn progress(&self) -> Vec<Progress> {
-        let mut all = self.0.consumers.all();
-        // Don't export the positions that only hold back retention, because each machine manages its own
-        // retention.
-        all.retain(|named| !named.name.starts_with(HOLD_PREFIX) && !named.is_group());
-        let slowest = all.iter().filter_map(|named| named.position()).min().unwrap_or(0);
-        let export = |named: &Arc<Named>| {
-            let (sample, _) = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?;
-            let has_many_outcomes = sample.len() > MAX_OUTCOME_BYTES;
-            let from = if has_many_outcomes { slowest } else { 0 };
-            let (outcomes, position) = named.export(from, Sequence::MAX, usize::MAX)?;
-            Some(Progress { consumer: named.name.clone(), from, position, outcomes })
-        };
-        all.iter().filter_map(export).collect()
+        let mut consumers = self.0.consumers.all();
+        consumers.retain(|named| !named.name.starts_with(HOLD_PREFIX) && !named.is_group());
+        let slowest = consumers.iter().filter_map(|named| named.position()).min().unwrap_or(0);
+        consumers.iter().filter_map(|named| progress_of(named, slowest)).collect()
     }
 
     /// Returns a number that grows whenever a consumer saves its state or is removed, or a note is saved.
@@ -106,26 +99,40 @@ impl Mirror {
     /// # Errors
     /// Returns an [`Error`] if a group can't be stored or removed.
     pub fn set_groups(&self, groups: &[SavedState]) -> Result<(), Error> {
-        let consumers = &self.0.consumers;
-        for named in consumers.all().iter().filter(|named| named.is_group()) {
-            if !groups.iter().any(|group| group.consumer == named.name) {
-                replace(&self.0, &named.name, || consumers.remove(&named.name))?;
-            }
-        }
+        self.remove_groups_except(groups)?;
         for group in groups {
-            let named = consumers.get_or_add(&group.consumer)?;
-            // The loaded group is dropped in any case, because it may have changes that were never saved.
-            replace(&self.0, &named.name, || {
-                if self.saved_state(&named).is_ok_and(|own| own.as_ref() == Some(group)) {
-                    return Ok(());
-                }
-                named.save_snapshot(group.next, &group.bytes)?;
-                named.move_to(stored_position(group.next, &group.bytes).unwrap_or(0));
-                named.store()
-            })?;
+            let named = self.0.consumers.get_or_add(&group.consumer)?;
+            // `replace` first unloads the group from memory. That is needed even if the stored state stays
+            // the same, because the loaded group may have changes that were never saved.
+            replace(&self.0, &named.name, || self.store_group(&named, group))?;
         }
         self.0.update_retention();
         Ok(())
+    }
+
+    /// Removes this machine's groups whose names aren't among `kept`.
+    fn remove_groups_except(&self, kept: &[SavedState]) -> Result<(), Error> {
+        let consumers = &self.0.consumers;
+        for named in consumers.all().iter().filter(|named| named.is_group()) {
+            let is_kept = kept.iter().any(|group| group.consumer == named.name);
+            if !is_kept {
+                // `replace` first unloads the group from memory, so that it can't write its files again.
+                replace(&self.0, &named.name, || consumers.remove(&named.name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores a group's state and position in its consumer, unless the same state is stored already.
+    fn store_group(&self, named: &Named, group: &SavedState) -> Result<(), Error> {
+        let is_unchanged = self.saved_state(named).is_ok_and(|own| own.as_ref() == Some(group));
+        if is_unchanged {
+            return Ok(());
+        }
+        named.save_snapshot(group.next, &group.bytes)?;
+        let first_needed = stored_position(group.next, &group.bytes).unwrap_or(0);
+        named.move_to(first_needed);
+        named.store()
     }
 
     /// Stores the progress of a consumer on another machine, unless a consumer with the same name is running
@@ -185,4 +192,14 @@ impl Mirror {
     pub fn confirm_notes(&self, count: u64) {
         self.0.confirm_retention(count);
     }
+}
+
+/// Returns a consumer's progress, or `None` if it has never started. If its outcomes exceed
+/// `MAX_OUTCOME_BYTES`, those before the position `slowest` are left out.
+fn progress_of(named: &Named, slowest: Sequence) -> Option<Progress> {
+    // The first export stops soon after the limit, and only measures the outcomes.
+    let (sample, _) = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?;
+    let from = if sample.len() > MAX_OUTCOME_BYTES { slowest } else { 0 };
+    let (outcomes, position) = named.export(from, Sequence::MAX, usize::MAX)?;
+    Some(Progress { consumer: named.name.clone(), from, position, outcomes })
 }

@@ -50,40 +50,38 @@ impl<'a> Comparison<'a> {
         self.cluster.settled_epoch(self.pipeline)
     }
 
-    /// Compares the checksum of some of this replica's events with those of the other voters. If the first
-    /// voter that responds agrees, no other is asked. Otherwise all are, so that the verdict names both
-    /// sides. `epoch` is the [epoch](Self::epoch) from before the events were read.
-    ///
-    /// The verdict is `Same` if there is nothing to compare, and `Unknown` if that epoch is unknown or over,
-    /// or if no voter gives a checksum.
+    /// Compares the checksum of some of this replica's events with those of the other voters. `epoch` is the
+    /// [epoch](Self::epoch) from before the events were read.
     pub(crate) fn compare(&mut self, own: &Scrubbed, epoch: Option<u64>) -> Verdict {
-        let Self { cluster, pipeline, .. } = *self;
-        let Some(id) = cluster.id_of(pipeline) else { return Verdict::Same };
+        // Without a replica or without events, there is nothing that could differ.
+        let Some(id) = self.cluster.id_of(self.pipeline) else { return Verdict::Same };
         if own.events.is_empty() {
             return Verdict::Same;
         }
+        // Only replicas of the same leader must agree, so the epoch must be known, and still be current.
         let Some(epoch) = epoch else { return Verdict::Unknown };
         if self.epoch() != Some(epoch) {
             return Verdict::Unknown;
         }
-        let mut others = cluster.details(pipeline).map(|it| it.voters).unwrap_or_default();
-        others.retain(|voter| voter != cluster.node());
-        // Begin with the next voter by name, and wrap around.
-        others.sort_by_key(|voter| (voter.as_str() < cluster.node(), voter.clone()));
-        let request = Request { pipeline, id, epoch, events: own.events.clone() };
-        let mut equal = vec![cluster.node().to_owned()];
+        let request = Request { pipeline: self.pipeline, id, epoch, events: own.events.clone() };
+        self.ask_voters(&request, own.checksum)
+    }
+
+    /// Asks the other voters for their checksums, and compares them with this replica's. The verdict is
+    /// `Unknown` if no voter gives one.
+    fn ask_voters(&mut self, request: &Request<'_>, own_checksum: u32) -> Verdict {
+        let mut equal = vec![self.cluster.node().to_owned()];
         let mut different = Vec::new();
-        for voter in others {
-            let Some(checksum) = self.ask(&voter, &request) else { continue };
-            let agrees = checksum == own.checksum;
-            let is_first_response = different.is_empty();
-            if agrees && is_first_response {
-                return Verdict::Same;
-            }
-            if agrees {
-                equal.push(voter);
-            } else {
+        for voter in self.other_voters() {
+            let Some(checksum) = self.ask(&voter, request) else { continue };
+            if checksum != own_checksum {
                 different.push(voter);
+            } else if different.is_empty() {
+                // The first voter that responds agrees, which is enough.
+                return Verdict::Same;
+            } else {
+                // After a difference, all voters are asked, so that the verdict names both sides.
+                equal.push(voter);
             }
         }
         if different.is_empty() {
@@ -91,11 +89,20 @@ impl<'a> Comparison<'a> {
         }
         Verdict::Differs(format!(
             "Among the events {} to {}, those on {} differ from those on {}",
-            own.events.start,
-            own.events.end - 1,
+            request.events.start,
+            request.events.end - 1,
             equal.join(" and "),
             different.join(" and ")
         ))
+    }
+
+    /// Returns the other voters by name: first those after this server's name, and then those before it.
+    fn other_voters(&self) -> Vec<String> {
+        let own_name = self.cluster.node();
+        let mut voters = self.cluster.details(self.pipeline).map(|it| it.voters).unwrap_or_default();
+        voters.retain(|voter| voter != own_name);
+        voters.sort_by_key(|voter| (voter.as_str() < own_name, voter.clone()));
+        voters
     }
 
     /// Returns a server's checksum, if it gives one. A server that doesn't respond isn't asked again.
@@ -104,11 +111,14 @@ impl<'a> Comparison<'a> {
             return None;
         }
         let response = self.cluster.backend().request(node, wire::message(wire::CHECKSUM, request), TIMEOUT);
-        if let Some([wire::CHECKSUM, checksum @ ..]) = response.ok().flatten().as_deref() {
-            return postcard::from_bytes(checksum).ok()?;
-        }
-        self.silent.insert(node.to_owned());
-        None
+        let message = response.ok().flatten();
+        let Some([wire::CHECKSUM, encoded @ ..]) = message.as_deref() else {
+            // There is no response, or only the error of an earlier release.
+            self.silent.insert(node.to_owned());
+            return None;
+        };
+        // A server that can't compare these events sends `None`.
+        postcard::from_bytes::<Option<u32>>(encoded).ok().flatten()
     }
 }
 

@@ -4,9 +4,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_cluster::Error;
-use disruptor_cluster::replication::{Replication, Role};
+use disruptor_cluster::replication::{Replication, Role, Status};
 
 use super::{Cluster, INTERVAL, POLL_INTERVAL};
+use crate::services::ServiceHost;
 use crate::util::lock;
 
 impl Cluster {
@@ -16,24 +17,35 @@ impl Cluster {
         if self.ensure_running().is_err() {
             return None;
         }
-        {
-            let mut replicas = lock(&self.replicas);
-            let replica = replicas.get_mut(name)?;
-            replica.steadiness.promotions += 1;
-            replica.record.is_promoted = true;
-        }
+        self.begin_promotion(name)?;
+        // Tell the other servers that the balancer may no longer move this leadership.
         self.register();
         let result = self.ask_until_leader(name, limit)?;
-        let mut replicas = lock(&self.replicas);
-        let steadiness = &mut replicas.get_mut(name)?.steadiness;
-        steadiness.promotions = steadiness.promotions.saturating_sub(1);
+        self.end_promotion(name)?;
         Some(result)
     }
 
-    /// Asks for the leadership until this server leads, for at most `limit`. If this server has recently
-    /// offered the balancer to hand over, this also waits until no other server can act on that offer.
-    /// Returns an error if this server doesn't lead in the end, and `None` if the replica is removed
-    /// meanwhile.
+    /// Marks this server's replica as promoted, and counts the promotion as in progress. Returns `None` if
+    /// there is no replica.
+    fn begin_promotion(&self, name: &str) -> Option<()> {
+        let mut replicas = lock(&self.replicas);
+        let replica = replicas.get_mut(name)?;
+        replica.steadiness.promotions += 1;
+        replica.record.is_promoted = true;
+        Some(())
+    }
+
+    /// Stops counting a promotion as in progress. The replica stays marked as promoted until another server
+    /// leads. Returns `None` if there is no replica.
+    fn end_promotion(&self, name: &str) -> Option<()> {
+        let mut replicas = lock(&self.replicas);
+        let steadiness = &mut replicas.get_mut(name)?.steadiness;
+        steadiness.promotions = steadiness.promotions.saturating_sub(1);
+        Some(())
+    }
+
+    /// Asks for the leadership until this server leads for good, for at most `limit`. Returns an error if it
+    /// doesn't lead in the end, and `None` if the replica is removed meanwhile.
     fn ask_until_leader(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let service = self.pipelines.kinds().services.get(name).cloned();
         let start = Instant::now();
@@ -44,14 +56,8 @@ impl Cluster {
                 asked_at = Some(Instant::now());
                 self.with_replication(name, |replication| replication.ask_to_lead(INTERVAL));
             }
-            let mut status = self.status(name).unwrap_or_default();
-            if status.problem.is_none()
-                && let Some(service) = &service
-            {
-                let leads = false;
-                status.problem = service.readiness(leads).reason();
-            }
-            let result = status.promoted(limit);
+            let result = self.check_promoted(name, service.as_deref(), limit);
+            // If this server has recently offered to hand over, another one may still act on that offer.
             let may_be_taken_over = lock(&self.replicas).get(name)?.steadiness.was_offered();
             let leads_for_good = result.is_ok() && !may_be_taken_over;
             if leads_for_good || start.elapsed() >= limit {
@@ -61,21 +67,32 @@ impl Cluster {
         }
     }
 
+    /// Fails unless this server leads the pipeline now. The error names the promotion's `limit`, and a
+    /// reason.
+    fn check_promoted(
+        &self,
+        name: &str,
+        service: Option<&ServiceHost>,
+        limit: Duration,
+    ) -> Result<(), Error> {
+        let mut status = self.status(name).unwrap_or_default();
+        // If the replication has no problem, the reason may be that the pipeline's service isn't ready.
+        if status.problem.is_none()
+            && let Some(service) = service
+        {
+            let leads = false;
+            status.problem = service.readiness(leads).reason();
+        }
+        status.promoted(limit)
+    }
+
     /// Makes this server the leader, and declares its history authoritative. Returns `None` if the pipeline
     /// isn't replicated.
     pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let start = Instant::now();
         self.with_replication(name, Replication::ask_to_resolve)?;
         loop {
-            let status = self.with_replication(name, |replication| {
-                let is_resolving = replication.is_resolving();
-                let mut status = replication.status();
-                // This server may lead already, but that counts only once its history is authoritative.
-                if is_resolving {
-                    status.role = Role::Standby;
-                }
-                status
-            })?;
+            let status = self.with_replication(name, status_while_resolving)?;
             let result = status.promoted(limit);
             if result.is_ok() || start.elapsed() >= limit {
                 return Some(result);
@@ -83,4 +100,15 @@ impl Cluster {
             thread::sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// Returns a replica's status, in which it counts as a standby until its history is authoritative, even if it
+/// leads already.
+fn status_while_resolving(replication: &Replication) -> Status {
+    let is_resolving = replication.is_resolving();
+    let mut status = replication.status();
+    if is_resolving {
+        status.role = Role::Standby;
+    }
+    status
 }

@@ -11,6 +11,7 @@ use disruptor_api::Code;
 use disruptor_engine::memory::{Account, Reservation, Use};
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
+use hyper::body::Frame;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
 use super::access::Caller;
@@ -79,9 +80,6 @@ struct Pace {
     bytes: usize,
 }
 
-/// The client sends its body too slowly.
-struct TooSlow;
-
 /// Returns the part of the budget from which a request of this size gets its memory.
 fn purpose(bytes: usize) -> Use {
     if bytes <= MAX_SMALL_BYTES { Use::SmallRequests } else { Use::Requests }
@@ -142,12 +140,22 @@ impl<'a> BodyMemory<'a> {
 
     /// Changes the size without waiting. Use this to shrink, and for memory that is already allocated.
     pub(super) fn charge(&mut self, bytes: usize) {
-        match &mut self.reservation {
-            _ if bytes <= FREE_BYTES => self.reservation = None,
-            Some(held) if purpose(bytes) == purpose(self.bytes) => held.resize(bytes),
-            _ => self.reservation = Some(self.account().charge(purpose(bytes), bytes)),
+        if bytes <= FREE_BYTES {
+            self.reservation = None;
+        } else if self.keeps_purpose(bytes)
+            && let Some(held) = &mut self.reservation
+        {
+            held.resize(bytes);
+        } else {
+            self.reservation = Some(self.account().charge(purpose(bytes), bytes));
         }
         self.bytes = bytes;
+    }
+
+    /// Whether the request would still be small, or still be large, at this size. Otherwise it needs a new
+    /// reservation, because a reservation can't move to another part of the budget.
+    fn keeps_purpose(&self, bytes: usize) -> bool {
+        purpose(bytes) == purpose(self.bytes)
     }
 
     /// Waits until the budget has room, and then changes the size of the reservation.
@@ -161,21 +169,31 @@ impl<'a> BodyMemory<'a> {
     }
 
     /// Waits for the memory to enlarge the reservation to `bytes`. Fails at once if no request can get that
-    /// much. If the wait times out, the request also loses the memory that it had reserved.
+    /// much, and otherwise if the wait times out.
     async fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
-        if bytes > MAX_SMALL_BYTES && bytes > self.max_bytes() {
+        let is_large = bytes > MAX_SMALL_BYTES;
+        if is_large && bytes > self.max_bytes() {
             return Err(self.too_large());
         }
-        // A reservation can't change its purpose, so a request that stops being small needs a new one.
-        let held = if purpose(self.bytes) == purpose(bytes) { self.reservation.take() } else { None };
-        let mut reservation = held.unwrap_or_else(|| self.account().empty(purpose(bytes)));
+        let mut reservation = self.take_reservation_for(bytes);
         if !resize_patiently(&mut reservation, bytes).await {
+            // The request also loses the memory that it had reserved.
             self.charge(0);
             return Err(refuse(self.app, "the server has no memory for this request now"));
         }
         self.reservation = Some(reservation);
         self.bytes = bytes;
         Ok(())
+    }
+
+    /// Takes the request's reservation if that can be resized to `bytes`. Otherwise returns a new, empty one.
+    fn take_reservation_for(&mut self, bytes: usize) -> Reservation {
+        if self.keeps_purpose(bytes)
+            && let Some(held) = self.reservation.take()
+        {
+            return held;
+        }
+        self.account().empty(purpose(bytes))
     }
 
     /// Returns the next chunk of a body, or `None` at its end. No data is lost if the future is dropped.
@@ -200,8 +218,10 @@ impl<'a> BodyMemory<'a> {
             self.reserve_for_decompression().await?;
             let Some(decompression) = &mut self.decompression else { return Ok(None) };
             match decompression.encoded.step(self.app.settings().limits.request.0)? {
+                // The step has produced nothing, so take another.
                 Step::Output(Some(part)) if part.is_empty() => {}
                 Step::Output(Some(part)) => {
+                    // Decompressed bytes fill the request's memory too, so they count towards its pace.
                     self.pace.bytes += part.len();
                     return Ok(Some(part));
                 }
@@ -209,14 +229,18 @@ impl<'a> BodyMemory<'a> {
                     self.decompression = None;
                     return Ok(None);
                 }
-                Step::NeedsInput => {
-                    let part = self.receive(body, pause).await?;
-                    if let Some(decompression) = &mut self.decompression {
-                        decompression.encoded.push(part);
-                    }
-                }
+                Step::NeedsInput => self.feed_decompressor(body, pause).await?,
             }
         }
+    }
+
+    /// Passes the next compressed chunk, or the body's end, to the decompressor.
+    async fn feed_decompressor(&mut self, body: &mut Body, pause: Duration) -> Result<(), ApiError> {
+        let part = self.receive(body, pause).await?;
+        if let Some(decompression) = &mut self.decompression {
+            decompression.encoded.push(part);
+        }
+        Ok(())
     }
 
     /// Waits for the memory that the decompressor needs for its next step. Fails at once if that is more than
@@ -247,17 +271,16 @@ impl<'a> BodyMemory<'a> {
             return next_part(body, pause).await;
         };
         let held_bytes = self.bytes + for_decompression.map_or(0, Reservation::bytes);
-        // At this pace, the body fills its memory within `MAX_PERIODS`.
-        let min_bytes_per_period = held_bytes / COPIES / MAX_PERIODS;
-        let is_too_slow = |bytes_in_period: usize| {
-            bytes_in_period < min_bytes_per_period && reservation.account().is_contended(purpose(held_bytes))
-        };
-        match self.pace.next_part(body, pause, is_too_slow).await {
-            Ok(received) => received,
-            Err(TooSlow) => {
-                Err(refuse(self.app, "the request arrives too slowly, and other requests need its memory"))
+        let part = tokio::select! {
+            biased;
+            part = next_part(body, pause) => part?,
+            () = self.pace.until_too_slow(held_bytes, reservation.account()) => {
+                let detail = "the request arrives too slowly, and other requests need its memory";
+                return Err(refuse(self.app, detail));
             }
-        }
+        };
+        self.pace.bytes += part.as_ref().map_or(0, Bytes::len);
+        Ok(part)
     }
 
     /// Reads a whole body of at most `limit` bytes. Returns `None` if the body is larger.
@@ -272,14 +295,28 @@ impl<'a> BodyMemory<'a> {
         }
         // The length of a compressed body says nothing about the size of its contents.
         let expected = if self.decompression.is_some() { None } else { content_length };
+        self.join_parts(&mut body, pause, expected, limit).await
+    }
+
+    /// Joins the chunks of a body, and reserves memory as they arrive. Returns `None` if the body is larger
+    /// than `limit`. `expected` is the size of the whole body, if that is known.
+    async fn join_parts(
+        &mut self,
+        body: &mut Body,
+        pause: Duration,
+        expected: Option<usize>,
+        limit: usize,
+    ) -> Result<Option<Bytes>, ApiError> {
+        let will_exceed_limit = expected.is_some_and(|bytes| bytes > limit);
         let mut whole = Vec::new();
-        while let Some(part) = self.next_part(&mut body, pause).await? {
+        while let Some(part) = self.next_part(body, pause).await? {
             let received = whole.len() + part.len();
-            if received > limit || expected.is_some_and(|bytes| bytes > limit) {
+            if will_exceed_limit || received > limit {
                 return Ok(None);
             }
             // Most bodies arrive in one chunk, which isn't copied.
-            if expected == Some(part.len()) {
+            let is_only_part = expected == Some(part.len());
+            if is_only_part {
                 self.reserve(COPIES * received).await?;
                 return Ok(Some(part));
             }
@@ -290,22 +327,38 @@ impl<'a> BodyMemory<'a> {
             }
             whole.extend_from_slice(&part);
         }
+        // Give back what the buffer's spare capacity has reserved.
         whole.shrink_to_fit();
         self.charge(COPIES * whole.len());
         Ok(Some(whole.into()))
     }
 
-    /// Returns the size to which `read` enlarges its buffer, once `received` bytes no longer fit. `expected`
-    /// is the size of the whole body, if that is known.
+    /// Returns the new size of a body's buffer, once `received` bytes no longer fit. `expected` is the size
+    /// of the whole body, if that is known.
     fn next_capacity(&self, received: usize, expected: Option<usize>, limit: usize) -> usize {
+        let doubled = received.next_power_of_two();
         let capacity = match expected {
+            // Reserve the rest at once, so that incomplete bodies can't fill the budget.
             Some(expected) if received > MAX_PIECEMEAL_BYTES => expected,
-            Some(expected) => received.next_power_of_two().min(expected),
-            // Cap the buffer at the most memory that a request can get. The whole body may still fit, even if
-            // doubling the buffer would exceed the budget.
-            None => received.next_power_of_two().min(limit).min(self.max_bytes() / COPIES),
+            Some(expected) => doubled.min(expected),
+            None => {
+                // The whole body may still fit, even if a doubled buffer would exceed the budget.
+                let largest_affordable = self.max_bytes() / COPIES;
+                doubled.min(limit).min(largest_affordable)
+            }
         };
         capacity.max(received)
+    }
+
+    /// Reads a body to its end, only to see whether that fails.
+    async fn read_and_discard(&mut self, mut body: Body) -> Result<(), ApiError> {
+        let pause = self.app.settings().limits.pause.0;
+        loop {
+            let part = self.next_part(&mut body, pause).await?;
+            if part.is_none() {
+                return Ok(());
+            }
+        }
     }
 
     /// Makes a body keep this memory reserved until the body is dropped.
@@ -327,40 +380,36 @@ impl AsRef<[u8]> for Reserved {
 }
 
 impl Pace {
-    /// Returns the next chunk of a body, as the function `next_part` does, inside `Ok`. After each period of
-    /// `TICKS_PER_PERIOD` ticks, `is_too_slow` is called with the number of bytes received in that period. If
-    /// it returns true, the wait ends with [`TooSlow`].
-    async fn next_part(
-        &mut self,
-        body: &mut Body,
-        pause: Duration,
-        is_too_slow: impl Fn(usize) -> bool,
-    ) -> Result<Result<Option<Bytes>, ApiError>, TooSlow> {
-        let watch = async {
-            let timer = self.timer.get_or_insert_with(|| {
-                let mut timer = interval_at(Instant::now() + TICK, TICK);
-                timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-                timer
-            });
-            loop {
-                timer.tick().await;
-                self.ticks = (self.ticks + 1) % TICKS_PER_PERIOD;
-                let has_period_ended = self.ticks == 0;
-                if has_period_ended && is_too_slow(std::mem::take(&mut self.bytes)) {
-                    break;
-                }
+    /// Completes once the client of a request that holds `held_bytes` has sent too little in a period, while
+    /// other requests are waiting for memory.
+    async fn until_too_slow(&mut self, held_bytes: usize, account: &Account) {
+        // At this pace, the body fills its memory within `MAX_PERIODS`.
+        let min_bytes_per_period = held_bytes / COPIES / MAX_PERIODS;
+        loop {
+            let received = self.finish_period().await;
+            if received < min_bytes_per_period && account.is_contended(purpose(held_bytes)) {
+                return;
             }
-        };
-        let part = tokio::select! {
-            biased;
-            part = next_part(body, pause) => part,
-            () = watch => return Err(TooSlow),
-        };
-        if let Ok(Some(part)) = &part {
-            self.bytes += part.len();
         }
-        Ok(part)
     }
+
+    /// Waits for the end of the current period, and returns the number of bytes that were counted in it.
+    async fn finish_period(&mut self) -> usize {
+        let timer = self.timer.get_or_insert_with(start_ticking);
+        while self.ticks < TICKS_PER_PERIOD {
+            timer.tick().await;
+            self.ticks += 1;
+        }
+        self.ticks = 0;
+        std::mem::take(&mut self.bytes)
+    }
+}
+
+/// Returns a timer that ticks after every `TICK`, and doesn't catch up on missed ticks.
+fn start_ticking() -> Interval {
+    let mut timer = interval_at(Instant::now() + TICK, TICK);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    timer
 }
 
 /// Decompresses a small body once to verify it, and returns the body unchanged. A checksum comes after the
@@ -373,18 +422,16 @@ pub(super) async fn verify_compression(
     body: Body,
 ) -> Result<Body, ApiError> {
     let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= MAX_VERIFIED_BYTES);
-    let encoded = match Encoded::of(headers)? {
-        Some(encoded) if is_small => encoded,
-        _ => return Ok(body),
-    };
+    let Some(encoded) = Encoded::of(headers)? else { return Ok(body) };
+    if !is_small {
+        return Ok(body);
+    }
     let mut memory = BodyMemory::new(app, pipeline, caller);
     let compressed = memory.read(body, MAX_VERIFIED_BYTES).await?.expect("the declared length is small");
-    // The compressed bytes are never copied.
+    // `read` has reserved memory for a copy too, but the compressed bytes are never copied.
     memory.charge(compressed.len());
-    let mut copy = Body::from(compressed.clone());
-    let pause = app.settings().limits.pause.0;
     let mut check = BodyMemory::new(app, pipeline, caller).decompressing(Some(encoded));
-    while check.next_part(&mut copy, pause).await?.is_some() {}
+    check.read_and_discard(Body::from(compressed.clone())).await?;
     Ok(memory.attach_to(compressed).into())
 }
 
@@ -412,22 +459,29 @@ async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Ap
     if body.is_end_stream() {
         return Ok(None);
     }
-    loop {
-        // Most chunks are already available, and need no timer.
-        let frame = match body.frame().now_or_never() {
-            Some(frame) => frame,
-            None => timeout(pause, body.frame()).await.map_err(|_| {
-                let detail = format!("no data has arrived for {} seconds", pause.as_secs());
-                ApiError::new(StatusCode::REQUEST_TIMEOUT, detail)
-            })?,
-        };
-        let Some(frame) = frame else { return Ok(None) };
-        let frame =
-            frame.map_err(|error| ApiError::bad_request(format!("the request was interrupted: {error}")))?;
+    while let Some(frame) = next_frame(body, pause).await? {
+        // A frame without data holds trailers, and is skipped.
         if let Ok(data) = frame.into_data() {
             return Ok(Some(data));
         }
     }
+    Ok(None)
+}
+
+/// Returns the next frame of a body, or `None` at its end. Fails if none arrives within `pause`, or if the
+/// request is interrupted.
+async fn next_frame(body: &mut Body, pause: Duration) -> Result<Option<Frame<Bytes>>, ApiError> {
+    // Most frames are already available, and need no timer.
+    let next = match body.frame().now_or_never() {
+        Some(available) => available,
+        None => timeout(pause, body.frame()).await.map_err(|_| timed_out(pause))?,
+    };
+    next.transpose().map_err(|error| ApiError::bad_request(format!("the request was interrupted: {error}")))
+}
+
+fn timed_out(pause: Duration) -> ApiError {
+    let detail = format!("no data has arrived for {} seconds", pause.as_secs());
+    ApiError::new(StatusCode::REQUEST_TIMEOUT, detail)
 }
 
 /// Reserves memory for the buffers of the connection that forwards a request to the leader. The reservation

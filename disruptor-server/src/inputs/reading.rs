@@ -10,38 +10,54 @@ use super::memory::Buffers;
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
 /// Returns the decoder's options, based on an input's definition and the name of its file.
-#[deny(clippy::wildcard_enum_match_arm)]
 pub(super) fn options(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> Options {
-    let named = Format::of_file(file);
-    let has_csv_options = *csv != api::CsvOptions::default();
-    let mut options = Options::new(match form {
-        Some(Form::Text) => Format::Text,
-        Some(Form::Csv) => Format::Csv,
-        None | Some(Form::Json) if has_csv_options => Format::Csv,
-        Some(Form::Json) => named.filter(|it| *it != Format::Csv).unwrap_or(Format::JsonOrNdjson),
-        None => named.unwrap_or(Format::JsonOrNdjson),
-        Some(_) => unreachable!("the server has every format that its API has"),
-    });
+    let mut options = Options::new(choose_format(form, csv, file));
     if let Some(separator) = &csv.separator {
         options.csv.set_separator(separator).expect("`check` has accepted it");
     }
     if let Some(mark) = csv.decimal {
-        options.csv.set_decimal(match mark {
-            api::DecimalMark::Point => DecimalMark::Point,
-            api::DecimalMark::Comma => DecimalMark::Comma,
-            _ => unreachable!("the server has every mark that its API has"),
-        });
+        options.csv.set_decimal(decimal_mark(mark));
     }
     for (column, kind) in &csv.types {
-        let kind = match kind {
-            api::ColumnType::String => ColumnType::String,
-            api::ColumnType::Number => ColumnType::Number,
-            api::ColumnType::Boolean => ColumnType::Boolean,
-            _ => unreachable!("the server has every type that its API has"),
-        };
-        options.csv.set_type(column, kind);
+        options.csv.set_type(column, column_type(kind));
     }
     options
+}
+
+/// Returns the format in which a file is decoded. `form` is the format that the input's definition states.
+#[deny(clippy::wildcard_enum_match_arm)]
+fn choose_format(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> Format {
+    let by_name = Format::of_file(file);
+    let has_csv_options = *csv != api::CsvOptions::default();
+    match form {
+        Some(Form::Text) => Format::Text,
+        Some(Form::Csv) => Format::Csv,
+        // Options for CSV imply CSV, and overrule even `json`.
+        None | Some(Form::Json) if has_csv_options => Format::Csv,
+        // The file's name may choose the kind of JSON, but doesn't overrule `json`.
+        Some(Form::Json) if by_name == Some(Format::Csv) => Format::JsonOrNdjson,
+        None | Some(Form::Json) => by_name.unwrap_or(Format::JsonOrNdjson),
+        Some(_) => unreachable!("the server has every format that its API has"),
+    }
+}
+
+#[deny(clippy::wildcard_enum_match_arm)]
+fn decimal_mark(mark: api::DecimalMark) -> DecimalMark {
+    match mark {
+        api::DecimalMark::Point => DecimalMark::Point,
+        api::DecimalMark::Comma => DecimalMark::Comma,
+        _ => unreachable!("the server has every mark that its API has"),
+    }
+}
+
+#[deny(clippy::wildcard_enum_match_arm)]
+fn column_type(kind: &api::ColumnType) -> ColumnType {
+    match kind {
+        api::ColumnType::String => ColumnType::String,
+        api::ColumnType::Number => ColumnType::Number,
+        api::ColumnType::Boolean => ColumnType::Boolean,
+        _ => unreachable!("the server has every type that its API has"),
+    }
 }
 
 /// Returns the error in an input's CSV options.
@@ -106,26 +122,31 @@ impl Reading {
         published
     }
 
-    /// Publishes the decoder's complete events, except the first `self.published` of the source, which an
-    /// earlier pass has published. Updates the counts and the checksum. Fails at an invalid or rejected event
-    /// that can't be skipped.
+    /// Publishes the decoder's complete events, except those that an earlier pass over the source has
+    /// published. Fails at an invalid or rejected event that can't be skipped.
     fn publish_complete(&mut self, feed: &mut Feed) -> Result<(), Stop> {
         while let Some(found) = self.decoder.next() {
-            let mut events = match found {
-                Ok(events) => events,
-                Err(error) if !error.is_fatal && self.events < self.published => {
-                    // An earlier pass already got past this invalid line. Either that pass skipped it, or it
-                    // published it under different options, in which case the line counts as an event.
-                    self.events += u64::from(!self.skips_errors);
-                    continue;
+            match found {
+                Ok(mut events) => {
+                    self.pass_over_published(&mut events);
+                    self.publish_new(&events, feed)?;
                 }
-                Err(error) => {
-                    self.skip_or_stop(error.is_fatal, with_formats(error).to_string(), feed)?;
-                    continue;
-                }
-            };
-            self.pass_over_published(&mut events);
-            self.publish_new(&events, feed)?;
+                Err(error) => self.pass_over_invalid(error, feed)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Gets past a line that can't be decoded, or fails if that isn't allowed.
+    fn pass_over_invalid(&mut self, error: Error, feed: &Feed) -> Result<(), Stop> {
+        let is_new_line = self.events >= self.published;
+        if is_new_line || error.is_fatal {
+            return self.skip_or_stop(error.is_fatal, with_formats(error).to_string(), feed);
+        }
+        // An earlier pass got past this line. If errors aren't skipped, that pass must have published it,
+        // under different options, so the line counts as an event.
+        if !self.skips_errors {
+            self.events += 1;
         }
         Ok(())
     }

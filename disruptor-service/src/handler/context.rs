@@ -162,8 +162,12 @@ impl Context {
     #[inline]
     pub(crate) fn identity<T>(&self, read: impl FnOnce(&Identity) -> Option<T>) -> Option<T> {
         // A timer fires with the header of a later entry, which isn't its cause.
-        let is_identified = self.header.has(Header::IDENTIFIED) && self.firing.is_none();
-        if is_identified { self.identities.read(self.header.timer, read) } else { None }
+        if !self.header.has(Header::IDENTIFIED) || self.firing.is_some() {
+            return None;
+        }
+        // In an entry with an identity, the header's field `timer` holds the identity's index instead.
+        let index = self.header.timer;
+        self.identities.read(index, read)
     }
 
     /// Sends a message to the client of one session, as JSON. It arrives once, even across reconnects: after
@@ -171,35 +175,50 @@ impl Context {
     /// counted and dropped. One that can't be serialized fails like an [output](Self::emit).
     pub fn send(&mut self, session: Session, message: &(impl Serialize + ?Sized)) {
         self.has_changes = true;
-        self.message.clear();
-        let error = match serde_json::to_writer(&mut self.message, message) {
-            Ok(()) if self.message.len() <= MAX_MESSAGE_BYTES => {
-                let sequence = self.header.sequence;
-                let recipient = Recipient::Session(session);
-                return Output { sequence, recipient, payload: &self.message }.encode(&mut self.outputs);
-            }
-            Ok(()) => format!("it has {} bytes", self.message.len()),
-            Err(error) => error.to_string(),
-        };
-        self.fail(Fault::Unstorable(format!("a message can't be sent as JSON: {error}")));
+        if let Err(error) = self.add_session_message(session, message) {
+            self.fail(Fault::Unstorable(format!("a message can't be sent as JSON: {error}")));
+        }
     }
 
-    /// Adds a message for a channel, or the reason why it can't be encoded.
+    /// Adds a message for a session to the entry's outputs, or returns why it can't be sent.
+    #[inline]
+    fn add_session_message(
+        &mut self,
+        session: Session,
+        message: &(impl Serialize + ?Sized),
+    ) -> Result<(), String> {
+        self.message.clear();
+        serde_json::to_writer(&mut self.message, message).map_err(|error| error.to_string())?;
+        if self.message.len() > MAX_MESSAGE_BYTES {
+            return Err(format!("it has {} bytes", self.message.len()));
+        }
+        let recipient = Recipient::Session(session);
+        let output = Output { sequence: self.header.sequence, recipient, payload: &self.message };
+        output.encode(&mut self.outputs);
+        Ok(())
+    }
+
+    /// Sends a message to another service. Fails the stage if the message couldn't be encoded, or is too
+    /// large.
     pub(crate) fn send_to_service(&mut self, target: &str, encoded: Result<&[u8], String>) {
         self.has_changes = true;
+        if let Err(error) = encoded.and_then(|payload| self.add_service_message(target, payload)) {
+            self.fail(Fault::Unstorable(format!("a message to `{target}` can't be sent: {error}")));
+        }
+    }
+
+    /// Adds a message for another service to the entry's outputs, unless it is too large.
+    #[inline]
+    fn add_service_message(&mut self, target: &str, payload: &[u8]) -> Result<(), String> {
+        let bytes = payload.len();
         let max_bytes = self.limits.max_message_bytes();
-        let error = match encoded {
-            Ok(payload) if payload.len() <= max_bytes => {
-                let sequence = self.header.sequence;
-                let recipient = Recipient::Service(target);
-                return Output { sequence, recipient, payload }.encode(&mut self.outputs);
-            }
-            Ok(payload) => {
-                format!("it has {} bytes, and the log's `max_event` allows {max_bytes}", payload.len())
-            }
-            Err(error) => error,
-        };
-        self.fail(Fault::Unstorable(format!("a message to `{target}` can't be sent: {error}")));
+        if bytes > max_bytes {
+            return Err(format!("it has {bytes} bytes, and the log's `max_event` allows {max_bytes}"));
+        }
+        let recipient = Recipient::Service(target);
+        let output = Output { sequence: self.header.sequence, recipient, payload };
+        output.encode(&mut self.outputs);
+        Ok(())
     }
 
     /// Returns the sequence of the current entry in the log.
@@ -246,15 +265,20 @@ impl Context {
     pub fn random(&mut self) -> u64 {
         self.check_workers("random");
         // Stored logs depend on this exact algorithm, so it must never change.
-        let Header { sequence, time, .. } = self.header;
-        let state = if self.random.drawn_at == sequence {
-            self.random.state
-        } else {
-            let seed = self.seed ^ time.wrapping_sub_signed(self.random_shift_nanos);
-            XxHash64::oneshot(seed, &sequence.to_le_bytes())
-        };
+        let sequence = self.header.sequence;
+        let is_first_of_entry = self.random.drawn_at != sequence;
+        let state = if is_first_of_entry { self.first_random_state() } else { self.random.state };
         self.random = Random { drawn_at: sequence, state: state.wrapping_add(1) };
         XxHash64::oneshot(self.seed, &state.to_le_bytes())
+    }
+
+    /// Returns the state from which the current entry's random numbers begin. Stored logs depend on this
+    /// exact formula.
+    #[inline]
+    fn first_random_state(&self) -> u64 {
+        // The shift is 0, except in a simulation.
+        let time = self.header.time.wrapping_sub_signed(self.random_shift_nanos);
+        XxHash64::oneshot(self.seed ^ time, &self.header.sequence.to_le_bytes())
     }
 
     /// Fails the stage if the current entry is from before the stage's last reshard. The results of `method`
@@ -285,35 +309,49 @@ impl Context {
         // A timer that sets itself again gets a delay of at least 1 ns, so that it fires at most once for
         // each entry.
         let is_repeating = self.firing.is_some_and(|firing| firing.id == id);
-        let delay_nanos = duration_nanos(delay).max(u64::from(is_repeating));
+        let delay_nanos = if is_repeating { duration_nanos(delay).max(1) } else { duration_nanos(delay) };
         self.set_timer_nanos(id, self.header.time.saturating_add(delay_nanos));
     }
 
-    /// Sets a plain timer, in place of any timer with this id. Timers that set one another for the same
-    /// instant form a chain, and `depths` counts its length, so that a cycle of timers can't run forever.
+    /// Sets a timer that calls `on_timer`, in place of any timer with this id.
     fn set_timer_nanos(&mut self, id: u64, due: u64) {
-        let just_after_now = self.header.time.saturating_add(1);
+        // The timer that this one replaces may have been part of a chain.
         self.depths.remove(&id);
-        let due = if !self.header.has(Header::STRICT) {
-            // Entries before `strict_from` keep the rule under which they were answered: an overdue timer
+        if !self.header.has(Header::STRICT) {
+            // An entry from an earlier release keeps the rule under which it was answered: an overdue timer
             // waits for a later entry.
-            due.max(just_after_now)
-        } else if let Some(firing) = self.firing
-            && due <= firing.due
-        {
-            let must_wait_for_later_entry = firing.id == id || firing.depth == MAX_CHAINED_TIMERS;
-            if must_wait_for_later_entry {
-                just_after_now
-            } else {
-                // The overdue timer joins the chain, at the due time of the timer that has set it.
-                self.depths.insert(id, firing.depth + 1);
-                firing.due
-            }
-        } else {
-            due
-        };
+            self.replace_timer(id, due.max(self.just_after_now()));
+            return;
+        }
+        match self.firing {
+            Some(setter) if due <= setter.due => self.chain_timer(id, setter),
+            _ => self.replace_timer(id, due),
+        }
+    }
+
+    /// Sets a timer for the same instant as `setter`, the timer whose handler is running. Such timers form a
+    /// chain. If the chain might never end, the new timer waits for a later entry instead.
+    fn chain_timer(&mut self, id: u64, setter: Firing) {
+        let might_never_end = setter.id == id || setter.depth == MAX_CHAINED_TIMERS;
+        if might_never_end {
+            self.replace_timer(id, self.just_after_now());
+            return;
+        }
+        self.depths.insert(id, setter.depth + 1);
+        self.replace_timer(id, setter.due);
+    }
+
+    /// Cancels any timer or scheduled call with this id, and sets a timer for exactly `due`.
+    #[inline]
+    fn replace_timer(&mut self, id: u64, due: u64) {
         self.cancel_timer(id);
         self.timers.set(id, due, None);
+    }
+
+    /// Returns the nanosecond after the current time.
+    #[inline]
+    fn just_after_now(&self) -> u64 {
+        self.header.time.saturating_add(1)
     }
 
     /// Adds the new due time of a scheduled call to the entry's outputs, with `NEVER` for a cancellation.
@@ -334,24 +372,40 @@ impl Context {
     /// returns.
     pub fn schedule<I: Encode + 'static>(&mut self, id: u64, due: SystemTime, input: &I) {
         self.check_workers("schedule");
-        let InputEncoder { name: expected, encode } = self.input;
-        let wrong_type =
-            || format!("it is a `{}`, and the service's input is `{expected}`", type_name::<I>());
-        let encoded = encode(&mut self.buffer, input).unwrap_or_else(|| Err(wrong_type()));
-        // If a scheduled call schedules another one for a time that such calls have already reached, the new
-        // call is moved just past the current time. Otherwise the chain could keep all clients waiting
-        // forever.
-        let is_cycle = self.header.has(Header::SCHEDULED) && nanos(due) <= self.timers.arrived;
+        let encoded = self.encode_scheduled(input);
+        // If the call is overdue, this worker's time stays here until the call arrives.
         self.timers.clock = self.header.time;
-        let due = if is_cycle { self.header.time.saturating_add(1) } else { nanos(due) };
-        match encoded.and_then(|bytes| within_limit(bytes, self.limits.max_input_bytes)) {
+        match encoded {
             Ok(bytes) => {
+                let due = self.due_of_scheduled(nanos(due));
                 self.timers.set(id, due, Some(bytes));
                 self.note_schedule(id, due);
             }
             Err(error) => self.fail(Fault::Unstorable(format!("a scheduled call can't be logged: {error}"))),
         }
         self.has_changes = true;
+    }
+
+    /// Encodes the input of a scheduled call, or returns why the log wouldn't take it.
+    fn encode_scheduled<I: 'static>(&mut self, input: &I) -> Result<Vec<u8>, String> {
+        let InputEncoder { name: expected, encode } = self.input;
+        let Some(encoded) = encode(&mut self.buffer, input) else {
+            return Err(format!("it is a `{}`, and the service's input is `{expected}`", type_name::<I>()));
+        };
+        within_limit(encoded?, self.limits.max_input_bytes)
+    }
+
+    /// Returns the due time of a new scheduled call, which is usually the time that is `wanted`.
+    #[inline]
+    fn due_of_scheduled(&self, wanted: u64) -> u64 {
+        let is_in_scheduled_call = self.header.has(Header::SCHEDULED);
+        let latest_arrived_due = self.timers.arrived;
+        if is_in_scheduled_call && wanted <= latest_arrived_due {
+            // Calls that schedule one another without moving on in time could keep all clients waiting
+            // forever.
+            return self.just_after_now();
+        }
+        wanted
     }
 
     /// Cancels a timer or a scheduled call. Returns false if no timer with this id is pending.
@@ -395,30 +449,43 @@ impl Context {
         self.emit_any(Some(key), output);
     }
 
+    /// Emits an event with or without a key. Fails the stage if the event can't be stored.
     fn emit_any(&mut self, key: Option<&str>, output: &(impl Encode + ?Sized)) {
         self.has_changes = true;
-        let key_bytes = key.map_or(0, str::len);
-        let max_bytes = self.limits.max_output_bytes;
-        let buffer = &mut self.buffer;
-        let needs_check = self.header.has(Header::STRICT) && !self.header.has(Header::CHECKED);
-        let encoded =
-            if needs_check { codec::checked(|| buffer.encode(output)) } else { buffer.encode(output) };
-        let error = match encoded {
-            Err(error) => format!("an output can't be stored: {error}"),
-            Ok(_) if key_bytes > MAX_KEY_BYTES => {
-                format!("an output's key has {key_bytes} bytes, and the maximum is {MAX_KEY_BYTES}")
-            }
-            Ok(payload) if payload.len() + key_bytes > max_bytes => format!(
-                "an output has {} bytes, and the output stream's `max_event` allows {}",
-                payload.len() + key_bytes,
-                max_bytes
-            ),
-            Ok(payload) => {
-                let sequence = self.header.sequence;
-                let recipient = Recipient::Stream(key);
-                return Output { sequence, recipient, payload }.encode(&mut self.outputs);
-            }
-        };
-        self.fail(Fault::Unstorable(error));
+        if let Err(error) = self.add_event(key, output) {
+            self.fail(Fault::Unstorable(error));
+        }
     }
+
+    /// Adds an event for the output stream to the entry's outputs, or returns why it can't be stored.
+    #[inline]
+    fn add_event(&mut self, key: Option<&str>, event: &(impl Encode + ?Sized)) -> Result<(), String> {
+        // Check that the event reads back the same, unless the entry is from an earlier release, or a leader
+        // has checked it already.
+        let needs_check = self.header.has(Header::STRICT) && !self.header.has(Header::CHECKED);
+        let buffer = &mut self.buffer;
+        let encoded =
+            if needs_check { codec::checked(|| buffer.encode(event)) } else { buffer.encode(event) };
+        let payload = encoded.map_err(|error| format!("an output can't be stored: {error}"))?;
+        check_output_size(key, payload, self.limits.max_output_bytes)?;
+        let output = Output { sequence: self.header.sequence, recipient: Recipient::Stream(key), payload };
+        output.encode(&mut self.outputs);
+        Ok(())
+    }
+}
+
+/// Fails if an output's key is too long, or if the key and the payload together exceed `max_bytes`.
+#[inline]
+fn check_output_size(key: Option<&str>, payload: &[u8], max_bytes: usize) -> Result<(), String> {
+    let key_bytes = key.map_or(0, str::len);
+    if key_bytes > MAX_KEY_BYTES {
+        return Err(format!("an output's key has {key_bytes} bytes, and the maximum is {MAX_KEY_BYTES}"));
+    }
+    let bytes = payload.len() + key_bytes;
+    if bytes > max_bytes {
+        return Err(format!(
+            "an output has {bytes} bytes, and the output stream's `max_event` allows {max_bytes}"
+        ));
+    }
+    Ok(())
 }

@@ -16,6 +16,7 @@ use super::replayed_states::{Baseline, Replayer, Target, Unreplayed};
 use super::shared::{RunHandle, Shared};
 use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
+use crate::base::identity::Identity;
 use crate::base::status::{SnapshotStatus, Warning};
 use crate::base::sync::{lock, time};
 use crate::channels::{Inboxes, Outboxes, SavedChannels};
@@ -26,6 +27,7 @@ use crate::snapshot::{Sample, Saved, Sizing, Snapshot, Store};
 use crate::stored::cursor::Cursor;
 use crate::stored::entry::{Entry, SnapshotHash};
 use crate::stored::hashes::{Digest, SnapshotHashes};
+use crate::stored::manifest::Manifest;
 use crate::stored::outputs::{self, Produced};
 use crate::stored::replies::Replies;
 
@@ -53,6 +55,20 @@ pub(super) struct SnapshotWriter<D: Declaration> {
     pub(super) replayer: Replayer,
 }
 
+/// The circumstances in which a snapshot has begun.
+struct Occasion {
+    began: Instant,
+    /// The time since the previous snapshot began.
+    interval: Duration,
+    /// Whether the other replicas take a snapshot at the same sequence.
+    is_logged: bool,
+    /// Whether this replica is the leader, and has replayed its log.
+    is_live: bool,
+}
+
+/// The bytes of a worker's state, or why it can't be encoded.
+type EncodedState = Result<Vec<u8>, String>;
+
 /// A snapshot that has all its parts.
 struct Collected {
     snapshot: Snapshot,
@@ -76,6 +92,45 @@ struct Received {
     digest: Digest,
 }
 
+impl Received {
+    fn empty() -> Self {
+        Self {
+            states: Vec::new(),
+            unfinished_effect: None,
+            replies: Replies::default(),
+            encoded_clients: Ok(Vec::new()),
+            encoded_sessions: Vec::new(),
+            outboxes: Outboxes::new(),
+            produced: Produced::NONE,
+            receipt: None,
+            digest: Digest::default(),
+        }
+    }
+
+    /// Adds the part of a worker, an effect or the collector. Any other message means that the run has ended.
+    fn add(&mut self, part: Part) -> Result<(), Unsaved> {
+        match part {
+            Part::State(state) => self.states.push(state),
+            Part::Collector { replies, clients, sessions, outboxes, produced, receipt, digest } => {
+                self.encoded_sessions = sessions.encode();
+                self.encoded_clients = clients();
+                self.replies = replies;
+                self.outboxes = outboxes;
+                self.produced = produced;
+                self.receipt = receipt;
+                self.digest = digest;
+            }
+            Part::Effect { effect, is_in_batch } => {
+                if is_in_batch {
+                    self.unfinished_effect.get_or_insert(effect);
+                }
+            }
+            Part::Begin { .. } | Part::End => return Err(Unsaved::RunEnded),
+        }
+        Ok(())
+    }
+}
+
 /// Why a snapshot isn't saved.
 enum Unsaved {
     RunEnded,
@@ -93,22 +148,18 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// The snapshots' thread. It handles one snapshot after the other, and shows each outcome in the status,
     /// until the run ends.
     pub(super) fn run(mut self, parts: &Receiver<Part>) {
-        let mut began = Instant::now();
+        let mut previous_began = Instant::now();
         while let Ok(Part::Begin { cursor, continued, inboxes, is_logged }) = parts.recv() {
             assert!(self.handle.ports.is_snapshotting.get(), "only one snapshot is in progress at a time");
-            let interval = began.elapsed();
-            began = Instant::now();
-            let is_live = self.handle.ports.is_live.get();
-            let saved = match self.collect(parts, cursor, inboxes) {
-                Ok(Collected { snapshot, pause, digest }) => {
-                    let bytes = snapshot.states.iter().map(|saved| saved.bytes.len()).sum();
-                    let snapshot = Snapshot { continued, ..snapshot };
-                    let hash = snapshot.hash();
-                    self.replayer.add_baseline(Baseline { next: cursor.next, hash: Some(hash), digest });
-                    let saved = self.save(snapshot, hash, pause, is_logged, is_live);
-                    self.note_cost(Sizing { bytes, time: pause }, began.elapsed(), interval);
-                    saved
-                }
+            let occasion = Occasion {
+                interval: previous_began.elapsed(),
+                began: Instant::now(),
+                is_logged,
+                is_live: self.handle.ports.is_live.get(),
+            };
+            previous_began = occasion.began;
+            let saved = match self.collect(parts, cursor, continued, inboxes) {
+                Ok(collected) => self.finish(collected, &occasion),
                 Err(Unsaved::RunEnded) => return,
                 Err(Unsaved::Unreplayed(Unreplayed::Abandoned)) => Ok(None),
                 Err(Unsaved::Unreplayed(Unreplayed::Failed(reason))) => {
@@ -121,6 +172,22 @@ impl<D: Declaration> SnapshotWriter<D> {
             self.show_outcome(saved);
             self.handle.ports.signals.supervisor.wake();
         }
+    }
+
+    /// Saves or verifies a complete snapshot, and records what later snapshots need to know about it. Returns
+    /// its status if it was saved.
+    fn finish(
+        &mut self,
+        Collected { snapshot, pause, digest }: Collected,
+        occasion: &Occasion,
+    ) -> Result<Option<SnapshotStatus>, Failure> {
+        let bytes = snapshot.states.iter().map(|state| state.bytes.len()).sum();
+        let hash = snapshot.hash();
+        // A later replay may begin at this snapshot.
+        self.replayer.add_baseline(Baseline { next: snapshot.cursor.next, hash: Some(hash), digest });
+        let saved = self.save_or_verify(snapshot, hash, pause, occasion);
+        self.note_cost(Sizing { bytes, time: pause }, occasion.began.elapsed(), occasion.interval);
+        saved
     }
 
     /// Shows in the status the snapshot that was saved, or why saving it has failed. `Ok(None)` means that
@@ -165,41 +232,11 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// Waits for a part from each worker, from each effect, and from the collector.
     fn receive(&self, parts: &Receiver<Part>) -> Result<Received, Unsaved> {
         let ports = &self.handle.ports;
-        let mut received = Received {
-            states: Vec::new(),
-            unfinished_effect: None,
-            replies: Replies::default(),
-            encoded_clients: Ok(Vec::new()),
-            encoded_sessions: Vec::new(),
-            outboxes: Outboxes::new(),
-            produced: Produced::NONE,
-            receipt: None,
-            digest: Digest::default(),
-        };
-        for _ in 0..ports.workers.len() + ports.effects.len() + 1 {
-            match parts.recv().map_err(|_| Unsaved::RunEnded)? {
-                Part::State(state) => received.states.push(state),
-                Part::Collector { replies, clients, sessions, outboxes, produced, receipt, digest } => {
-                    let encoded_sessions = sessions.encode();
-                    let encoded_clients = clients();
-                    received = Received {
-                        replies,
-                        encoded_clients,
-                        encoded_sessions,
-                        outboxes,
-                        produced,
-                        receipt,
-                        digest,
-                        ..received
-                    };
-                }
-                Part::Effect { effect, is_in_batch } => {
-                    if is_in_batch {
-                        received.unfinished_effect.get_or_insert(effect);
-                    }
-                }
-                Part::Begin { .. } | Part::End => return Err(Unsaved::RunEnded),
-            }
+        let senders = ports.workers.len() + ports.effects.len() + 1;
+        let mut received = Received::empty();
+        for _ in 0..senders {
+            let part = parts.recv().map_err(|_| Unsaved::RunEnded)?;
+            received.add(part)?;
         }
         Ok(received)
     }
@@ -210,40 +247,63 @@ impl<D: Declaration> SnapshotWriter<D> {
         &self,
         parts: &Receiver<Part>,
         cursor: Cursor,
+        continued: Identity,
         inboxes: Inboxes,
     ) -> Result<Collected, Unsaved> {
-        let ports = &self.handle.ports;
         let received = self.receive(parts)?;
-        let mut states = received.states;
-        let pause = longest_pause(&states);
-        if ports.is_snapshot_replayed.get() {
-            states = self.replay(states, cursor.next, received.digest)?;
-        }
-        states.sort_by_key(|state| state.worker);
-        let encoded_states: Vec<_> = states.into_iter().map(|state| (state.frozen)()).collect();
+        let pause = longest_pause(&received.states);
+        let encoded_states = self.encode_states(received.states, cursor.next, received.digest)?;
+
         self.wait_for_effects(cursor.next)?;
         if let Some(effect) = received.unfinished_effect {
-            let name = D::STAGES[ports.effects[effect].stage].name;
-            let reason = format!("the effect `{name}` hasn't finished its batch; the next call finishes it");
-            return Err(Failure::storage(reason).into());
+            return Err(self.unfinished_batch(effect).into());
         }
         if let Some(receipt) = received.receipt {
             self.wait_for_outputs(&receipt)?;
         }
         self.release_last_output(received.produced)?;
+
         let manifest = lock(&self.handle.watch).planned.clone();
-        let mut saved = Vec::new();
-        for (port, bytes) in ports.workers.iter().zip(encoded_states) {
-            let stage = manifest.stage(D::STAGES[port.stage].name).id.clone();
-            saved.push(Saved { stage, bytes: bytes.map_err(Failure::storage)? });
-        }
+        let states = self.with_stage_ids(encoded_states, &manifest)?;
         let snapshot = Snapshot {
             clients: received.encoded_clients.map_err(Failure::storage)?,
+            continued,
             sessions: received.encoded_sessions,
             channels: SavedChannels::new(inboxes, received.outboxes),
-            ..Snapshot::new(cursor, received.produced, received.replies, saved, &manifest)
+            ..Snapshot::new(cursor, received.produced, received.replies, states, &manifest)
         };
         Ok(Collected { snapshot, pause, digest: received.digest })
+    }
+
+    /// Encodes the state of each worker, in the order of the workers. For a snapshot by replay, the states
+    /// come from replaying the log up to `next`, and otherwise they are those that the workers have `sent`.
+    fn encode_states(
+        &self,
+        sent: Vec<FrozenState>,
+        next: Sequence,
+        digest: Digest,
+    ) -> Result<Vec<EncodedState>, Unsaved> {
+        let is_by_replay = self.handle.ports.is_snapshot_replayed.get();
+        let mut states = if is_by_replay { self.replay(sent, next, digest)? } else { sent };
+        states.sort_by_key(|state| state.worker);
+        Ok(states.into_iter().map(|state| (state.frozen)()).collect())
+    }
+
+    /// Returns the failure of a snapshot that found the effect with this index in the middle of a batch.
+    fn unfinished_batch(&self, effect: usize) -> Failure {
+        let name = D::STAGES[self.handle.ports.effects[effect].stage].name;
+        let reason = format!("the effect `{name}` hasn't finished its batch; the next call finishes it");
+        Failure::storage(reason)
+    }
+
+    /// Pairs each worker's state with the id of its stage. Fails if a state couldn't be encoded.
+    fn with_stage_ids(&self, states: Vec<EncodedState>, manifest: &Manifest) -> Result<Vec<Saved>, Failure> {
+        let mut saved = Vec::new();
+        for (worker, bytes) in self.handle.ports.workers.iter().zip(states) {
+            let stage = manifest.stage(D::STAGES[worker.stage].name).id.clone();
+            saved.push(Saved { stage, bytes: bytes.map_err(Failure::storage)? });
+        }
+        Ok(saved)
     }
 
     /// Computes the states for a snapshot by replaying the log up to `next`. For such a snapshot, the live
@@ -271,12 +331,8 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// A recovery from the snapshot won't run the effects for those calls.
     fn wait_for_effects(&self, next: Sequence) -> Result<(), Unsaved> {
         let ports = &self.handle.ports;
-        let is_pending = |port: &EffectPort| {
-            // This run's own effects have sent their parts, so only those of a side run can be behind.
-            let is_behind = ports.has_side_run.get() && port.next() < next;
-            is_behind || lock(&port.outbox).calls.front().is_some_and(|it| it.cause.sequence < next)
-        };
-        while ports.effects.iter().any(is_pending) {
+        while ports.effects.iter().any(|effect| self.has_work_below(effect, next)) {
+            // A run that is set aside writes no more snapshots, because another run has replaced it.
             if ports.is_stopping.get() || ports.side_run.is_aside() {
                 return Err(Unsaved::RunEnded);
             }
@@ -284,6 +340,18 @@ impl<D: Declaration> SnapshotWriter<D> {
             self.shared.wait_until(Instant::now() + FOLLOW_UP_POLL_INTERVAL, || false);
         }
         Ok(())
+    }
+
+    /// Whether an effect still has to handle a call below `next`, or has an uncommitted follow-up call for
+    /// one.
+    fn has_work_below(&self, effect: &EffectPort, next: Sequence) -> bool {
+        // This run's own effects have sent their parts, so they can't be behind. But after an effect was
+        // stuck, an earlier run (the side run) may be running the effects instead.
+        if self.handle.ports.has_side_run.get() && effect.next() < next {
+            return true;
+        }
+        let uncommitted = lock(&effect.outbox);
+        uncommitted.calls.front().is_some_and(|follow_up| follow_up.cause.sequence < next)
     }
 
     /// Waits until the outputs up to this receipt's are durable, because a recovery from the snapshot won't
@@ -295,13 +363,17 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(())
     }
 
-    /// Lets retention by age remove the last output too, which is otherwise kept for the next recovery. A
-    /// recovery that finds no output uses the stream's first sequence as the number of outputs. That is right
-    /// only if the stream has never had other events, so otherwise the last output stays.
+    /// Lets retention by age remove the last output too, if the next recovery can do without it.
     fn release_last_output(&self, produced: Produced) -> Result<(), Failure> {
         let count = produced.count as Sequence;
-        let is_exact = self.outputs.committed() == count && self.outputs.next_sequence() == count;
-        if is_exact && self.outputs.retention_age().is_some() && self.outputs_hold.get() < count {
+        // A recovery that finds no output uses the stream's first sequence as the number of outputs. That is
+        // right only if the stream has never had other events.
+        let has_no_other_events = self.outputs.committed() == count && self.outputs.next_sequence() == count;
+        if !has_no_other_events || self.outputs.retention_age().is_none() {
+            return Ok(());
+        }
+        let is_last_output_held = self.outputs_hold.get() < count;
+        if is_last_output_held {
             self.outputs_hold.advance(count);
             self.outputs_hold.store().map_err(outputs::unavailable)?;
         }
@@ -323,36 +395,38 @@ impl<D: Declaration> SnapshotWriter<D> {
         });
     }
 
-    /// The leader saves the snapshot, writes its hash to the log, and returns its status. A standby only
-    /// compares the hash, and returns `None`, because it receives the leader's snapshot.
-    fn save(
+    /// The leader saves the snapshot, and returns its status. A standby only compares the hash, and returns
+    /// `None`, because it receives the leader's snapshot.
+    fn save_or_verify(
         &mut self,
-        mut snapshot: Snapshot,
+        snapshot: Snapshot,
         hash: u64,
         pause: Duration,
-        is_logged: bool,
-        is_live: bool,
+        occasion: &Occasion,
     ) -> Result<Option<SnapshotStatus>, Failure> {
-        let next = snapshot.cursor.next;
-        let hash = SnapshotHash { next, build: self.shared.config.version, hash };
-        if !is_live {
+        let hash = SnapshotHash { next: snapshot.cursor.next, build: self.shared.config.version, hash };
+        if !occasion.is_live {
             self.compare_with_leader(hash);
             return Ok(None);
         }
-        // Store the effects' positions first, so that the effects aren't repeated even if a recovery falls
-        // back to an older snapshot.
-        for position in self.handle.ports.effects.iter().filter_map(|effect| effect.position.as_ref()) {
-            position.store().map_err(Failure::storage)?;
-        }
-        if self.log.retention_age().is_some() {
-            // Once retention has removed a call from the log, no snapshot may keep its reply or its input.
-            snapshot.replies.forget_before(self.log.first_sequence().map_err(Failure::storage)?);
-            self.samples.clear();
-        }
-        let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
-        let inputs = recent_inputs::<D>(&self.log, next, &self.skipped, &self.samples)?;
-        self.samples = sample(&lock(&self.shared.recipe), manifest, inputs);
-        snapshot.samples.clone_from(&self.samples);
+        self.save(snapshot, hash, pause, occasion.is_logged).map(Some)
+    }
+
+    /// Stores the snapshot, and returns its status. If `is_logged`, this also writes the hash to the log, for
+    /// the standbys to verify.
+    fn save(
+        &mut self,
+        mut snapshot: Snapshot,
+        hash: SnapshotHash,
+        pause: Duration,
+        is_logged: bool,
+    ) -> Result<SnapshotStatus, Failure> {
+        // The positions come first, so that the effects aren't repeated even if a recovery falls back to an
+        // older snapshot.
+        self.store_effect_positions()?;
+        self.forget_removed_calls(&mut snapshot)?;
+        self.add_samples(&mut snapshot)?;
+        let next = snapshot.cursor.next;
         let bytes = snapshot.encode();
         self.store.save(next, &bytes)?;
         if is_logged {
@@ -360,7 +434,36 @@ impl<D: Declaration> SnapshotWriter<D> {
             // verify the next one.
             drop(self.shared.gate.append(Entry::SnapshotHash(hash), SystemTime::now()));
         }
-        Ok(Some(SnapshotStatus { next, time: time(snapshot.cursor.time), bytes: bytes.len(), pause }))
+        Ok(SnapshotStatus { next, time: time(snapshot.cursor.time), bytes: bytes.len(), pause })
+    }
+
+    fn store_effect_positions(&self) -> Result<(), Failure> {
+        for position in self.handle.ports.effects.iter().filter_map(|effect| effect.position.as_ref()) {
+            position.store().map_err(Failure::storage)?;
+        }
+        Ok(())
+    }
+
+    /// Makes sure that the snapshot keeps neither the reply nor the input of a call that retention by age has
+    /// removed from the log.
+    fn forget_removed_calls(&mut self, snapshot: &mut Snapshot) -> Result<(), Failure> {
+        if self.log.retention_age().is_none() {
+            return Ok(());
+        }
+        let first_retained = self.log.first_sequence().map_err(Failure::storage)?;
+        snapshot.replies.forget_before(first_retained);
+        // The previous snapshot's samples hold inputs, which the new samples would take over.
+        self.samples.clear();
+        Ok(())
+    }
+
+    /// Gives the snapshot samples of recent inputs, and keeps them for the next snapshot.
+    fn add_samples(&mut self, snapshot: &mut Snapshot) -> Result<(), Failure> {
+        let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
+        let inputs = recent_inputs::<D>(&self.log, snapshot.cursor.next, &self.skipped, &self.samples)?;
+        self.samples = sample(&lock(&self.shared.recipe), manifest, inputs);
+        snapshot.samples.clone_from(&self.samples);
+        Ok(())
     }
 }
 

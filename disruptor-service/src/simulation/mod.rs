@@ -364,21 +364,31 @@ impl<D: Declaration> Member for Simulation<D> {
         D::TARGETS
     }
 
+    /// Generates this service's own steps: perhaps some upgrades, and then random steps.
     fn generate(&mut self, random: &mut Random, seed: u64, steps: usize) -> Result<Case, Counterexample> {
         let config = (self.checks.service)().config;
-        if self.callers.is_empty() && config.grace.is_some() {
+        let has_sessions = config.grace.is_some();
+        if has_sessions && self.callers.is_empty() {
             self.callers.extend(["anna", "ben", "cleo"].map(Caller::user));
         }
-        let Case(steps) = Case::generate::<D>(random, steps, &self.callers, &mut self.generate)?;
-        // A real new log begins at the build's version, so cases with an even seed upgrade first. The other
-        // cases begin at version 1, as an old log does.
-        let upgrades = if seed.is_multiple_of(2) { config.version as usize - 1 } else { 0 };
-        Ok(Case([vec![Step::Upgrade; upgrades.min(MAX_UPGRADES)], steps].concat()))
+        let Case(random_steps) = Case::generate::<D>(random, steps, &self.callers, &mut self.generate)?;
+        Ok(Case([initial_upgrades(seed, config.version), random_steps].concat()))
     }
 
     fn start(&self) -> Result<Box<dyn Simulated + '_>, Found> {
         Ok(Box::new(World::new(&self.checks, self.second_process.get())?))
     }
+}
+
+/// Returns the upgrades with which the case for this seed begins. A simulated log starts at version 1.
+fn initial_upgrades(seed: u64, build_version: u32) -> Vec<Step> {
+    // Half of the cases begin at version 1, like an old log.
+    if !seed.is_multiple_of(2) {
+        return Vec::new();
+    }
+    // The others are like a real new log, which begins at the build's version.
+    let upgrades = build_version as usize - 1;
+    vec![Step::Upgrade; upgrades.min(MAX_UPGRADES)]
 }
 
 impl fmt::Display for Counterexample {

@@ -1,7 +1,7 @@
 //! Removes the steps that aren't needed to reproduce a fault.
 
 use super::network::Run;
-use super::{Case, Counterexample, Report};
+use super::{Case, Counterexample, Fault, Report};
 
 /// How many times a shortened case runs before it counts as passing. A nondeterministic fault may not appear
 /// in every run.
@@ -16,23 +16,29 @@ const RUNS_PER_PAUSE: usize = MAX_RUNS / 12;
 /// Tries to remove ranges of steps, from large to small. A removal is kept if the same kind of fault still
 /// occurs.
 pub(super) fn shrink(run: &Run<'_>, mut found: Counterexample) -> Counterexample {
-    // The last step has shown the fault. Drop the slow checks before it, which have passed, and would slow
-    // down every run.
-    let last = found.case.0.pop();
-    found.case.0.retain(|step| !step.is_slow());
-    found.case.0.extend(last);
-    let mut length = found.case.steps().div_ceil(2);
+    remove_passed_slow_checks(&mut found.case);
     let mut cost = 0;
-    while length > 0 {
-        let steps_before = found.case.steps();
+    let mut length = found.case.steps().div_ceil(2);
+    while length > 1 {
         found = remove_ranges(run, found, length, &mut cost);
-        // Single steps are tried again for as long as that shortens the case.
-        let tries_again = length == 1 && found.case.steps() < steps_before;
-        if !tries_again {
-            length /= 2;
+        length /= 2;
+    }
+    // Single steps are tried again for as long as that shortens the case.
+    loop {
+        let steps_before = found.case.steps();
+        found = remove_ranges(run, found, 1, &mut cost);
+        if found.case.steps() >= steps_before {
+            return found;
         }
     }
-    found
+}
+
+/// Removes the steps that take real time, except the last step, which has shown the fault. The others have
+/// passed, and would slow down every run.
+fn remove_passed_slow_checks(Case(steps): &mut Case) {
+    let last = steps.pop();
+    steps.retain(|step| !step.is_slow());
+    steps.extend(last);
 }
 
 /// Tries to remove each range of `length` steps, from the last to the first. Adds its runs to `cost`, and
@@ -43,19 +49,33 @@ fn remove_ranges(
     length: usize,
     cost: &mut usize,
 ) -> Counterexample {
-    // If the case ends with a slow check, never remove that step, because the fault depends on it.
-    let mut end = found.case.steps().saturating_sub(usize::from(found.case.pauses()));
+    let mut end = found.case.steps();
+    if found.case.pauses() {
+        // The last step is a slow check. It must stay, because the fault depends on it.
+        end -= 1;
+    }
     while end > 0 && *cost < MAX_RUNS {
         let start = end.saturating_sub(length);
         let shorter = Case([&found.case.0[..start], &found.case.0[end..]].concat());
-        let (runs, counted_runs) = if shorter.pauses() { (1, RUNS_PER_PAUSE) } else { (RUNS, RUNS) };
-        *cost += counted_runs;
-        let mut faults = (0..runs).filter_map(|_| run(&shorter, &mut Report::default()).err());
-        if let Some(smaller) = faults.find(|smaller| smaller.fault == found.fault) {
+        *cost += if shorter.pauses() { RUNS_PER_PAUSE } else { RUNS };
+        if let Some(smaller) = reproduce(run, &shorter, found.fault) {
             found = smaller;
         }
         // A counterexample ends at its fault, which may now come before `start`.
         end = start.min(found.case.steps());
     }
     found
+}
+
+/// Runs a case until it shows this kind of fault: at most `RUNS` times, or once if it takes real time.
+fn reproduce(run: &Run<'_>, case: &Case, fault: Fault) -> Option<Counterexample> {
+    let runs = if case.pauses() { 1 } else { RUNS };
+    for _ in 0..runs {
+        if let Err(found) = run(case, &mut Report::default())
+            && found.fault == fault
+        {
+            return Some(found);
+        }
+    }
+    None
 }

@@ -271,9 +271,8 @@ impl Disconnects {
     }
 }
 
-/// Keeps `link` informed of the name of the server at `address`, the first URL in the settings. Whenever the
-/// client is connected to another server and that first one is ready, this makes the client reconnect. The
-/// first server is preferred because it shares this node's machine.
+/// Keeps moving the client back to the nearest server. That is the one at `address`, the first URL in the
+/// settings, which is preferred because it shares this node's machine.
 async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, link: Arc<Mutex<Link>>) {
     let mut backoff = Backoff::new(2 * MIN_NEAREST_DELAY, MAX_NEAREST_DELAY);
     let mut pause = MIN_NEAREST_DELAY;
@@ -283,15 +282,9 @@ async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, l
         if known_nearest.as_ref() == Some(&current_server) {
             backoff.reset();
             pause = MIN_NEAREST_DELAY;
-        } else if let Ok(probe) = login.clone().connect(address.clone()).await {
-            let nearest = probe.server_info().server_name;
-            lock(&link).nearest = Some(nearest.clone());
-            if nearest != current_server
-                && client.connection_state() == State::Connected
-                // A server that has just started isn't ready immediately.
-                && jetstream::new(probe).query_account().await.is_ok()
-                && client.force_reconnect().await.is_ok()
-            {
+        } else if let Some(probe) = probe_nearest(&login, &address, &link).await {
+            let has_reconnected = reconnect_if_ready(&client, &current_server, probe).await;
+            if has_reconnected {
                 // Back off before the next check. If the first URL is a load balancer, it may lead to a
                 // different server each time, and the node would otherwise reconnect constantly.
                 pause = backoff.next_delay();
@@ -301,22 +294,54 @@ async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, l
     }
 }
 
-/// Finds out why there is no connection. The client retries in the background, but reports almost nothing.
+/// A separate connection to the nearest server.
+struct Probe {
+    connection: Client,
+    server_name: String,
+}
+
+/// Connects to the nearest server, which is at `address`, and stores its name in `link`.
+async fn probe_nearest(login: &ConnectOptions, address: &ServerAddr, link: &Mutex<Link>) -> Option<Probe> {
+    let connection = login.clone().connect(address.clone()).await.ok()?;
+    let server_name = connection.server_info().server_name;
+    lock(link).nearest = Some(server_name.clone());
+    Some(Probe { connection, server_name })
+}
+
+/// Makes the client reconnect if it is connected to another server than the nearest, and the nearest is
+/// ready. Returns whether the reconnection was requested.
+async fn reconnect_if_ready(client: &Client, current_server: &str, nearest: Probe) -> bool {
+    if nearest.server_name == current_server || client.connection_state() != State::Connected {
+        return false;
+    }
+    // A server that has just started isn't ready immediately.
+    let is_ready = jetstream::new(nearest.connection).query_account().await.is_ok();
+    is_ready && client.force_reconnect().await.is_ok()
+}
+
+/// Keeps `link` informed of why there is no connection. The client retries in the background, but reports
+/// almost nothing.
 async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr>, link: Arc<Mutex<Link>>) {
     loop {
         tokio::time::sleep(DIAGNOSIS_INTERVAL).await;
-        let mut faults = Vec::new();
-        if client.connection_state() != State::Connected {
-            let attempts = servers.iter().map(|address| async {
-                let error = login.clone().connect(address.clone()).await.err()?;
-                Some(Fault { reason: format!("{}: {error}", address.as_url_str()), remedy: hint(&error) })
-            });
-            faults.extend(futures_util::future::join_all(attempts).await.into_iter().flatten());
-        }
-        // Prefer to report a server that rejected us over a server that is down, because the rejection is
-        // more informative.
-        lock(&link).fault = faults.into_iter().min_by_key(|fault| fault.remedy.is_none());
+        let is_connected = client.connection_state() == State::Connected;
+        let fault = if is_connected { None } else { find_fault(&login, &servers).await };
+        lock(&link).fault = fault;
     }
+}
+
+/// Tries to connect to all servers at once, and returns the most informative fault, if any attempt fails.
+async fn find_fault(login: &ConnectOptions, servers: &[ServerAddr]) -> Option<Fault> {
+    let attempts = futures_util::future::join_all(servers.iter().map(|address| fault_of(login, address)));
+    let faults = attempts.await.into_iter().flatten();
+    // A fault with a remedy sorts first: a server that rejects us tells more than one that is down.
+    faults.min_by_key(|fault| fault.remedy.is_none())
+}
+
+/// Tries to connect to one server, and returns the fault if that fails.
+async fn fault_of(login: &ConnectOptions, address: &ServerAddr) -> Option<Fault> {
+    let error = login.clone().connect(address.clone()).await.err()?;
+    Some(Fault { reason: format!("{}: {error}", address.as_url_str()), remedy: hint(&error) })
 }
 
 /// Returns a hint if this error is permanent.

@@ -48,17 +48,23 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     (publish(), CORK.take())
 }
 
-/// Returns true if the sync of the events that were just appended waits until a cork is dropped. That happens
-/// only inside [`corked`]. `has_cork` says whether the queue has a cork, and is set if this creates one.
+/// Inside [`corked`], gives the queue a cork if it has none. Returns true if the sync of the events that were
+/// just appended now waits for a cork. `has_cork` is the queue's record of whether it has one.
 #[inline]
 pub(super) fn holds_back(has_cork: &mut bool, queue: impl FnOnce() -> Option<Arc<Queue>>) -> bool {
     if !IS_CORKED.get() {
         return false;
     }
-    // One cork is enough for the queue, and `corked` can return only one.
-    if !*has_cork && CORK.with_borrow(Option::is_none) {
-        CORK.set(queue().map(Cork));
-        *has_cork = CORK.with_borrow(Option::is_some);
+    // One cork is enough for the queue.
+    if *has_cork {
+        return true;
     }
-    *has_cork
+    // `corked` can return only one cork, and this thread has made one already.
+    if CORK.with_borrow(Option::is_some) {
+        return false;
+    }
+    let Some(queue) = queue() else { return false };
+    CORK.set(Some(Cork(queue)));
+    *has_cork = true;
+    true
 }

@@ -81,13 +81,11 @@ impl StageProgress {
         let has_new_states = self.saves != Some(saves);
         // Read the saved states before the positions, so that no exported state is ahead of its stage's
         // exported position.
-        let states = if has_new_states { Some(mirror.states()?) } else { None };
-        let progress =
-            mirror.progress().into_iter().map(|it| (it.consumer, it.from, it.position, it.outcomes));
-        save(log, PROGRESS_NOTE, &mut self.progress, progress.collect())?;
-        if let Some(states) = states {
-            let states = states.into_iter().map(|it| (it.consumer, it.next, it.bytes));
-            save(log, STATES_NOTE, &mut self.states, states.collect())?;
+        let new_states = if has_new_states { Some(read_states(&mirror)?) } else { None };
+        let progress = read_progress(&mirror);
+        save(log, PROGRESS_NOTE, &mut self.progress, progress)?;
+        if let Some(states) = new_states {
+            save(log, STATES_NOTE, &mut self.states, states)?;
         }
         self.saves = Some(saves);
         Ok(())
@@ -114,13 +112,20 @@ impl StageProgress {
         for (consumer, next, bytes) in changed(&states, &self.states) {
             mirror.save_state(&SavedState { consumer, next, bytes })?;
         }
-        // Without the note, the service has only just become replicated, and this server has the only groups.
-        if log.note(GROUPS_NOTE)?.is_some() {
-            self.groups = load_groups(log)?;
-            mirror.set_groups(&self.groups)?;
-        }
+        self.import_groups(log, &mirror)?;
         self.progress = progress;
         self.states = states;
+        Ok(())
+    }
+
+    /// Replaces this server's groups with those in the log's note, if there is one.
+    fn import_groups(&mut self, log: &Stream, mirror: &Mirror) -> Result<(), BoxError> {
+        if log.note(GROUPS_NOTE)?.is_none() {
+            // The service has only just become replicated, and this server has the only groups.
+            return Ok(());
+        }
+        self.groups = load_groups(log)?;
+        mirror.set_groups(&self.groups)?;
         Ok(())
     }
 
@@ -128,6 +133,16 @@ impl StageProgress {
     pub(super) fn needed(&self) -> Option<Sequence> {
         self.progress.iter().map(|(_, _, position, _)| *position).chain(Mirror::needed_by(&self.groups)).min()
     }
+}
+
+/// Returns the saved states and notes of this server's stages, in the form in which the log stores them.
+fn read_states(mirror: &Mirror) -> Result<Vec<StoredState>, Error> {
+    Ok(mirror.states()?.into_iter().map(|it| (it.consumer, it.next, it.bytes)).collect())
+}
+
+/// Returns the progress of this server's stages, in the form in which the log stores it.
+fn read_progress(mirror: &Mirror) -> Vec<StoredProgress> {
+    mirror.progress().into_iter().map(|it| (it.consumer, it.from, it.position, it.outcomes)).collect()
 }
 
 /// Returns copies of the entries of `new` that `last` lacks.

@@ -85,26 +85,39 @@ impl Expectation {
     pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, ApiError> {
         // The stream compares only sequences, so check the rest of each event's id here. The result still
         // holds at the append, because a committed event never changes while its pipeline is open.
+        let sequences = self.sequences_in(hosted)?;
+        Ok(match self {
+            Self::Key(last) => Condition::key(key, event_or_none(last.sequence)),
+            Self::NoRetainedEvent => Condition::no_retained_event(key),
+            Self::Pipeline(_) => Condition::stream(event_or_none(choose_last(&sequences, hosted))),
+        })
+    }
+
+    /// Returns the sequences of the named events, without those whose id shows that this pipeline doesn't
+    /// have them. Fails with 412 if events are named, and none of them remains.
+    fn sequences_in(&self, hosted: &Hosted) -> Result<Vec<Sequence>, ApiError> {
+        let Some(first) = self.events().first() else { return Ok(Vec::new()) };
         let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted));
-        let own_sequences: Vec<Sequence> = own_events.map(|event| event.sequence).collect();
-        if own_sequences.is_empty()
-            && let Some(foreign) = self.events().first()
-        {
-            let detail = format!("the pipeline doesn't have the event {foreign}");
+        let sequences: Vec<Sequence> = own_events.map(|event| event.sequence).collect();
+        if sequences.is_empty() {
+            let detail = format!("the pipeline doesn't have the event {first}");
             let help = "it was replaced or has lost events: read it from the start, and then decide again";
             return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
         }
-        let expected = |last: Sequence| if last == -1 { None } else { Some(last) };
-        Ok(match self {
-            Self::Key(last) => Condition::key(key, expected(last.sequence)),
-            Self::NoRetainedEvent => Condition::no_retained_event(key),
-            Self::Pipeline(_) => {
-                let last_committed = hosted.pipeline.stream().committed() - 1;
-                // A condition has only one sequence, so choose the lowest that can still be the last event.
-                // If there is none, `MIN` matches no event, and the condition fails.
-                let lowest = own_sequences.into_iter().filter(|sequence| *sequence >= last_committed).min();
-                Condition::stream(expected(lowest.unwrap_or(Sequence::MIN)))
-            }
-        })
+        Ok(sequences)
     }
+}
+
+/// Returns the lowest of these sequences that can still be the pipeline's last event. `If-Match` may name
+/// several, but a condition has only one.
+fn choose_last(sequences: &[Sequence], hosted: &Hosted) -> Sequence {
+    let last_committed = hosted.pipeline.stream().committed() - 1;
+    let lowest = sequences.iter().copied().filter(|sequence| *sequence >= last_committed).min();
+    // If there is none, the condition must fail, and `MIN` matches no event.
+    lowest.unwrap_or(Sequence::MIN)
+}
+
+/// Returns `None` for the sequence -1, by which a request says that there is no event yet.
+fn event_or_none(sequence: Sequence) -> Option<Sequence> {
+    if sequence == -1 { None } else { Some(sequence) }
 }

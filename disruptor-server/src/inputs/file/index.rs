@@ -61,30 +61,41 @@ impl Starts {
     /// Returns the sorted indices of the entries whose first bytes are a prefix of `start`, or begin with
     /// `start`.
     pub(super) fn alike(&self, start: &[u8]) -> Vec<usize> {
-        let prefixes = self.lengths.range(..start.len()).map(|length| &start[..*length]);
-        let shorter = prefixes.filter_map(|prefix| self.entries.get(prefix));
-        // The keys that begin with `start` are adjacent in the map.
+        let mut alike: Vec<usize> = Vec::new();
+        // The entries whose bytes are a shorter prefix of `start`.
+        for &length in self.lengths.range(..start.len()) {
+            if let Some(indices) = self.entries.get(&start[..length]) {
+                alike.extend_from_slice(indices);
+            }
+        }
+        // The entries that begin with `start`. The map is sorted, so they come first from `start` on.
         let from_start = self.entries.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
-        let equal_or_longer =
-            from_start.take_while(|(bytes, _)| bytes.starts_with(start)).map(|(_, indices)| indices);
-        let mut alike: Vec<_> = shorter.chain(equal_or_longer).flatten().copied().collect();
+        for (_, indices) in from_start.take_while(|(bytes, _)| bytes.starts_with(start)) {
+            alike.extend_from_slice(indices);
+        }
         alike.sort_unstable();
         alike
     }
 
-    /// Returns the indices of the entries that begin with the bytes that `known.head` identifies. The first
-    /// lookup for each length of head hashes the beginnings of all entries, and caches the hashes.
+    /// Returns the indices of the entries that begin with the same bytes as the known file, judging by the
+    /// length and the hash in `known.head`.
     pub(super) fn with_head(&self, known: &Known) -> Vec<usize> {
         let (length, sha256) = &known.head;
-        let mut heads = self.heads.borrow_mut();
-        let by_hash = heads.entry(*length).or_insert_with(|| {
-            let mut by_hash = HashMap::<_, Vec<_>>::new();
-            for (start, entries) in self.entries.iter().filter(|(start, _)| start.len() >= *length) {
-                by_hash.entry(digest(&start[..*length])).or_default().extend(entries);
-            }
-            by_hash
-        });
+        let mut cache = self.heads.borrow_mut();
+        let by_hash = cache.entry(*length).or_insert_with(|| self.hash_prefixes(*length));
         by_hash.get(sha256).cloned().unwrap_or_default()
+    }
+
+    /// Groups the indices of the entries by the hash of their first `length` bytes. Shorter entries are left
+    /// out.
+    fn hash_prefixes(&self, length: usize) -> HashMap<String, Vec<usize>> {
+        let mut by_hash = HashMap::<String, Vec<usize>>::new();
+        for (start, indices) in &self.entries {
+            if let Some(prefix) = start.get(..length) {
+                by_hash.entry(digest(prefix)).or_default().extend_from_slice(indices);
+            }
+        }
+        by_hash
     }
 }
 
@@ -112,16 +123,25 @@ impl Missing {
         all
     }
 
-    /// Returns the indices of the missing files that may be the same file as `entry`, judging by their names
-    /// and their first bytes. The `fingerprint` is used only if the entry doesn't match the input's path.
+    /// Returns the sorted indices of the missing files that may be the same file as `entry`, because they
+    /// have the same first bytes or the same name. `fingerprint` is the entry's.
     pub(super) fn candidates(&self, entry: &Entry, fingerprint: &Fingerprint) -> io::Result<Vec<usize>> {
         let start = entry.start()?;
-        let heads = self.heads.range(..=start.len());
-        let same_head = heads.filter_map(|(length, files)| files.get(&digest(&start[..*length])));
-        let same_beginning =
-            if entry.is_named() { None } else { self.beginnings.get(&fingerprint.beginning()) };
-        let same_name = self.names.get(&entry.name);
-        let all: BTreeSet<_> = same_head.chain(same_beginning).flatten().chain(same_name).collect();
-        Ok(all.into_iter().copied().collect())
+        let mut candidates = BTreeSet::<usize>::new();
+        // The files whose recorded first bytes, of whatever length, are at the start of the entry.
+        for (&length, by_hash) in self.heads.range(..=start.len()) {
+            if let Some(same_head) = by_hash.get(&digest(&start[..length])) {
+                candidates.extend(same_head);
+            }
+        }
+        // For an entry that doesn't match the input's path, such as a rotated file, an equal first block is
+        // enough.
+        if !entry.is_named()
+            && let Some(same_first_block) = self.beginnings.get(&fingerprint.beginning())
+        {
+            candidates.extend(same_first_block);
+        }
+        candidates.extend(self.names.get(&entry.name));
+        Ok(candidates.into_iter().collect())
     }
 }

@@ -101,41 +101,83 @@ impl Concurrent {
             let report = self.schedule.record(sequence, result, now);
             let will_be_retried = matches!(report, Report::Failed(_));
             if !will_be_retried {
-                let Unfinished { request, bytes } =
-                    self.requests.remove(&sequence).expect("it was in flight");
-                self.bytes -= bytes;
-                self.last_finished = self.last_finished.max(sequence);
-                if report == Report::Handled(sequence) {
-                    // The clock may have been set back.
-                    self.link.progress.measure(request.published.elapsed().unwrap_or_default(), 1);
-                }
+                self.forget_finished(sequence, &report);
             }
             reports.push(report);
         }
     }
 
-    /// Starts the requests that are due, for events before `end`. If one can't start, for lack of the lease
-    /// or of a thread, this stops there and sets `is_held_up`.
+    /// Forgets an event that won't be sent again. If it was delivered, this records its latency.
+    fn forget_finished(&mut self, sequence: Sequence, report: &Report) {
+        let Unfinished { request, bytes } = self.requests.remove(&sequence).expect("it was in flight");
+        self.bytes -= bytes;
+        self.last_finished = self.last_finished.max(sequence);
+        if *report == Report::Handled(sequence) {
+            // The clock may have been set back.
+            let latency = request.published.elapsed().unwrap_or_default();
+            self.link.progress.measure(latency, 1);
+        }
+    }
+
+    /// Starts the requests that are due, for events before `end`. If one can't start, this stops there, and
+    /// sets `is_held_up`.
     fn dispatch(&mut self, end: Sequence) {
         self.is_held_up = false;
+        // The schedule offers one event after the other, for as long as the closure returns true.
         self.schedule.dispatch(Instant::now(), |sequence| {
             if sequence >= end {
                 return false;
             }
-            // Requests start long after their events were taken, and another server may lead by now.
-            if let Err(failure) = self.lease.check() {
-                self.link.progress.set_error(failure.reason().to_owned());
-                self.is_held_up = true;
-                return false;
-            }
-            let is_started = self.pool.start(&self.requests[&sequence].request).unwrap_or_else(|error| {
-                let reason = system::explain(&format_args!("cannot start a thread: {error}"));
-                self.link.progress.set_error(reason);
-                false
-            });
+            let request = &self.requests[&sequence].request;
+            let is_started = try_start(request, &mut self.lease, &self.pool, &self.link);
             self.is_held_up = !is_started;
             is_started
         });
+    }
+
+    /// Works for at most `DRAIN_TIMEOUT`, until no request is in flight. Returns the reports.
+    fn wind_down(&mut self) -> Vec<Report> {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        let mut reports = Vec::new();
+        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+            // Still send the events that precede a finished one. Otherwise the position would stay behind
+            // finished events, and the stage would send those again.
+            self.dispatch(self.last_finished);
+            if self.schedule.in_flight() == 0 {
+                break;
+            }
+            self.collect(left, &mut reports);
+        }
+        reports
+    }
+
+    /// Forgets all unfinished events, and frees their memory.
+    fn forget_unfinished(&mut self) {
+        // A new pool gets no late results from the old one's requests.
+        self.pool = Pool::new(Arc::clone(&self.endpoint), &self.link);
+        self.schedule.clear();
+        self.requests.clear();
+        self.memory.resize(0);
+        self.bytes = 0;
+        self.last_finished = NO_EVENT;
+    }
+}
+
+/// Starts a request. Returns false if this server may no longer lead, or if the request gets no thread. Any
+/// error is shown in the stage's status.
+fn try_start(request: &Arc<Request>, lease: &mut Lease, pool: &Pool, link: &Link) -> bool {
+    // Requests start long after their events were taken, and another server may lead by now.
+    if let Err(failure) = lease.check() {
+        link.progress.set_error(failure.reason().to_owned());
+        return false;
+    }
+    match pool.start(request) {
+        Ok(is_started) => is_started,
+        Err(error) => {
+            let reason = system::explain(&format_args!("cannot start a thread: {error}"));
+            link.progress.set_error(reason);
+            false
+        }
     }
 }
 
@@ -200,26 +242,10 @@ impl Handler for Concurrent {
         self.schedule.next_due(now).map(|due| due - now)
     }
 
-    /// Winds the stage down before it stops, for at most `DRAIN_TIMEOUT`, and then forgets the unfinished
-    /// events. It waits for the requests in flight, and also sends the unfinished events that precede a
-    /// finished one. Otherwise the position would stay behind finished events, and the stage would send those
-    /// again.
+    /// Briefly keeps working before the stage stops, and then forgets the events that are still unfinished.
     fn drain(&mut self) -> Vec<Report> {
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
-        let mut reports = Vec::new();
-        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            self.dispatch(self.last_finished);
-            if self.schedule.in_flight() == 0 {
-                break;
-            }
-            self.collect(left, &mut reports);
-        }
-        self.pool = Pool::new(Arc::clone(&self.endpoint), &self.link);
-        self.schedule.clear();
-        self.requests.clear();
-        self.memory.resize(0);
-        self.bytes = 0;
-        self.last_finished = NO_EVENT;
+        let reports = self.wind_down();
+        self.forget_unfinished();
         reports
     }
 }
