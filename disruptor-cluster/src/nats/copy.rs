@@ -1,5 +1,7 @@
 //! Writes records into the stream of a standby.
 
+use std::cmp::Ordering;
+
 use disruptor_engine::replica::{Batch, Replica, SavedState, Source};
 use disruptor_engine::{Sequence, Stream};
 
@@ -10,7 +12,7 @@ use super::stamp::Stamp;
 use crate::Error;
 use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::checkpoint::term::{History, Leader, MIN_QUORUM_VOTERS, Term};
-use crate::replication::consumers::{StatePart, is_awaited};
+use crate::replication::consumers::{ConsumerProgress, StatePart, is_awaited};
 
 /// A standby's stream, with its position in the log.
 pub(super) struct StreamCopy<'a> {
@@ -89,25 +91,25 @@ impl<'a> StreamCopy<'a> {
     /// only if the result is `Taken::Yes`.
     pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
         // An empty record of events stands for the large record whose chunks came just before it.
-        let ends_large = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
+        let is_placeholder = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
         let large = self.large_events.take();
-        let record = match &large {
-            Some(large) if ends_large => large,
-            _ => record,
-        };
-        // A former leader rereads the records that it wrote itself.
-        let is_own = match record {
-            Record::Leader(leader) => leader.instance == self.checkpoint.instance,
-            _ => self.checkpoint.is_leader(),
-        };
-        if !self.follows_on(record, stamp, is_own) {
+        match &large {
+            Some(large) if is_placeholder => self.take_whole(large, stamp),
+            _ => self.take_whole(record, stamp),
+        }
+    }
+
+    /// Applies a record that doesn't stand for another one. If the result is `Taken::Yes`, the checkpoint has
+    /// moved past it.
+    fn take_whole(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
+        if !self.follows_on(record, stamp) {
             return Ok(Taken::Foreign);
         }
         let taken = match record {
             Record::Events { first, lengths, bytes } => self.take_events(*first, lengths, bytes)?,
-            Record::Leader(leader) => self.check_leader(leader, stamp, is_own),
+            Record::Leader(leader) => self.check_leader(leader, stamp),
             other => {
-                self.take_consumers(other)?;
+                self.take_other(other)?;
                 Taken::Yes
             }
         };
@@ -117,50 +119,67 @@ impl<'a> StreamCopy<'a> {
         Ok(taken)
     }
 
-    /// Whether this record continues what this replica has, with nothing missing in between. `is_own` says
-    /// that this replica wrote the record.
-    fn follows_on(&self, record: &Record, stamp: &Stamp, is_own: bool) -> bool {
-        // The log can have gaps. The leader skips events that retention removed before they were sent, and
-        // this replica may have missed a chunk of a large record.
-        let events_end = if is_own { self.replica.next_sequence() } else { self.checkpoint.next };
-        if record.needs() > events_end {
-            return false;
+    /// Whether this replica wrote the record. A former leader rereads its own records.
+    fn has_written(&self, record: &Record) -> bool {
+        match record {
+            Record::Leader(leader) => leader.instance == self.checkpoint.instance,
+            _ => self.checkpoint.is_leader(),
         }
-        // After a restart, this replica lacks the first chunks of a note. It must not confirm that note.
-        if !is_own
-            && let Record::State(part) = record
-            && is_awaited(&part.consumer)
-            && part.offset > 0
-            && !continues(&self.parts, part)
-        {
-            return false;
-        }
-        self.checkpoint.is_continued_by(stamp)
+    }
+
+    /// Whether this record continues what this replica has, with nothing missing in between.
+    fn follows_on(&self, record: &Record, stamp: &Stamp) -> bool {
+        let has_gap = if self.has_written(record) {
+            // Every event in a former leader's stream counts, even if it never reached the log.
+            record.needs() > self.replica.next_sequence()
+        } else {
+            // The log can have gaps. The leader skips events that retention removed before they were sent,
+            // and this replica may have missed a chunk of a large record.
+            record.needs() > self.checkpoint.next || self.lacks_start_of_awaited_state(record)
+        };
+        !has_gap && self.checkpoint.is_continued_by(stamp)
+    }
+
+    /// Whether the record is a later chunk of a note or of a group's state, whose earlier chunks this replica
+    /// lacks. That happens after a restart, and the replica must then not confirm that state.
+    fn lacks_start_of_awaited_state(&self, record: &Record) -> bool {
+        let Record::State(part) = record else { return false };
+        is_awaited(&part.consumer) && part.offset > 0 && !continues(&self.parts, part)
     }
 
     /// Decides whether this replica can follow the leader of a new epoch. Returns `Foreign` if it can't do so
-    /// through the log, and `After` if it must first truncate events that this leader lacks. `is_own` says
-    /// that this replica wrote the record.
-    fn check_leader(&self, leader: &Leader, stamp: &Stamp, is_own: bool) -> Taken {
-        let leader_end = if let Some(term) = stamp.term() {
-            let is_accepted = term.id == self.checkpoint.term_id();
-            if is_accepted {
-                return Taken::Yes;
-            }
-            let may_accept = !self.is_quorum || self.is_admitted_by(&term);
-            if term.is_rebuild || !may_accept {
-                return Taken::Foreign;
-            }
-            term.basis.end
-        } else {
+    /// through the log, and `After` if it must first truncate events that this leader lacks.
+    fn check_leader(&self, leader: &Leader, stamp: &Stamp) -> Taken {
+        match stamp.term() {
+            Some(term) => self.check_term(&term),
             // A leader of an earlier version sends no term.
-            let is_same_leader =
-                self.checkpoint.leader.as_ref().is_some_and(|it| it.instance == leader.instance);
-            if is_own || is_same_leader {
-                return Taken::Yes;
-            }
-            leader.next
-        };
+            None => self.check_leader_without_term(leader),
+        }
+    }
+
+    /// Decides whether this replica can follow the leader of this term.
+    fn check_term(&self, term: &Term) -> Taken {
+        let is_accepted = term.id == self.checkpoint.term_id();
+        if is_accepted {
+            return Taken::Yes;
+        }
+        let may_accept = !self.is_quorum || self.is_admitted_by(term);
+        if term.is_rebuild || !may_accept {
+            return Taken::Foreign;
+        }
+        self.follow_from(term.basis.end)
+    }
+
+    /// Accepts any leader, though a new one may first need a truncation.
+    fn check_leader_without_term(&self, leader: &Leader) -> Taken {
+        let is_this_replica = leader.instance == self.checkpoint.instance;
+        let is_same_leader = self.checkpoint.leader.as_ref().is_some_and(|it| it.instance == leader.instance);
+        if is_this_replica || is_same_leader { Taken::Yes } else { self.follow_from(leader.next) }
+    }
+
+    /// Accepts a new leader whose events end at `leader_end`. If this replica has more events, the result
+    /// asks for a truncation first.
+    fn follow_from(&self, leader_end: Sequence) -> Taken {
         // Never truncate acknowledged events. This replica may be rereading an old leader record, and have
         // acknowledged events from later in the log.
         let kept_end = leader_end.max(self.promised());
@@ -208,64 +227,93 @@ impl<'a> StreamCopy<'a> {
         })
     }
 
-    /// Whether the consumers on this disk take precedence over those in the log. They do on a former leader
-    /// that rereads its own records, because it may be the only replica with later acknowledged changes.
-    ///
-    /// The exception is `quorum` consistency with three or more voters. Other replicas then have those
-    /// changes too, and this disk may have been rolled back, so the log decides.
+    /// Whether the consumers on this disk take precedence over those in the log.
     fn trusts_own_disk(&self) -> bool {
-        self.checkpoint.is_leader()
-            && !(self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS)
+        if !self.checkpoint.is_leader() {
+            return false;
+        }
+        // A former leader that rereads its own records may be the only replica with later acknowledged
+        // changes. If a majority has those changes too, the log decides, because this disk may have been
+        // rolled back.
+        let others_have_changes = self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS;
+        !others_have_changes
     }
 
     /// Whether a former leader keeps its own saved state of this consumer, instead of applying the log's
-    /// state, which was saved at `next`.
-    ///
-    /// It keeps a state with a later sequence, because retention may have removed the events in between.
-    /// Equal sequences don't show which state is newer, since a group's ack adds no event. `trusts_own_disk`
-    /// then decides.
-    fn keeps_own(&self, consumer: &str, next: Sequence) -> bool {
-        self.checkpoint.is_leader()
-            && self
-                .replica
-                .saved_up_to(consumer)
-                .is_some_and(|own| own > next || own == next && self.trusts_own_disk())
+    /// state, which was saved at `logged_at`.
+    fn keeps_own(&self, consumer: &str, logged_at: Sequence) -> bool {
+        if !self.checkpoint.is_leader() {
+            return false;
+        }
+        let Some(own_at) = self.replica.saved_up_to(consumer) else { return false };
+        match own_at.cmp(&logged_at) {
+            // Retention may have removed the events between the two states.
+            Ordering::Greater => true,
+            // Either state may be the newer one, since a group's ack adds no event.
+            Ordering::Equal => self.trusts_own_disk(),
+            Ordering::Less => false,
+        }
     }
 
-    /// Applies a record about the consumers or the dead letters, or collects a chunk of a large record of
-    /// events.
-    fn take_consumers(&mut self, record: &Record) -> Result<(), Error> {
+    /// Applies a record of a kind that needs no decision, unlike events and a new leader.
+    fn take_other(&mut self, record: &Record) -> Result<(), Error> {
         match record {
-            Record::Progress(consumers) => {
-                for progress in consumers {
-                    // A leader rereads its own records after a crash. Skip this position if the consumer has
-                    // since saved a state beyond it.
-                    let is_outdated = self.checkpoint.is_leader()
-                        && self.replica.saved_up_to(&progress.consumer) > Some(progress.position);
-                    if !is_outdated {
-                        self.replica.apply(&progress.clone().into())?;
-                    }
-                }
+            Record::Progress(consumers) => self.take_progress(consumers),
+            Record::State(part) => self.take_state_part(part),
+            Record::Extension(Extension::DeadLetter(part)) => self.take_letter_part(part),
+            Record::Extension(Extension::Events(part)) => self.take_events_part(part),
+            Record::Extension(Extension::Removed(consumer)) => self.take_removal(consumer),
+            Record::Events { .. } | Record::Leader(_) | Record::Handover { .. } => Ok(()),
+        }
+    }
+
+    /// Applies the consumers' positions, apart from outdated ones.
+    fn take_progress(&mut self, consumers: &[ConsumerProgress]) -> Result<(), Error> {
+        for progress in consumers {
+            // A leader rereads its own records after a crash. Skip this position if the consumer has since
+            // saved a state beyond it.
+            let is_outdated = self.checkpoint.is_leader()
+                && self
+                    .replica
+                    .saved_up_to(&progress.consumer)
+                    .is_some_and(|saved| saved > progress.position);
+            if !is_outdated {
+                self.replica.apply(&progress.clone().into())?;
             }
-            Record::State(part) if self.keeps_own(&part.consumer, part.next) => {}
-            Record::State(part) => {
-                if let Some(state) = assemble(&mut self.parts, part) {
-                    self.replica.save_state(&state)?;
-                }
-            }
-            Record::Extension(Extension::DeadLetter(part)) => {
-                if let Some(letter) = assemble(&mut self.parts, part) {
-                    self.add_dead_letter(&letter.bytes)?;
-                }
-            }
-            Record::Extension(Extension::Events(part)) => {
-                let message = assemble(&mut self.event_parts, part);
-                self.large_events = message.map(|it| Record::decode(&it.bytes)).transpose()?;
-            }
-            Record::Extension(Extension::Removed(consumer)) if !self.trusts_own_disk() => {
-                self.replica.remove_consumer(consumer)?;
-            }
-            Record::Extension(_) | Record::Events { .. } | Record::Leader(_) | Record::Handover { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// Collects a chunk of a consumer's state, and saves the state after its last chunk.
+    fn take_state_part(&mut self, part: &StatePart) -> Result<(), Error> {
+        if self.keeps_own(&part.consumer, part.next) {
+            return Ok(());
+        }
+        if let Some(state) = assemble(&mut self.parts, part) {
+            self.replica.save_state(&state)?;
+        }
+        Ok(())
+    }
+
+    /// Collects a chunk of a dead letter, and stores the dead letter after its last chunk.
+    fn take_letter_part(&mut self, part: &StatePart) -> Result<(), Error> {
+        if let Some(letter) = assemble(&mut self.parts, part) {
+            self.add_dead_letter(&letter.bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Collects a chunk of a large record of events. After the last chunk, `large_events` holds that record.
+    fn take_events_part(&mut self, part: &StatePart) -> Result<(), Error> {
+        let message = assemble(&mut self.event_parts, part);
+        self.large_events = message.map(|it| Record::decode(&it.bytes)).transpose()?;
+        Ok(())
+    }
+
+    /// Removes a consumer, unless this disk takes precedence over the log.
+    fn take_removal(&mut self, consumer: &str) -> Result<(), Error> {
+        if !self.trusts_own_disk() {
+            self.replica.remove_consumer(consumer)?;
         }
         Ok(())
     }

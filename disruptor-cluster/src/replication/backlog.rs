@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use disruptor_engine::replica::{Progress, SavedState, Source};
 use disruptor_engine::{HOLD_PREFIX, Sequence};
 
-use super::consumers::{Letters, StatePart, Update, is_awaited};
+use super::consumers::{ConsumerProgress, Letters, StatePart, Update, is_awaited};
 use crate::Error;
 
 /// The maximum size of a consumer's progress, excluding its name and outcomes.
@@ -31,27 +31,40 @@ impl Backlog {
     }
 
     /// Queues new changes as updates of at most about `size` bytes. `keep` is the log's retention in bytes.
+    ///
+    /// It reads the states, the positions and the dead letters in this order, and queues them in the opposite
+    /// order. Each later read covers at least as many events as the earlier ones.
     pub(crate) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
-        for consumer in source.removed_consumers() {
-            self.too_large.remove(&consumer);
-            self.queue().push_back(Update::Removed(consumer));
-        }
-        // Read the states, then the positions, then the dead letters, and queue them in the opposite order.
-        // Each later read covers at least as many events as the earlier ones, which gives two guarantees.
-        // First, a consumer's state in the log is never ahead of its position. Second, a position never
-        // passes an event whose dead letter isn't in the log yet. That matters because a later leader won't
-        // handle the event again.
+        self.add_removals(source);
+        // The states are read before the positions, so that no state in the log is ahead of its position.
         let states = source.new_states()?;
         // Don't clamp the positions to the events that are already in the log, because a consumer's outcome
         // counts are valid only for its exact position. Instead, the update waits in the queue until the log
         // has caught up.
         let progress = source.progress(Sequence::MAX, usize::MAX);
-        // While earlier dead letters remain, `refill` reads the new ones too.
-        if self.after_letters.is_none() {
-            let has_more_letters = self.add_letters(source, size)?;
-            self.after_letters = has_more_letters.then(VecDeque::new);
-        }
+        // The dead letters are read after the positions, so that no position passes an event whose dead
+        // letter isn't in the log yet. A later leader won't handle that event again.
+        self.begin_letters(source, size)?;
         self.add_consumers(progress, states, size, keep);
+        Ok(())
+    }
+
+    /// Queues an update for each consumer that has been removed.
+    fn add_removals(&mut self, source: &mut Source) {
+        for consumer in source.removed_consumers() {
+            self.too_large.remove(&consumer);
+            self.queue().push_back(Update::Removed(consumer));
+        }
+    }
+
+    /// Queues the first page of new dead letters. If more remain, later updates wait in `after_letters`.
+    fn begin_letters(&mut self, source: &Source, size: usize) -> Result<(), Error> {
+        // While earlier dead letters remain, `refill` reads the new ones too.
+        if self.after_letters.is_some() {
+            return Ok(());
+        }
+        let has_more_letters = self.add_letters(source, size)?;
+        self.after_letters = has_more_letters.then(VecDeque::new);
         Ok(())
     }
 
@@ -87,51 +100,59 @@ impl Backlog {
 
     /// Queues the positions, and then the states that fit into a log that retains `keep` bytes. The other
     /// states are noted in `too_large`.
-    fn add_consumers(
-        &mut self,
-        mut progress: Vec<Progress>,
-        mut states: Vec<SavedState>,
-        size: usize,
-        keep: u64,
-    ) {
-        // A large state would push events out of the log before standbys have read them, and the standbys
-        // would have to catch up from the leader. So a large state is sent only if clients wait for it.
+    fn add_consumers(&mut self, progress: Vec<Progress>, states: Vec<SavedState>, size: usize, keep: u64) {
         let max_state_bytes = keep / 4;
-        states.retain(|SavedState { consumer, bytes, .. }| {
-            self.too_large.remove(consumer);
-            let fits = bytes.len() as u64 <= max_state_bytes || is_awaited(consumer);
-            if !fits {
-                self.too_large.insert(consumer.clone(), bytes.len() as u64);
+        self.note_too_large(&states, max_state_bytes);
+        self.add_positions(progress, size);
+        self.add_states(states, size, max_state_bytes);
+    }
+
+    /// Brings `too_large` up to date for the consumers of these states.
+    fn note_too_large(&mut self, states: &[SavedState], max_state_bytes: u64) {
+        for state in states {
+            self.too_large.remove(&state.consumer);
+            if !may_send(state, max_state_bytes) {
+                self.too_large.insert(state.consumer.clone(), state.bytes.len() as u64);
             }
-            fits
-        });
-        // A hold is a position that only keeps retention from removing events, and a service advances its
-        // hold after a snapshot. Standbys that lack the snapshot still need the events before it, so no hold
-        // is sent while a state is too large.
+        }
+    }
+
+    /// Queues the positions, but leaves the holds out while a state is too large. A hold is a position that
+    /// only keeps retention from removing events.
+    fn add_positions(&mut self, mut progress: Vec<Progress>, size: usize) {
+        // A service advances its hold after a snapshot. Standbys that lack the snapshot still need the events
+        // before it.
         if !self.too_large.is_empty() {
             progress.retain(|it| !it.consumer.starts_with(HOLD_PREFIX));
         }
         self.add_progress(progress.into_iter().flat_map(|it| it.split(size / 2)).collect(), size);
-        // The log rejects a record that exceeds its retention.
-        let chunk_bytes = size.min(usize::try_from(max_state_bytes).unwrap_or(size).max(1));
-        for state in states {
+    }
+
+    /// Queues the states that may be sent, in chunks of at most `size` bytes.
+    fn add_states(&mut self, states: Vec<SavedState>, size: usize, max_state_bytes: u64) {
+        // The log rejects a record that exceeds its retention, so `max_state_bytes` limits a chunk too.
+        let max_chunk_bytes = usize::try_from(max_state_bytes).unwrap_or(size).max(1);
+        let chunk_bytes = size.min(max_chunk_bytes);
+        for state in states.into_iter().filter(|state| may_send(state, max_state_bytes)) {
             self.queue().extend(StatePart::whole(state).split(chunk_bytes).map(Update::State));
         }
     }
 
     /// Queues the positions, packed into updates of at most about `size` bytes.
     fn add_progress(&mut self, all: Vec<Progress>, size: usize) {
-        let mut room = 0;
+        let mut packed: Vec<ConsumerProgress> = Vec::new();
+        let mut packed_bytes = 0;
         for progress in all {
             let bytes = MAX_PROGRESS_BYTES + progress.consumer.len() + progress.outcomes.len();
-            match self.queue().back_mut() {
-                Some(Update::Progress(consumers)) if bytes <= room => consumers.push(progress.into()),
-                _ => {
-                    self.queue().push_back(Update::Progress(vec![progress.into()]));
-                    room = size;
-                }
+            if !packed.is_empty() && packed_bytes + bytes > size {
+                self.queue().push_back(Update::Progress(std::mem::take(&mut packed)));
+                packed_bytes = 0;
             }
-            room = room.saturating_sub(bytes);
+            packed.push(progress.into());
+            packed_bytes += bytes;
+        }
+        if !packed.is_empty() {
+            self.queue().push_back(Update::Progress(packed));
         }
     }
 
@@ -160,12 +181,7 @@ impl Backlog {
         let smaller: Vec<_> = match update {
             Update::State(part) => part.split(size).map(Update::State).collect(),
             Update::DeadLetter(part) => part.split(size).map(Update::DeadLetter).collect(),
-            Update::Progress(consumers) => {
-                let mut again = Self::default();
-                let parts = consumers.into_iter().flat_map(|it| Progress::from(it).split(size / 2));
-                again.add_progress(parts.collect(), size);
-                again.updates.into()
-            }
+            Update::Progress(consumers) => repack(consumers, size),
             removed @ Update::Removed(_) => vec![removed],
         };
         for update in smaller.into_iter().rev() {
@@ -178,6 +194,21 @@ impl Backlog {
         let (consumer, bytes) = self.too_large.first_key_value()?;
         Some(Error::State { consumer: consumer.clone(), bytes: *bytes })
     }
+}
+
+/// Whether a state may go into the log. A large one would push events out of the log before standbys have
+/// read them, and the standbys would have to catch up from the leader. So it is sent only if clients wait for
+/// it.
+fn may_send(state: &SavedState, max_state_bytes: u64) -> bool {
+    state.bytes.len() as u64 <= max_state_bytes || is_awaited(&state.consumer)
+}
+
+/// Packs the positions of one update into updates of at most about `size` bytes.
+fn repack(consumers: Vec<ConsumerProgress>, size: usize) -> Vec<Update> {
+    let parts = consumers.into_iter().flat_map(|it| Progress::from(it).split(size / 2));
+    let mut scratch = Backlog::default();
+    scratch.add_progress(parts.collect(), size);
+    scratch.updates.into()
 }
 
 #[cfg(test)]

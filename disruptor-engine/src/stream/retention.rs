@@ -55,8 +55,8 @@ struct State {
     leads: bool,
     /// The value of the note.
     proposed: Sequence,
-    /// How many notes must be replicated for the proposal to count.
-    notes: u64,
+    /// How many saves of notes must be replicated for the proposal to count.
+    saves_needed: u64,
     /// The last value that is known to be replicated.
     decided: Sequence,
     /// Readers get no earlier event.
@@ -86,13 +86,15 @@ impl Drop for RetentionPause<'_> {
 }
 
 impl StreamCore {
-    /// Keeps retention from deciding to remove further events, until the result is dropped. Without shared
-    /// retention, the journal decides by itself. The pause then keeps a reader at the oldest event, because
-    /// the journal removes no segment that is being read.
+    /// Keeps retention from deciding to remove further events, until the result is dropped.
     pub(crate) fn pause_retention(&self) -> RetentionPause<'_> {
+        // The count stops the proposals of shared retention.
         lock(&self.retention.state).pauses += 1;
-        let decides_alone = self.retention_period().is_some() && !self.options.shares_retention;
-        RetentionPause { core: self, _oldest: if decides_alone { self.follow_oldest() } else { None } }
+        // Without shared retention, the journal decides by itself. A reader at the oldest event stops it,
+        // because it removes no segment that is being read.
+        let journal_decides = self.retention_period().is_some() && !self.options.shares_retention;
+        let reader = if journal_decides { self.follow_oldest() } else { None };
+        RetentionPause { core: self, _oldest: reader }
     }
 
     /// Opens a reader at the oldest event, and tries again if retention removes that event meanwhile. Returns
@@ -111,18 +113,21 @@ impl StreamCore {
     /// Keeps retention from removing any event that is committed from now on, for at least this long.
     /// `first_held` limits the hold to the events within the id window.
     pub(super) fn hold_retention(&self, time: Duration) {
-        if self.retention_period().is_none() {
+        let events_can_expire = self.retention_period().is_some();
+        if !events_can_expire {
             return;
         }
         let until = Instant::now() + time;
         let mut holds = lock(&self.retention.holds);
-        if holds.back().is_none_or(|last| last.until < until) {
-            let first = self.signal.committed();
-            assert!(holds.back().is_none_or(|last| last.first <= first), "the oldest hold keeps the most");
-            holds.push_back(Hold { first, until: until + HOLD_SLACK });
-            drop(holds);
-            self.update_retention();
+        let is_held_already = holds.back().is_some_and(|last| last.until >= until);
+        if is_held_already {
+            return;
         }
+        let first = self.signal.committed();
+        assert!(holds.back().is_none_or(|last| last.first <= first), "the oldest hold keeps the most");
+        holds.push_back(Hold { first, until: until + HOLD_SLACK });
+        drop(holds);
+        self.update_retention();
     }
 
     /// Drops the holds that have ended, and returns the first event that is still held for its id, if any.
@@ -149,25 +154,37 @@ impl StreamCore {
         *lock(&self.retention.state)
     }
 
-    /// Tells the journal which events consumers, timers and other replicas still need. A standby also hides
-    /// the events that its leader has let expire, and an idle stream sets its alarm again.
+    /// Tells the journal which events it must keep, and which it may remove. A standby also hides the events
+    /// that its leader has let expire, and an idle stream sets its alarm again.
     pub(crate) fn update_retention(&self) {
         let State { leads, proposed, decided, .. } = self.shared_retention();
-        // A standby with a full disk can be told directly which events its leader has removed.
-        let forced = self.options.released.max(self.unwritten.as_ref().map_or(0, Unwritten::released));
-        let released = decided.max(if self.is_standby() { forced } else { 0 });
-        let tail = self.tail();
-        let held = self.first_held().unwrap_or(Sequence::MAX);
+        let released = decided.max(self.released_to_standby());
         // A standby's copies of the positions can lag, so `released` overrides them. The leader's own
         // positions always count.
         let overridden_below = if leads { 0 } else { released };
-        let needed = self.consumers.needed(overridden_below).unwrap_or(Sequence::MAX);
-        tail.keep_from(needed.min(self.timers.needed()).min(held));
+        let tail = self.tail();
+        tail.keep_from(self.first_to_keep(overridden_below));
         tail.release_before(released);
         if self.options.shares_retention && !leads {
             self.hide_on_standby(proposed);
         }
         self.update_alarm();
+    }
+
+    /// A standby with a full disk can be told directly which events its leader has removed. Returns the end
+    /// of those events, or 0 if this stream isn't a standby.
+    fn released_to_standby(&self) -> Sequence {
+        let told_while_open = self.unwritten.as_ref().map_or(0, Unwritten::released);
+        if self.is_standby() { self.options.released.max(told_while_open) } else { 0 }
+    }
+
+    /// Returns the first event that a hold, a consumer or a timer still needs. A consumer that can skip
+    /// events needs none below `overridden_below`.
+    fn first_to_keep(&self, overridden_below: Sequence) -> Sequence {
+        let for_holds = self.first_held().unwrap_or(Sequence::MAX);
+        let for_consumers = self.consumers.needed(overridden_below).unwrap_or(Sequence::MAX);
+        let for_timers = self.timers.needed();
+        for_holds.min(for_consumers).min(for_timers)
     }
 
     /// Hides the events below the leader's proposal from a standby's readers.
@@ -214,24 +231,35 @@ impl StreamCore {
         if !self.options.shares_retention || self.shared_retention().leads == leads {
             return;
         }
+        self.change_retention_role(leads);
+        self.propose_oldest_event();
+        self.update_retention();
+    }
+
+    /// Stores the new role, and begins a new round. A new leader also takes the last proposal over.
+    fn change_retention_role(&self, leads: bool) {
         let mut state = lock(&self.retention.state);
         state.leads = leads;
-        // What a standby has found expirable may be needed by a consumer that has arrived since.
+        // The new round drops a proposal that was begun before. What a standby has found expirable may be
+        // needed by a consumer that has arrived since.
         state.round += 1;
         if leads {
             state.first = state.proposed;
             // A new leader replicates all its notes again, which decides an open proposal.
             let has_open_proposal = state.proposed > state.decided;
-            state.notes = if has_open_proposal { self.notes.announce() } else { 0 };
+            state.saves_needed = if has_open_proposal { self.notes.announce() } else { 0 };
         }
-        drop(state);
-        // Propose this replica's oldest event as the first to keep, because under an earlier release its
-        // retention may have removed more than the others'. If the stream keeps all events, missing old
-        // events are a loss instead, which must not spread to the other replicas.
-        if self.options.retention != Retention::All {
-            self.propose_retention(self.tail().first_sequence().unwrap_or(0), self.retention_round());
+    }
+
+    /// On the leader, proposes its oldest event as the first to keep. Under an earlier release, its retention
+    /// may have removed more than the other replicas'.
+    fn propose_oldest_event(&self) {
+        // If the stream keeps all events, missing old events are a loss, which must not spread to the other
+        // replicas.
+        if self.options.retention == Retention::All {
+            return;
         }
-        self.update_retention();
+        self.propose_retention(self.tail().first_sequence().unwrap_or(0), self.retention_round());
     }
 
     /// Whether this stream leads, and could let the events below this sequence expire.
@@ -240,39 +268,43 @@ impl StreamCore {
         state.leads && first > state.proposed
     }
 
-    /// Proposes that all replicas remove the events below `first`: hides these events from readers, and saves
-    /// `first` in the retention note. Does nothing unless this replica leads and `first` is beyond the last
-    /// proposal. Also does nothing while retention is paused, or if `round` is outdated. After a failure,
-    /// retention's next turn tries again.
+    /// Proposes that all replicas remove the events below `first`, if this replica may do so now. It hides
+    /// these events from readers, and then saves `first` in the retention note.
     pub(super) fn propose_retention(&self, first: Sequence, round: u64) {
         let _one_at_a_time = lock(&self.retention.proposing);
         if !self.may_propose(first) {
             return;
         }
-        let mut state = lock(&self.retention.state);
-        if state.pauses > 0 || state.round != round {
-            return;
-        }
-        // From now on, no consumer may begin before `first`.
-        let before = std::mem::replace(&mut state.first, first);
-        drop(state);
+        let Some(previous_first) = self.hide_on_leader(first, round) else { return };
         let note = self.consumers.get_or_add(RETENTION_NOTE);
         let saved = note.and_then(|note| note.save_snapshot(self.signal.committed(), &first.to_le_bytes()));
         let mut state = lock(&self.retention.state);
         match saved {
             Ok(()) => {
                 state.proposed = first;
-                state.notes = self.notes.announce();
+                state.saves_needed = self.notes.announce();
             }
-            Err(_) => state.first = before,
+            // Show the events again. Retention's next turn makes another attempt.
+            Err(_) => state.first = previous_first,
         }
     }
 
-    /// Records that the first `notes` saves of notes are replicated. If the leader's last proposal is among
-    /// them, that proposal is now decided, and the journal may remove the earlier events.
-    pub(crate) fn confirm_retention(&self, notes: u64) {
+    /// Hides the events below `first`, so that no consumer begins among them. Returns the first event that
+    /// was visible until now. Does nothing and returns `None` if retention is paused, or `round` is over.
+    fn hide_on_leader(&self, first: Sequence, round: u64) -> Option<Sequence> {
         let mut state = lock(&self.retention.state);
-        if state.leads && notes >= state.notes && state.decided < state.proposed {
+        if state.pauses > 0 || state.round != round {
+            return None;
+        }
+        Some(std::mem::replace(&mut state.first, first))
+    }
+
+    /// Takes the news that this many saves of notes are replicated. If the leader's last proposal is among
+    /// them, that proposal is now decided, and the journal may remove the earlier events.
+    pub(crate) fn confirm_retention(&self, replicated_saves: u64) {
+        let mut state = lock(&self.retention.state);
+        let has_open_proposal = state.leads && state.proposed > state.decided;
+        if has_open_proposal && replicated_saves >= state.saves_needed {
             state.decided = state.proposed;
             drop(state);
             self.update_retention();

@@ -57,17 +57,32 @@ impl Batches {
         self.held_bytes = 0;
     }
 
-    /// Reserves the memory of the batches, and evicts the oldest ones until the rest fit into the budget. The
-    /// newest batch stays even without room, unless it is larger than `MIN_KEPT_BYTES`.
+    /// Adds a batch at the end. The list must have no gaps, so the old batches are discarded if this one
+    /// doesn't follow them. That happens because batches aren't kept while no consumer is live.
+    fn append(&mut self, batch: Arc<Batch>) {
+        if self.list.back().is_some_and(|last| last.end() != batch.first()) {
+            self.clear();
+        }
+        self.bytes += batch.size();
+        self.held_bytes += batch.held_bytes();
+        self.list.push_back(batch);
+    }
+
+    /// Evicts the oldest batches until the events fit into `max_bytes`, or only one batch is left. Returns
+    /// the last batch that it has evicted.
+    fn evict_beyond(&mut self, max_bytes: usize) -> Option<Arc<Batch>> {
+        let mut evicted = None;
+        while self.bytes > max_bytes && self.list.len() > 1 {
+            evicted = self.evict_oldest();
+        }
+        evicted
+    }
+
+    /// Reserves the memory of the batches, and evicts the oldest ones until the rest fit into the budget.
     fn reserve(&mut self) {
-        loop {
-            let bytes = self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES);
-            let must_keep_rest = self.list.len() <= 1 && self.bytes <= MIN_KEPT_BYTES;
-            if must_keep_rest {
-                self.reservation.resize(bytes);
-                return;
-            }
-            if self.reservation.try_resize(bytes) {
+        while self.list.len() > 1 || self.bytes > MIN_KEPT_BYTES {
+            let wanted = self.bytes_to_reserve();
+            if self.reservation.try_resize(wanted) {
                 return;
             }
             // The budget is exhausted, so return some of the reservation along with the evicted batch.
@@ -75,6 +90,13 @@ impl Batches {
             self.reservation.resize(self.reservation.bytes().saturating_sub(RESERVATION_STEP_BYTES));
             self.evict_oldest();
         }
+        // At most one small batch is left, which stays even if the budget has no room.
+        let wanted = self.bytes_to_reserve();
+        self.reservation.resize(wanted);
+    }
+
+    fn bytes_to_reserve(&self) -> usize {
+        self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES)
     }
 }
 
@@ -89,29 +111,19 @@ impl Window {
     }
 
     /// Adds a batch, and evicts the oldest batches if the window exceeds its size or the memory budget. A
-    /// consumer that already holds an evicted batch can still read it. A batch that is too large for the
-    /// budget isn't added, so consumers read it from the files.
+    /// consumer that already holds an evicted batch can still read it.
     ///
-    /// May return a batch that was evicted or not added, if nobody else holds it, so that the caller can
-    /// reuse its buffers.
+    /// May return a batch that neither the window nor anybody else holds, so that the caller can reuse its
+    /// buffers.
     pub(crate) fn push(&self, batch: impl Into<Arc<Batch>>) -> Option<Batch> {
         let batch = batch.into();
         if batch.size() > self.max_batch_bytes {
+            // It is too large for the budget, so consumers read it from the files.
             return Arc::into_inner(batch);
         }
         let mut batches = self.batches.write().unwrap_or_else(PoisonError::into_inner);
-        if batches.list.back().is_some_and(|last| last.end() != batch.first()) {
-            // The new batch doesn't follow the last one, because batches aren't kept while no consumer is
-            // live. The window must have no gaps, so discard the old batches.
-            batches.clear();
-        }
-        batches.bytes += batch.size();
-        batches.held_bytes += batch.held_bytes();
-        batches.list.push_back(batch);
-        let mut evicted = None;
-        while batches.bytes > self.max_bytes && batches.list.len() > 1 {
-            evicted = batches.evict_oldest();
-        }
+        batches.append(batch);
+        let evicted = batches.evict_beyond(self.max_bytes);
         batches.reserve();
         evicted.and_then(Arc::into_inner)
     }

@@ -3,6 +3,7 @@
 //! The window has one slot for each event between the position and the consumer's next sequence. The position
 //! moves only past the finished events at the front, so it never passes an unfinished event.
 
+use std::ops::Range;
 use std::time::Instant;
 
 use disruptor_runtime::Sequence;
@@ -17,22 +18,34 @@ use crate::registry::Outcome;
 
 impl<T: Task> Supervisor<T> {
     /// Passes new events to the task, and moves the position past finished events. Returns true if the next
-    /// step should follow at once, because something has changed or a deferred event must be offered again.
+    /// step should follow at once.
     pub(super) fn slide_window(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
-        let old_position = self.handled.position;
-        let old_next = self.consumer.next;
+        let old_events = self.events_in_window();
         self.progress.begin_batch(now);
         // Poll first as well, so that an event that can't be read doesn't hold up the events before it.
         let mut has_reports = self.poll_task()?;
         let is_deferred = self.fill_window(max_events)?;
         has_reports |= self.poll_task()?;
-        self.window.is_full =
-            !self.window.is_empty() && (is_deferred || self.window.slots.len() >= max_events);
+        self.window.is_full = self.must_await_report(max_events, is_deferred);
         self.progress.end_batch();
-        // With an empty window, no report will end the wait, so a deferred event is offered again at once.
-        let must_retry = is_deferred && self.window.is_empty();
-        let has_moved = self.handled.position != old_position || self.consumer.next != old_next;
-        Ok(has_reports || must_retry || has_moved)
+        if is_deferred && self.window.is_empty() {
+            // No report will end the wait, so the deferred event is offered again at once.
+            return Ok(true);
+        }
+        Ok(has_reports || self.events_in_window() != old_events)
+    }
+
+    fn events_in_window(&self) -> Range<Sequence> {
+        self.handled.position..self.consumer.next
+    }
+
+    /// Whether an event in the window must finish before the task takes another one. `is_deferred` says that
+    /// the task has just declined to take the next event.
+    fn must_await_report(&self, max_events: usize, is_deferred: bool) -> bool {
+        if self.window.is_empty() {
+            return false;
+        }
+        is_deferred || self.window.slots.len() >= max_events
     }
 
     /// Applies the task's new reports, and any that are left from before. Returns whether there were any.
@@ -44,32 +57,45 @@ impl<T: Task> Supervisor<T> {
     }
 
     /// Passes new events to the task, until the window has `max_events`. Returns true if the task has
-    /// deferred an event.
+    /// deferred an event, which means that it can't take that event yet.
     fn fill_window(&mut self, max_events: usize) -> Result<bool, Failure> {
-        let end = (self.handled.position + max_events as Sequence).min(self.consumer.next + MAX_READ_EVENTS);
-        let mut is_deferred = false;
+        let window_end = self.handled.position + max_events as Sequence;
+        let is_deferred = self.add_slots_below(window_end.min(self.consumer.next + MAX_READ_EVENTS))?;
+        self.batch = Batch::at(self.consumer.next);
+        Ok(is_deferred)
+    }
+
+    /// Reads the available events below `end`, and adds a slot for each. Stops and returns true if the task
+    /// defers an event.
+    fn add_slots_below(&mut self, end: Sequence) -> Result<bool, Failure> {
         while self.consumer.next < end {
-            // After a failure, only this event is read again.
             let sequence = self.consumer.next;
+            // After a failure, only this event is read again.
             self.batch = Batch::at(sequence);
-            let found = match self.consumer.read_next(&self.named) {
-                Ok(Some(found)) => found,
-                Ok(None) => break,
-                Err(ConsumeError::Gone { first, .. }) if self.window.is_empty() => {
-                    self.expire(first)?;
-                    break;
-                }
-                Err(error) => return Err(wait(error)),
-            };
+            let Some(found) = self.read_for_window()? else { break };
             let Some(slot) = self.slot_for(sequence, found)? else {
+                // The deferred event is read again next time.
                 self.consumer.next = sequence;
-                is_deferred = true;
-                break;
+                return Ok(true);
             };
             self.window.slots.push_back(slot);
         }
-        self.batch = Batch::at(self.consumer.next);
-        Ok(is_deferred)
+        Ok(false)
+    }
+
+    /// Reads the next event. Returns `None` if there is none yet, or after skipping the events that retention
+    /// has removed.
+    #[inline]
+    fn read_for_window(&mut self) -> Result<Option<Found>, Failure> {
+        match self.consumer.read_next(&self.named) {
+            Ok(found) => Ok(found),
+            // Skipping moves the position, so it must wait until no earlier event is unfinished.
+            Err(ConsumeError::Gone { first, .. }) if self.window.is_empty() => {
+                self.expire(first)?;
+                Ok(None)
+            }
+            Err(error) => Err(wait(error)),
+        }
     }
 
     /// Returns the slot for the event that was just read. An event without an outcome is offered to the task,

@@ -48,39 +48,30 @@ const SPARE_THREAD_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_START_DELAY: Duration = Duration::from_millis(500);
 
 impl Server {
+    /// Binds the address, opens the data directory and its first pipelines, and begins to serve requests.
     pub(super) fn start(mut builder: Builder) -> Result<Self, Error> {
         let (config, kinds) = prepare(&mut builder)?;
         let runtime = start_runtime(&config)?;
         let (listener, local) = listen(&runtime, &builder, &config)?;
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         let traces = builder.traces.as_deref().map(Traces::start).transpose()?.flatten();
-        for host in kinds.services.all() {
-            host.backend.expect_start();
-        }
-        let pipelines = Pipelines::open(&builder.data, kinds)
-            .map_err(|error| Error::Data { path: builder.data.clone(), error })?;
-        let pipelines = Arc::new(pipelines);
+
+        let pipelines = open_data_directory(&builder, kinds)?;
         let cluster = join_cluster(&config, &pipelines, local)?;
-        let observer =
-            open_observer(&config, &pipelines, cluster.as_ref(), std::mem::take(&mut builder.embedded));
+        let embedded = std::mem::take(&mut builder.embedded);
+        let observer = open_observer(&config, &pipelines, cluster.as_ref(), embedded);
         let policy = Policy::new(&config.server, &config.options, &builder.data);
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
+
+        // If the start is slow, requests arrive before the configured pipelines exist, and then create them.
         app.pipelines.expect(&config.pipelines);
-        let recovery_wait = if builder.services.is_empty() { Duration::ZERO } else { RECOVERY_WAIT };
-        let (started, connections) = serve_later(&runtime, listener, &app, MAX_START_DELAY + recovery_wait);
-        let own = Arc::clone(&app);
-        let opener = Opener::start(&app.pipelines, move || log_failures(&own));
-        create_pipelines(&app, config)?;
-        // Without an opener, all pipelines have been tried. An opener logs the failures when it is done.
-        if opener.is_none() {
-            log_failures(&app);
-        }
+        let (started, connections) = serve_later(&runtime, listener, &app, max_start_delay(&builder));
+        let opener = open_and_create_pipelines(&app, config)?;
         builder.kinds.services.wait_for_recovery(RECOVERY_WAIT);
-        let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
-        runtime.spawn(http::groups::maintain(Arc::downgrade(&app.pipelines)));
-        runtime.spawn(memory::return_unused(app.memory.clone()));
-        // The receiver is gone if the server is already answering.
+        let watch = start_upkeep(&runtime, &app)?;
+        // Serve requests from now on. The receiver is gone if the server is already answering.
         let _ = started.send(());
+
         let running = Running { opener, watch, runtime, app, connections, builder, traces };
         Ok(Self { address: local, running: Some(running) })
     }
@@ -134,6 +125,43 @@ fn listen(runtime: &Runtime, builder: &Builder, config: &Config) -> Result<(TcpL
         return Err(Error::Open { address });
     }
     Ok((listener, local))
+}
+
+/// Locks the data directory, and lists its pipelines. From now on, blocking requests to a service wait for
+/// its first start.
+fn open_data_directory(builder: &Builder, kinds: StageKinds) -> Result<Arc<Pipelines>, Error> {
+    for host in kinds.services.all() {
+        host.backend.expect_start();
+    }
+    let pipelines = Pipelines::open(&builder.data, kinds)
+        .map_err(|error| Error::Data { path: builder.data.clone(), error })?;
+    Ok(Arc::new(pipelines))
+}
+
+/// Returns how long requests wait for the start to finish, at most.
+fn max_start_delay(builder: &Builder) -> Duration {
+    if builder.services.is_empty() { MAX_START_DELAY } else { MAX_START_DELAY + RECOVERY_WAIT }
+}
+
+/// Begins to open the stored pipelines, and creates the configured ones. Returns an opener if some pipelines
+/// are left to open in the background.
+fn open_and_create_pipelines(app: &Arc<App>, config: Config) -> Result<Option<Opener>, Error> {
+    let openers_app = Arc::clone(app);
+    let opener = Opener::start(&app.pipelines, move || log_failures(&openers_app));
+    create_pipelines(app, config)?;
+    // Without an opener, all pipelines have been tried. An opener logs the failures when it is done.
+    if opener.is_none() {
+        log_failures(app);
+    }
+    Ok(opener)
+}
+
+/// Starts the background work: the observer's watch, the upkeep of groups, and the return of unused memory.
+fn start_upkeep(runtime: &Runtime, app: &App) -> Result<Watch, Error> {
+    let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
+    runtime.spawn(http::groups::maintain(Arc::downgrade(&app.pipelines)));
+    runtime.spawn(memory::return_unused(app.memory.clone()));
+    Ok(watch)
 }
 
 /// Spawns the task that serves requests, which begins once the returned sender reports that the start has
@@ -191,34 +219,45 @@ fn open_observer(
 /// cluster.
 pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
     for definition in config.pipelines {
-        let name = definition.name.clone();
         if definition.is_replicated()
             && let Some(cluster) = &app.cluster
         {
             cluster.want(definition);
-            continue;
-        }
-        // If the configuration gives only a name, accept an existing pipeline with any definition.
-        let bare = build!(Definition { service: definition.service.clone(), ..Definition::new(&name) });
-        let has_only_name = definition == bare;
-        if has_only_name && app.pipelines.get(&name).is_some() {
-            continue;
-        }
-        match app.pipelines.create(definition) {
-            Ok(Created::New(_) | Created::Known(_)) => {}
-            Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) if has_only_name => {}
-            Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) => {
-                log(format_args!(
-                    "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"
-                ));
-            }
-            // The pipeline exists but can't be opened, perhaps because the disk is full. The other pipelines
-            // still work.
-            Err(_) if app.pipelines.failure(&name).is_some() => {}
-            Err(refusal) => return Err(refusal.problems().into()),
+        } else {
+            create_local_pipeline(app, definition)?;
         }
     }
     Ok(())
+}
+
+/// Creates a pipeline on this server, unless it exists. An existing pipeline keeps its definition.
+fn create_local_pipeline(app: &App, definition: Definition) -> Result<(), Error> {
+    let name = definition.name.clone();
+    let accepts_any_definition = has_only_name(&definition);
+    if accepts_any_definition && app.pipelines.get(&name).is_some() {
+        return Ok(());
+    }
+    let has_other_definition = match app.pipelines.create(definition) {
+        Ok(Created::New(_) | Created::Known(_)) => false,
+        Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) => true,
+        // The pipeline exists but can't be opened, perhaps because the disk is full. The other pipelines
+        // still work.
+        Err(_) if app.pipelines.failure(&name).is_some() => return Ok(()),
+        Err(refusal) => return Err(refusal.problems().into()),
+    };
+    if has_other_definition && !accepts_any_definition {
+        log(format_args!(
+            "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"
+        ));
+    }
+    Ok(())
+}
+
+/// Whether the definition gives nothing but a name, and perhaps a service.
+fn has_only_name(definition: &Definition) -> bool {
+    let name = &definition.name;
+    let bare = build!(Definition { service: definition.service.clone(), ..Definition::new(name) });
+    *definition == bare
 }
 
 /// Logs why pipelines can't be opened.

@@ -45,6 +45,135 @@ struct Unverified {
     results: Results,
 }
 
+impl Unverified {
+    fn is_call_or_has_outputs(&self) -> bool {
+        self.is_call || self.results.outputs().next().is_some()
+    }
+}
+
+/// What the comparison of hashes at one entry has found.
+enum Finding {
+    Nothing,
+    Divergence(Failure),
+    /// This build couldn't save a snapshot that the leader has saved.
+    UnsavedSnapshot(Failure),
+}
+
+impl Finding {
+    fn of(verified: Result<(), Failure>) -> Self {
+        match verified {
+            Ok(()) => Self::Nothing,
+            Err(failure) => Self::Divergence(failure),
+        }
+    }
+}
+
+/// Hashes the results of a replay, and compares them with the leader's hashes in the log.
+struct Verifier<'a> {
+    compared: Compared<'a>,
+    /// The replay has applied the entries `first..next`, of which `calls` are calls.
+    first: Sequence,
+    next: Sequence,
+    calls: u64,
+    hashes: Hashes,
+    snapshot_hashes: SnapshotHashes,
+    unverified: BTreeMap<Sequence, Unverified>,
+    /// The end of the last snapshot that this build couldn't save, and the failure.
+    unsaved: Option<(Sequence, Failure)>,
+}
+
+impl<'a> Verifier<'a> {
+    fn new(first: Sequence, compared: Compared<'a>) -> Self {
+        Self {
+            compared,
+            first,
+            next: first,
+            calls: 0,
+            hashes: Hashes::new(first, compared.replays_from),
+            snapshot_hashes: SnapshotHashes::default(),
+            unverified: BTreeMap::new(),
+            unsaved: None,
+        }
+    }
+
+    /// Hashes and counts an applied entry, and keeps its results until a record of hashes covers it.
+    fn add(&mut self, sequence: Sequence, entry: Entry<'_>, results: Results, schedule_changes: &[Vec<u8>]) {
+        self.hashes.push(sequence, results.hash());
+        for change in schedule_changes {
+            self.hashes.push_schedule(sequence, change);
+        }
+        let is_call = matches!(entry, Entry::Call { .. });
+        self.unverified.insert(sequence, Unverified { is_call, results });
+        self.next = sequence + 1;
+        self.calls += u64::from(is_call);
+    }
+
+    /// Compares this replay's hashes with the leader's, if the entry is a snapshot or holds hashes.
+    fn compare<D: Declaration>(
+        &mut self,
+        sequence: Sequence,
+        entry: Entry<'_>,
+        machine: &mut Machine<D>,
+    ) -> Finding {
+        match entry {
+            Entry::Hashes(record) => {
+                let verified = self.hashes.verify(sequence, record);
+                // Keep only the entries that no record has covered yet.
+                self.unverified = self.unverified.split_off(&self.hashes.first());
+                Finding::of(verified)
+            }
+            Entry::Snapshot => self.compare_own_snapshot(sequence + 1, machine),
+            Entry::SnapshotHash(hash) => self.compare_leaders_snapshot(hash),
+            Entry::Call { .. }
+            | Entry::Tick
+            | Entry::Version(_)
+            | Entry::Session(..)
+            | Entry::Received(_)
+            | Entry::Channel(_) => Finding::Nothing,
+        }
+    }
+
+    /// Takes the snapshot that ends at `next`, and compares its hash. If the states can't be saved, the
+    /// failure is only remembered, because the leader may not have saved them either.
+    fn compare_own_snapshot<D: Declaration>(&mut self, next: Sequence, machine: &mut Machine<D>) -> Finding {
+        match machine.snapshot() {
+            Ok(snapshot) => {
+                let hash = SnapshotHash { next, build: self.compared.build, hash: snapshot.hash() };
+                Finding::of(self.snapshot_hashes.verify(hash))
+            }
+            Err(failure) => {
+                self.unsaved = Some((next, failure));
+                Finding::Nothing
+            }
+        }
+    }
+
+    /// Compares the leader's hash of a snapshot, if that snapshot ends after `hashes_from`.
+    fn compare_leaders_snapshot(&mut self, hash: SnapshotHash) -> Finding {
+        if hash.next <= self.compared.hashes_from {
+            return Finding::Nothing;
+        }
+        // The leader's hash proves that the states could be saved here. So it is a failure if this build
+        // couldn't save them.
+        if let Some((_, failure)) = self.unsaved.take_if(|(next, _)| *next == hash.next) {
+            return Finding::UnsavedSnapshot(failure);
+        }
+        Finding::of(self.snapshot_hashes.verify(hash))
+    }
+
+    /// Returns the counts so far.
+    fn report(&self) -> Verification {
+        Verification {
+            first: self.first,
+            next: self.next,
+            calls: self.calls,
+            unverified: self.unverified.values().filter(|entry| entry.is_call).count() as u64,
+            difference: None,
+            starts: true,
+        }
+    }
+}
+
 impl<D: Declaration> Pass<D> {
     /// Applies the next entry. Returns `None` at the end of the log.
     pub(super) fn step(&mut self) -> Result<Option<Stepped<'_, D>>, Failure> {
@@ -56,119 +185,82 @@ impl<D: Declaration> Pass<D> {
         Ok(Some(Stepped { sequence: event.sequence, entry, results, machine: &mut self.machine }))
     }
 
-    /// Replays the rest of the log, and compares it with the recorded hashes of entries and snapshots, or
-    /// with the output stream where there are no hashes yet. Returns the counts, and the first divergence
-    /// that isn't accepted.
+    /// Replays the rest of the log, and compares the results with the recorded ones. Returns the counts, and
+    /// the first divergence that isn't accepted.
     pub(super) fn verify(
         mut self,
         compared: Compared<'_>,
     ) -> Result<(Verification, Option<Failure>), Failure> {
-        let first = self.machine.next();
-        let mut hashes = Hashes::new(first, compared.replays_from);
-        let mut snapshot_hashes = SnapshotHashes::default();
-        let mut report =
-            Verification { first, next: first, calls: 0, unverified: 0, difference: None, starts: true };
-
-        let mut unverified = BTreeMap::new();
-        // The end of the last snapshot that this build couldn't save, and the failure.
-        let mut unsaved = None;
-        let mut divergence = None;
-        while divergence.is_none()
-            && let Some(Stepped { sequence, entry, results, machine }) = self.step()?
-        {
-            hashes.push(sequence, results.hash());
-            for change in &machine.schedule_changes {
-                hashes.push_schedule(sequence, change);
-            }
-            let is_call = matches!(entry, Entry::Call { .. });
-            unverified.insert(sequence, Unverified { is_call, results });
-            report.next = sequence + 1;
-            report.calls += u64::from(is_call);
-            let verified = match entry {
-                Entry::Hashes(record) => {
-                    let verified = hashes.verify(sequence, record);
-                    // Keep only the entries that no record has covered yet.
-                    unverified = unverified.split_off(&hashes.first());
-                    verified
-                }
-                Entry::Snapshot => match machine.snapshot() {
-                    Ok(snapshot) => {
-                        let hash =
-                            SnapshotHash { next: sequence + 1, build: compared.build, hash: snapshot.hash() };
-                        snapshot_hashes.verify(hash)
-                    }
-                    Err(failure) => {
-                        unsaved = Some((sequence + 1, failure));
-                        Ok(())
-                    }
-                },
-                Entry::SnapshotHash(hash) if hash.next > compared.hashes_from => {
-                    // The leader's hash proves that the states could be saved here. So it is a failure if
-                    // this build couldn't save them.
-                    if let Some((_, failure)) = unsaved.take_if(|(next, _)| *next == hash.next) {
-                        return Err(failure);
-                    }
-                    snapshot_hashes.verify(hash)
-                }
-                Entry::SnapshotHash(_)
-                | Entry::Call { .. }
-                | Entry::Tick
-                | Entry::Version(_)
-                | Entry::Session(..)
-                | Entry::Received(_)
-                | Entry::Channel(_) => Ok(()),
-            };
-            if sequence >= compared.accepted_below {
-                divergence = verified.err();
+        let mut verifier = Verifier::new(self.machine.next(), compared);
+        while let Some(Stepped { sequence, entry, results, machine }) = self.step()? {
+            verifier.add(sequence, entry, results, &machine.schedule_changes);
+            let is_accepted = sequence < compared.accepted_below;
+            match verifier.compare(sequence, entry, machine) {
+                Finding::Nothing => {}
+                Finding::Divergence(_) if is_accepted => {}
+                Finding::Divergence(failure) => return Ok((verifier.report(), Some(failure))),
+                Finding::UnsavedSnapshot(failure) => return Err(failure),
             }
         }
-        report.unverified = unverified.values().filter(|entry| entry.is_call).count() as u64;
-        if divergence.is_none() {
-            let unaccepted = unverified.split_off(&compared.accepted_below);
-            divergence = differing_outputs(&unaccepted, compared.outputs);
-        }
-        Ok((report, divergence))
+        let report = verifier.report();
+        // The log has no hashes of its last entries yet, so compare those with the output stream.
+        let unaccepted = verifier.unverified.split_off(&compared.accepted_below);
+        Ok((report, differing_outputs(&unaccepted, compared.outputs)))
     }
 
     /// Describes a divergence with its entry's input and results. It replays up to that entry, because
     /// [`verify`](Self::verify) keeps only hashes.
     pub(super) fn explain(mut self, failure: Failure, stream: &Path) -> Result<Difference, Failure> {
         let sequence = failure.sequence.unwrap_or_default();
-        let mut input = None;
-        let mut results = Results::default();
-        while self.machine.next() <= sequence
-            && let Some(Stepped { entry, results: latest, .. }) = self.step()?
-        {
-            input = if let Entry::Call { input, .. } = entry { Some(input.to_vec()) } else { None };
-            results = latest;
-        }
-        let recorded = recorded_outputs(stream, sequence..sequence + 1);
+        let (input, results) = self.replay_through(sequence)?;
+        let recorded_outputs = recorded_outputs_of(stream, sequence);
         let outputs = results.payloads();
-        let recorded_outputs = recorded.map(|mut it| it.remove(&sequence).unwrap_or_default());
+        let is_call = input.is_some();
         let reason = match &recorded_outputs {
             Some(recorded) if *recorded != outputs => "the outputs differ".to_owned(),
-            Some(_) if input.is_some() => "the reply, a message or an output's key differs".to_owned(),
+            // The outputs' payloads are the same, so it is one of the call's other results.
+            Some(_) if is_call => "the reply, a message or an output's key differs".to_owned(),
             _ => failure.reason,
         };
         Ok(Difference { sequence, reason, input, reply: results.reply, outputs, recorded_outputs })
     }
+
+    /// Applies the entries up to and including `last`. Returns the input of the last applied entry, if that
+    /// is a call, and its results.
+    fn replay_through(&mut self, last: Sequence) -> Result<(Option<Vec<u8>>, Results), Failure> {
+        let mut latest = (None, Results::default());
+        while self.machine.next() <= last
+            && let Some(Stepped { entry, results, .. }) = self.step()?
+        {
+            let input = if let Entry::Call { input, .. } = entry { Some(input.to_vec()) } else { None };
+            latest = (input, results);
+        }
+        Ok(latest)
+    }
 }
 
-/// Compares the outputs of the entries that have no hash in the log with the output stream, as a recovery
-/// does. Returns the first divergence, or `None` if there is none or nothing can be compared. A crash may
-/// have cut the stream short, so the last recorded entry may lack some of its outputs.
+/// Returns the payloads that the output stream has for one entry, or `None` if the stream can't tell.
+fn recorded_outputs_of(stream: &Path, sequence: Sequence) -> Option<Vec<Vec<u8>>> {
+    let mut by_entry = recorded_outputs(stream, sequence..sequence + 1)?;
+    Some(by_entry.remove(&sequence).unwrap_or_default())
+}
+
+/// Compares the outputs of these entries with the output stream, as a recovery does. Returns the first
+/// divergence, or `None` if there is none or nothing can be compared.
 fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) -> Option<Failure> {
-    if !entries.values().any(|entry| entry.is_call || entry.results.outputs().next().is_some()) {
+    if !entries.values().any(Unverified::is_call_or_has_outputs) {
         return None;
     }
-    let sequences = *entries.keys().next()?..*entries.keys().last()? + 1;
-    // Without recorded outputs, there is nothing to compare.
-    let recorded = recorded_outputs(stream, sequences)?;
-    let last = *recorded.keys().last()?;
-    for (&sequence, entry) in entries.range(..=last) {
-        let own = entry.results.payloads();
-        let recorded = recorded.get(&sequence).map_or(&[][..], Vec::as_slice);
-        let is_same = if sequence == last { own.starts_with(recorded) } else { own == recorded };
+    let (first, _) = entries.first_key_value()?;
+    let (last, _) = entries.last_key_value()?;
+    let recorded = recorded_outputs(stream, *first..*last + 1)?;
+    let (&last_recorded, _) = recorded.last_key_value()?;
+    for (&sequence, entry) in entries.range(..=last_recorded) {
+        let replayed = entry.results.payloads();
+        let stored = recorded.get(&sequence).map(Vec::as_slice).unwrap_or_default();
+        // A crash may have cut the stream short, so its last entry may lack some of its outputs.
+        let is_same =
+            if sequence == last_recorded { replayed.starts_with(stored) } else { replayed == stored };
         if !is_same {
             return Some(Failure::new(FailureKind::Diverged, "the outputs differ").at(sequence));
         }

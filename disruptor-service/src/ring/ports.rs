@@ -28,7 +28,7 @@ use crate::handler::stopwatch::HandlerTime;
 use crate::sessions::Sessions;
 use crate::snapshot::{CloneCost, Usage};
 use crate::stored::entry::{ClientCall, Entry, OwnCall};
-use crate::stored::timers::{self, Due, NEVER, Offer};
+use crate::stored::timers::{self, Due, DueCall, NEVER, Offer};
 
 /// Connects one worker of a stage with state.
 pub(crate) struct Port {
@@ -58,6 +58,16 @@ impl Port {
         // SeqCst: pairs with `set_timers`.
         let [plain, call] = self.due.each_ref().map(|due| due.load(Ordering::SeqCst));
         Due { plain, call }
+    }
+
+    fn has_calls_due(&self, until: u64) -> bool {
+        self.due().call <= until
+    }
+
+    /// Whether the worker has listed its calls that are due by `until`, after it had handled the entries
+    /// below `next`.
+    fn has_offered(&self, until: u64, next: Sequence) -> bool {
+        lock(&self.offer).as_ref().is_some_and(|offer| offer.until == until && offer.next >= next)
     }
 
     /// Returns the number of the worker's timers.
@@ -355,46 +365,58 @@ impl Ports {
         next: Sequence,
         max_calls: usize,
     ) -> Option<Vec<OwnCall>> {
-        let has_due_calls = |port: &Port| port.due().call <= until;
-        // The offer must be for the same time, and its worker must have handled the entries below `next`.
-        let is_current = |offer: &Offer| offer.until == until && offer.next >= next;
-        let has_offered = |port: &Port| lock(&port.offer).as_ref().is_some_and(is_current);
-        if self.workers.iter().any(|port| has_due_calls(port) && !has_offered(port)) {
+        if self.workers.iter().any(|port| port.has_calls_due(until) && !port.has_offered(until, next)) {
             return None;
         }
-        let mut calls = Vec::new();
-        // The earliest due time of the timers that aren't among `calls`.
-        let mut others_due_at = self.due().plain;
-        for port in &self.workers {
-            let offer = lock(&port.offer).take();
-            match offer {
-                Some(offer) if has_due_calls(port) => {
-                    others_due_at = others_due_at.min(offer.later);
-                    calls.extend(offer.calls);
-                }
-                _ => others_due_at = others_due_at.min(port.due().call),
-            }
-        }
+        let (calls, others_due_at) = self.take_offers(until);
         let entries = timers::entries(calls, others_due_at, until, max_calls);
         if entries.is_empty() { None } else { Some(entries) }
     }
 
-    /// Returns the entry, or a tick if the entry is a tentative call whose timer is no longer the first of
-    /// all workers' timers. A scheduled call is tentative if it was logged together with earlier calls, which
-    /// may cancel it or set an earlier timer.
+    /// Takes all offers, and returns the calls from the workers that have calls due by `until`. It also
+    /// returns when the first timer that isn't among these calls is due.
+    fn take_offers(&self, until: u64) -> (Vec<DueCall>, u64) {
+        let mut calls = Vec::new();
+        let mut others_due_at = self.due().plain;
+        for port in &self.workers {
+            let offer = lock(&port.offer).take();
+            let first_unlisted_call_at = match offer {
+                Some(offer) if port.has_calls_due(until) => {
+                    calls.extend(offer.calls);
+                    offer.later
+                }
+                _ => port.due().call,
+            };
+            others_due_at = others_due_at.min(first_unlisted_call_at);
+        }
+        (calls, others_due_at)
+    }
+
+    /// Replaces a tentative call with a tick if the call no longer counts, and returns any other entry as it
+    /// is. A scheduled call is tentative if it was logged together with earlier calls, which may cancel it or
+    /// set an earlier timer.
     ///
     /// The stages must have handled every earlier entry, so that every replica decides the same.
     #[inline]
     pub(crate) fn confirm<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
         let Some(timer) = entry.tentative_timer() else { return entry };
-        let earliest_due = self.due().first();
-        let has_timer_first =
-            |port: &Port| port.due().call == earliest_due && port.first_timer.get() == timer.cast_signed();
-        if earliest_due != NEVER && self.workers.iter().any(has_timer_first) {
+        if self.is_first_timer(timer) {
             return entry;
         }
         self.void_calls.set(self.void_calls.get() + 1);
         Entry::Tick
+    }
+
+    /// Whether this is the timer of a worker's first scheduled call, and no timer of any worker is due
+    /// earlier.
+    #[inline]
+    fn is_first_timer(&self, timer: u64) -> bool {
+        let earliest_due = self.due().first();
+        if earliest_due == NEVER {
+            return false;
+        }
+        let mut earliest_workers = self.workers.iter().filter(|port| port.due().call == earliest_due);
+        earliest_workers.any(|port| port.first_timer.get() == timer.cast_signed())
     }
 
     pub(crate) fn timers(&self) -> usize {

@@ -7,37 +7,39 @@ use crate::Error;
 use crate::nats::log::{Entry, leaderless};
 use crate::nats::record::Record;
 use crate::nats::rpc::RETRY_DELAY;
+use crate::nats::stamp::Stamp;
 use crate::replication::checkpoint::term::{Leader, Term};
 
 impl Leading<'_> {
-    /// Reads the log after a record was lost, and begins a new epoch. Returns false if this node no longer
-    /// leads. If NATS fails, this pauses and returns true with `is_lost` still set, so that the caller tries
-    /// again.
+    /// Reads the log after a record was lost, and begins a new epoch. Returns false if the log shows that
+    /// this node no longer leads.
     pub(super) async fn recover(&mut self) -> Result<bool, Error> {
         self.publish_status();
-        match self.read_back().await {
-            Ok(true) => {
-                tracing::debug!(
-                    pipeline = self.node.name,
-                    log = self.checkpoint.log,
-                    "resending after this record"
-                );
-                // While the NATS servers are electing the log's leader, they reject every request
-                // immediately.
-                tokio::time::sleep(self.backoff.next_delay()).await;
-                self.voters.restart_timeouts(Instant::now());
-                self.next_voters = None;
-                self.begin_epoch().await;
-            }
-            Ok(false) => return Ok(false),
+        let still_leads = match self.read_back().await {
+            Ok(still_leads) => still_leads,
             Err(error @ Error::Nats { .. }) => {
+                // `is_lost` stays set, so the caller tries again after this pause.
                 self.mark_lost(&error);
                 self.publish_status();
                 tokio::time::sleep(RETRY_DELAY).await;
+                return Ok(true);
             }
             Err(error) => return Err(error),
+        };
+        if still_leads {
+            self.resume_in_new_epoch().await;
         }
-        Ok(true)
+        Ok(still_leads)
+    }
+
+    /// Pauses, and then begins a new epoch with the same voters.
+    async fn resume_in_new_epoch(&mut self) {
+        tracing::debug!(pipeline = self.node.name, log = self.checkpoint.log, "resending after this record");
+        // While the NATS servers are electing the log's leader, they reject every request immediately.
+        tokio::time::sleep(self.backoff.next_delay()).await;
+        self.voters.restart_timeouts(Instant::now());
+        self.next_voters = None;
+        self.begin_epoch().await;
     }
 
     /// Reads back which in-flight records reached the log, and prepares to resend the others. Returns whether
@@ -56,28 +58,44 @@ impl Leading<'_> {
                 Entry::Removed => return Ok(false),
             };
             let record = stored.decode()?;
-            let stamp = &stored.stamp;
-            let begins_own_epoch = stamp.term().is_some_and(|it| it.id == self.term.id);
-            let is_rival_epoch = stamp.epoch > Some(self.checkpoint.epoch()) && !begins_own_epoch;
-            if is_rival_epoch {
+            if self.ends_leadership(&record, &stored.stamp) {
                 return Ok(false);
             }
-            if !self.checkpoint.counts(&record, stamp) {
-                self.checkpoint.skip();
-                continue;
-            }
-            let names_rival = matches!(record, Record::Leader(_)) && !begins_own_epoch;
-            if names_rival || matches!(record, Record::Handover { .. }) {
-                return Ok(false);
-            }
-            if !self.checkpoint.is_continued_by(stamp) {
-                return Err(Error::Log);
-            }
-            self.advance_past(&record, stamp);
-            self.flights.retain(|flight| flight.number != self.checkpoint.log);
+            self.pass_reread_record(&record, &stored.stamp)?;
         }
         self.prepare_resending();
         Ok(true)
+    }
+
+    /// Whether the log's next record shows that another node has taken over, or that this node has stepped
+    /// down.
+    fn ends_leadership(&self, record: &Record, stamp: &Stamp) -> bool {
+        let begins_own_epoch = stamp.term().is_some_and(|it| it.id == self.term.id);
+        let is_from_later_epoch = stamp.epoch.is_some_and(|epoch| epoch > self.checkpoint.epoch());
+        if is_from_later_epoch && !begins_own_epoch {
+            return true;
+        }
+        match record {
+            Record::Leader(_) => !begins_own_epoch,
+            Record::Handover { .. } => self.checkpoint.counts(record, stamp),
+            _ => false,
+        }
+    }
+
+    /// Moves the checkpoint past the log's next record. A valid record has arrived, and so is no longer in
+    /// flight. Fails if it doesn't continue the records that this node has read.
+    fn pass_reread_record(&mut self, record: &Record, stamp: &Stamp) -> Result<(), Error> {
+        let is_valid = self.checkpoint.counts(record, stamp);
+        if !is_valid {
+            self.checkpoint.skip();
+            return Ok(());
+        }
+        if !self.checkpoint.is_continued_by(stamp) {
+            return Err(Error::Log);
+        }
+        self.advance_past(record, stamp);
+        self.flights.retain(|flight| flight.number != self.checkpoint.log);
+        Ok(())
     }
 
     /// Gives up the records in flight, so that sending continues from the checkpoint. Their updates return to

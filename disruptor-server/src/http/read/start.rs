@@ -2,6 +2,7 @@
 //! event after which the reader resumes.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use axum::http::HeaderMap;
 use disruptor_api::{Retention, parse_time};
@@ -42,23 +43,24 @@ impl Beginning {
         caller: Caller,
         headers: &HeaderMap,
     ) -> Result<Self, ApiError> {
-        let mut start = from_parameters(hosted, query).await?;
+        let start = from_parameters(hosted, query).await?;
         let last = parse_last_event(query, headers)?;
         if let Some(last) = last {
             last.verify(app, name, hosted, caller, headers).await?;
-            start = Start::At(last.sequence.saturating_add(1));
         }
         let oldest = hosted.pipeline.stream().first_sequence()?;
-        let is_named = last.is_some() || query.from.as_ref().is_some_and(|from| !from.starts_with('-'));
-        let sequence = match start {
-            Start::At(wanted) if is_named => wanted,
-            Start::At(wanted) => wanted.max(oldest),
-            Start::First | Start::Live => oldest,
+        let wanted = match (last, start) {
+            // A reader that resumes continues after its last event, whatever the parameters select.
+            (Some(last), _) => last.sequence.saturating_add(1),
+            (None, Start::At(sequence)) => sequence,
+            (None, Start::First | Start::Live) => oldest,
         };
-        if sequence < oldest {
-            return Err(gone(app, hosted, sequence, oldest));
+        // A reader that names its first event must get exactly that one. Others take what retention has left.
+        let is_named = last.is_some() || has_exact_from(query);
+        if is_named && wanted < oldest {
+            return Err(gone(app, hosted, wanted, oldest));
         }
-        Ok(Self { sequence, is_named, last, oldest })
+        Ok(Self { sequence: wanted.max(oldest), is_named, last, oldest })
     }
 
     /// Returns the id of the event just before the first one to read. A reader that receives no event resumes
@@ -74,6 +76,11 @@ impl Beginning {
     }
 }
 
+/// Whether `from` is a sequence or `live`, and not a negative count of the last events.
+fn has_exact_from(query: &ReadQuery) -> bool {
+    query.from.as_ref().is_some_and(|from| !from.starts_with('-'))
+}
+
 /// Returns the event after which the reader resumes. The header takes precedence over the parameter.
 fn parse_last_event(query: &ReadQuery, headers: &HeaderMap) -> Result<Option<LastEvent>, ApiError> {
     let text = match headers.get(LAST_EVENT_ID) {
@@ -83,53 +90,78 @@ fn parse_last_event(query: &ReadQuery, headers: &HeaderMap) -> Result<Option<Las
     text.map(str::parse::<LastEvent>).transpose()
 }
 
-/// Returns the start that `from`, `since` and `key` select. With `key`, it also updates the stream's index,
-/// unless `from` is `live`.
-async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
-    let invalid_since = |reason: String| ApiError::invalid_parameter(format!("`since` is invalid: {reason}"));
-    let since_time = query.since.as_deref().map(parse_time).transpose().map_err(invalid_since)?;
-    let (from_sequence, count_from_end) = match query.from.as_deref() {
-        None => (None, None),
-        Some("live") => return Ok(Start::At(hosted.pipeline.stream().committed())),
-        Some(text) => match text.parse::<Sequence>() {
-            Ok(number) if number < 0 => (None, Some(number.unsigned_abs())),
-            Ok(sequence) => (Some(sequence), None),
-            Err(_) => {
-                return Err(ApiError::invalid_parameter(
-                    "`from` must be a sequence, `live`, or a negative number for the last events",
-                ));
-            }
-        },
-    };
-    let needs_search = since_time.is_some() || count_from_end.is_some() || query.key.is_some();
-    if !needs_search {
-        return Ok(from_sequence.map_or(Start::First, Start::At));
-    }
-    let hosted = Arc::clone(hosted);
-    let key = query.key.clone();
-    let search = move || {
-        let stream = hosted.pipeline.stream();
-        if key.is_some() {
-            // Building a missing index can take long, and a reader would hold a permit for filters meanwhile.
-            stream.update_index()?;
-        }
-        let from = match count_from_end {
-            Some(count) => Some(find_last(&hosted.pipeline, key.as_deref(), count)?),
-            None => from_sequence,
-        };
-        let since = since_time.map(|time| stream.sequence_at(time)).transpose()?;
-        Ok::<_, ApiError>(later_start(from, since, stream.first_sequence()?))
-    };
-    blocking(search).await?
+/// A number in the parameter `from`.
+#[derive(Clone, Copy)]
+enum FromNumber {
+    At(Sequence),
+    /// This many events before the end.
+    Last(u64),
 }
 
-/// Returns the later of the sequences to which `from` and `since` lead.
+fn parse_from(text: &str) -> Result<FromNumber, ApiError> {
+    match text.parse::<Sequence>() {
+        Ok(number) if number < 0 => Ok(FromNumber::Last(number.unsigned_abs())),
+        Ok(sequence) => Ok(FromNumber::At(sequence)),
+        Err(_) => Err(ApiError::invalid_parameter(
+            "`from` must be a sequence, `live`, or a negative number for the last events",
+        )),
+    }
+}
+
+fn parse_since(text: &str) -> Result<SystemTime, ApiError> {
+    parse_time(text).map_err(|reason| ApiError::invalid_parameter(format!("`since` is invalid: {reason}")))
+}
+
+/// Returns the start that `from`, `since` and `key` select.
+async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
+    let since = query.since.as_deref().map(parse_since).transpose()?;
+    if query.from.as_deref() == Some("live") {
+        return Ok(Start::At(hosted.pipeline.stream().committed()));
+    }
+    let from = query.from.as_deref().map(parse_from).transpose()?;
+    let has_only_from = since.is_none() && query.key.is_none();
+    match from {
+        None if has_only_from => Ok(Start::First),
+        Some(FromNumber::At(sequence)) if has_only_from => Ok(Start::At(sequence)),
+        _ => {
+            let hosted = Arc::clone(hosted);
+            let key = query.key.clone();
+            blocking(move || search_start(&hosted.pipeline, from, since, key.as_deref())).await?
+        }
+    }
+}
+
+/// Searches the stream's files for the start. With a `key`, it also updates the stream's index.
+fn search_start(
+    pipeline: &Pipeline,
+    from: Option<FromNumber>,
+    since: Option<SystemTime>,
+    key: Option<&str>,
+) -> Result<Start, ApiError> {
+    let stream = pipeline.stream();
+    if key.is_some() {
+        // Building a missing index can take long, and a reader would hold a permit for filters meanwhile.
+        stream.update_index()?;
+    }
+    let from_sequence = match from {
+        None => None,
+        Some(FromNumber::At(sequence)) => Some(sequence),
+        Some(FromNumber::Last(count)) => Some(find_last(pipeline, key, count)?),
+    };
+    let since_sequence = since.map(|time| stream.sequence_at(time)).transpose()?;
+    Ok(later_start(from_sequence, since_sequence, stream.first_sequence()?))
+}
+
+/// Combines the sequences to which `from` and `since` lead. If both are given, the later one usually wins.
 fn later_start(from: Option<Sequence>, since: Option<Sequence>, oldest: Sequence) -> Start {
-    let Some(from) = from else { return since.map_or(Start::First, Start::At) };
-    let Some(since) = since else { return Start::At(from) };
-    // If `since` leads to the oldest retained event, removed events may be recent enough too. Then let `from`
-    // alone decide, so that a reader whose `from` was removed gets an error.
-    Start::At(if since <= oldest { from } else { from.max(since) })
+    match (from, since) {
+        (None, None) => Start::First,
+        (Some(only), None) | (None, Some(only)) => Start::At(only),
+        // `since` leads to the oldest retained event, so removed events may be recent enough too. Let `from`
+        // alone decide, so that a reader whose `from` was removed gets an error.
+        (Some(from), Some(since)) if since <= oldest => Start::At(from),
+        (Some(from), Some(since)) => Start::At(from.max(since)),
+    }
 }
 
 /// Returns the sequence from which a reader gets the last `count` events, or all events if there are fewer.
@@ -143,24 +175,31 @@ fn find_last(pipeline: &Pipeline, key: Option<&str>, count: u64) -> Result<Seque
     })
 }
 
-/// Explains why a pipeline begins after the event that a reader wants. Retention is the only possible cause,
-/// unless the pipeline holds a service's outputs, which can begin at a snapshot.
+/// Returns the error for a reader that wants an event before the pipeline's `first` one.
 fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiError {
-    let definition = hosted.pipeline.spec();
-    let is_outputs = definition.service.is_some() && !is_log(definition);
-    let is_clustered = app.cluster.is_some();
-    let retains_all = matches!(definition.retention.unwrap_or_default(), Retention::All);
-    let may_begin_at_snapshot = is_outputs && (retains_all || is_clustered);
-    if !may_begin_at_snapshot {
+    let Some(cause) = cause_of_missing_outputs(app, &hosted.pipeline) else {
         return ConsumeError::Gone { wanted, first }.into();
-    }
-    let cause = if retains_all {
-        "this server started from a snapshot"
-    } else {
-        "of retention, or because this server started from a snapshot"
     };
     let detail =
         format!("output {wanted} isn't on this server: its outputs begin at {first} because {cause}");
-    let elsewhere = if is_clustered { "read from another server, or " } else { "" };
+    let elsewhere = if app.cluster.is_some() { "read from another server, or " } else { "" };
     ApiError::gone(detail, first).help(format!("{elsewhere}skip the earlier outputs with ?from={first}"))
+}
+
+/// Returns why a service's earliest outputs can be missing, as the words after "because". Returns `None` if
+/// retention is the only possible cause, as it is for any other pipeline.
+fn cause_of_missing_outputs(app: &App, pipeline: &Pipeline) -> Option<&'static str> {
+    let definition = pipeline.spec();
+    let is_outputs = definition.service.is_some() && !is_log(definition);
+    if !is_outputs {
+        return None;
+    }
+    let retains_all = matches!(definition.retention.unwrap_or_default(), Retention::All);
+    if retains_all {
+        Some("this server started from a snapshot")
+    } else if app.cluster.is_some() {
+        Some("of retention, or because this server started from a snapshot")
+    } else {
+        None
+    }
 }

@@ -38,6 +38,10 @@ struct Form {
 }
 
 impl Form {
+    fn with_keyword(keyword: &str, value: Value) -> Self {
+        Self { keywords: Map::from_iter([(keyword.to_owned(), value)]), variant: None }
+    }
+
     fn get(&self, keyword: &str) -> &Value {
         self.keywords.get(keyword).unwrap_or(&Value::Null)
     }
@@ -86,6 +90,15 @@ impl Form {
         }
     }
 
+    /// Returns the schema of a map's values, if the map takes all keys that match this pattern.
+    fn values_for_keys(&self, pattern: &str) -> Option<&Value> {
+        let own_patterns = self.get("patternProperties");
+        // A map with signed integers as keys also takes unsigned ones.
+        let signed = pattern.replacen(r"^\d", r"^-?\d", 1);
+        // A map without a pattern takes any key.
+        own_patterns.get(pattern).or(own_patterns.get(&signed)).or(self.map_values())
+    }
+
     /// Combines the keywords of two forms. The lists `properties` and `required` are joined, and for any
     /// other keyword that both have, `other` wins. The names of their variants are joined by a dot.
     fn merged(mut self, other: &Self) -> Self {
@@ -106,23 +119,80 @@ impl Form {
 
     /// Returns the range of the integers that the form holds exactly.
     fn range(&self) -> RangeInclusive<f64> {
-        let format = self.get("format").as_str().unwrap_or_default();
-        let bits = |prefix| format.strip_prefix(prefix).map(|bits: &str| bits.parse().unwrap_or(64));
-        let (low, high) = match (bits("uint"), bits("int"), format) {
-            (Some(bits), ..) => (0.0, 2_f64.powi(bits) - 1.0),
-            (_, Some(bits), _) => (-2_f64.powi(bits - 1), 2_f64.powi(bits - 1) - 1.0),
-            (.., "float") => (-2_f64.powi(24), 2_f64.powi(24)),
-            (.., "double") => (-2_f64.powi(53), 2_f64.powi(53)),
-            _ => (f64::MIN, f64::MAX),
-        };
-        let bound = |keyword| self.get("const").as_f64().or(self.get(keyword).as_f64());
-        let start = bound("minimum").map_or(low, |minimum| minimum.max(low));
-        let end = bound("maximum").map_or(high, |maximum| maximum.min(high));
-        start..=end
+        let (low, high) = limits_of_format(self.get("format").as_str().unwrap_or_default());
+        // A constant is both the minimum and the maximum.
+        let constant = self.get("const").as_f64();
+        let minimum = constant.or(self.get("minimum").as_f64()).unwrap_or(low);
+        let maximum = constant.or(self.get("maximum").as_f64()).unwrap_or(high);
+        minimum.max(low)..=maximum.min(high)
+    }
+
+    /// Returns the number of an array's items that have a schema of their own, as in a tuple.
+    fn tuple_length(&self) -> usize {
+        self.get("prefixItems").as_array().map_or(0, Vec::len)
+    }
+
+    /// Returns the schema of an array's item at this index.
+    fn item(&self, index: usize) -> &Value {
+        self.get("prefixItems").get(index).unwrap_or(self.get("items"))
+    }
+
+    /// Returns the text of a struct's first constant field, which is the tag of an enum's variant.
+    fn tag(&self) -> Option<&str> {
+        self.entries("properties").find_map(|(_, field)| field["const"].as_str())
+    }
+
+    /// Returns the name of a struct's field, if it has exactly one.
+    fn only_field(&self) -> Option<&str> {
+        let mut fields = self.entries("properties");
+        let (name, _) = fields.next()?;
+        if fields.next().is_none() { Some(name.as_str()) } else { None }
+    }
+
+    /// Returns the variant's name, unless it is the name of a field, as in an externally tagged enum.
+    fn name_from_tag(&self) -> Option<&str> {
+        self.variant.as_deref().filter(|name| self.field(name).is_none())
+    }
+
+    /// Returns `path` with the variant's name. The name of an externally tagged variant is left out, because
+    /// it gets into the path as the variant's only field.
+    fn extend_path(&self, path: &str) -> String {
+        match self.name_from_tag() {
+            Some(name) => format!("{path}.{name}"),
+            None => path.to_owned(),
+        }
+    }
+
+    /// Returns true if the form has a null constant but another type, or the type null but another constant.
+    fn disagrees_about_null(&self) -> bool {
+        let Some(constant) = self.keywords.get("const") else { return false };
+        let has_null_type = self.kind() == "null";
+        constant.is_null() != has_null_type
+    }
+
+    fn has_128_bits(&self) -> bool {
+        self.describe().ends_with("128")
     }
 
     fn describe(&self) -> &str {
         self.get("format").as_str().or(self.get("type").as_str()).unwrap_or("any value")
+    }
+}
+
+/// Returns the lowest and the highest integer that a `format` such as `uint8` or `double` holds exactly.
+fn limits_of_format(format: &str) -> (f64, f64) {
+    if let Some(bits) = format.strip_prefix("uint") {
+        let bits: i32 = bits.parse().unwrap_or(64);
+        return (0.0, 2_f64.powi(bits) - 1.0);
+    }
+    if let Some(bits) = format.strip_prefix("int") {
+        let bits: i32 = bits.parse().unwrap_or(64);
+        return (-2_f64.powi(bits - 1), 2_f64.powi(bits - 1) - 1.0);
+    }
+    match format {
+        "float" => (-2_f64.powi(24), 2_f64.powi(24)),
+        "double" => (-2_f64.powi(53), 2_f64.powi(53)),
+        _ => (f64::MIN, f64::MAX),
     }
 }
 
@@ -139,58 +209,88 @@ fn resolve<'a>(root: &'a Value, reference: &str) -> Option<&'a Value> {
 
 /// Returns the forms of a schema, in the order in which serde tries them.
 fn forms(root: &Value, schema: &Value, depth: usize) -> Vec<Form> {
-    let mut keywords = match schema {
-        Value::Object(keywords) if depth < MAX_UNION_DEPTH => keywords.clone(),
-        Value::Null | Value::Bool(true) => Map::new(),
-        _ => return Vec::new(),
-    };
-    keywords.remove("$defs");
-    // Each union lists alternatives, and a form combines one alternative of every union.
+    let Some(mut keywords) = own_keywords(schema, depth) else { return Vec::new() };
     let unions = take_unions(root, &mut keywords, depth);
-    let combine = |forms: Vec<Form>, union: &Vec<Form>| {
-        forms.iter().flat_map(|form| union.iter().map(|other| form.clone().merged(other))).collect()
-    };
-    let mut forms: Vec<Form> = unions.iter().fold(vec![Form { keywords, variant: None }], combine);
-    // An optional enum lists null among its types and among its values.
-    forms.retain(|form| form.keywords.get("const").is_none_or(|it| it.is_null() == (form.kind() == "null")));
+    let mut forms = combinations(Form { keywords, variant: None }, &unions);
+    // An optional enum lists null among its types and among its values, so some combinations are impossible.
+    forms.retain(|form| !form.disagrees_about_null());
+    // A variant without fields is stored as its name.
     for form in &mut forms {
-        form.variant = form.variant.take().or_else(|| form.get("const").as_str().map(str::to_owned));
+        if form.variant.is_none() {
+            form.variant = form.get("const").as_str().map(str::to_owned);
+        }
     }
     forms
 }
 
-/// Removes the keywords that list alternatives or include other schemas, and returns the forms that each of
-/// them allows.
+/// Returns a schema's keywords without its definitions. Returns `None` if the schema allows no value, or is
+/// nested too deeply.
+fn own_keywords(schema: &Value, depth: usize) -> Option<Map<String, Value>> {
+    let mut keywords = match schema {
+        Value::Object(keywords) if depth < MAX_UNION_DEPTH => keywords.clone(),
+        // A missing schema allows any value, as `true` does.
+        Value::Null | Value::Bool(true) => Map::new(),
+        _ => return None,
+    };
+    keywords.remove("$defs");
+    Some(keywords)
+}
+
+/// Returns every way to merge `base` with one alternative of each union.
+fn combinations(base: Form, unions: &[Vec<Form>]) -> Vec<Form> {
+    let mut forms = vec![base];
+    for alternatives in unions {
+        let mut merged = Vec::new();
+        for form in &forms {
+            merged.extend(alternatives.iter().map(|alternative| form.clone().merged(alternative)));
+        }
+        forms = merged;
+    }
+    forms
+}
+
+/// Removes the keywords that list alternatives or include other schemas, and returns them as unions. A union
+/// is a list of forms, one of which a value must fit.
 fn take_unions(root: &Value, keywords: &mut Map<String, Value>, depth: usize) -> Vec<Vec<Form>> {
-    let mut list = |keyword: &str| match keywords.remove(keyword) {
-        Some(Value::Array(items)) => Some(items),
-        other => other.map(|item| vec![item]),
-    };
-    let with = |keyword: &str, value| Form {
-        keywords: Map::from_iter([(keyword.to_owned(), value)]),
-        variant: None,
-    };
-    let inner = |schema: &Value| forms(root, schema, depth + 1);
+    let forms_of = |schema: &Value| forms(root, schema, depth + 1);
     let mut unions: Vec<Vec<Form>> = Vec::new();
-    unions.extend(list("type").map(|kinds| kinds.into_iter().map(|kind| with("type", kind)).collect()));
-    unions.extend(list("enum").map(|values| values.into_iter().map(|value| with("const", value)).collect()));
-    unions.extend(list("anyOf").map(|schemas| schemas.iter().flat_map(inner).collect()));
-    unions.extend(list("oneOf").map(|schemas| schemas.iter().flat_map(inner).map(name_variant).collect()));
-    unions.extend(list("allOf").iter().flatten().map(inner));
+    if let Some(kinds) = take_list(keywords, "type") {
+        unions.push(kinds.into_iter().map(|kind| Form::with_keyword("type", kind)).collect());
+    }
+    if let Some(values) = take_list(keywords, "enum") {
+        unions.push(values.into_iter().map(|value| Form::with_keyword("const", value)).collect());
+    }
+    if let Some(schemas) = take_list(keywords, "anyOf") {
+        unions.push(schemas.iter().flat_map(forms_of).collect());
+    }
+    if let Some(variants) = take_list(keywords, "oneOf") {
+        unions.push(variants.iter().flat_map(forms_of).map(name_variant).collect());
+    }
+    if let Some(schemas) = take_list(keywords, "allOf") {
+        // A value must fit all of these schemas, so each is a union of its own.
+        unions.extend(schemas.iter().map(forms_of));
+    }
     if let Some(target) = keywords.get("$ref").and_then(|it| resolve(root, it.as_str()?)) {
-        unions.push(inner(target));
+        unions.push(forms_of(target));
         keywords.remove("$ref");
     }
     unions
 }
 
-/// Names a variant after its tag, or else after its only field.
-fn name_variant(form: Form) -> Form {
-    let tag = form.entries("properties").find_map(|(_, field)| field["const"].as_str());
-    let has_one_field = form.entries("properties").count() == 1;
-    let field = if has_one_field { form.entries("properties").next() } else { None };
-    let name = tag.or(field.map(|(name, _)| name.as_str())).map(str::to_owned);
-    Form { variant: form.variant.clone().or(name), ..form }
+/// Removes a keyword, and returns its items. A value that isn't an array counts as one item.
+fn take_list(keywords: &mut Map<String, Value>, keyword: &str) -> Option<Vec<Value>> {
+    match keywords.remove(keyword)? {
+        Value::Array(items) => Some(items),
+        item => Some(vec![item]),
+    }
+}
+
+/// Names a variant that has no name yet after its tag, or else after its only field.
+fn name_variant(mut form: Form) -> Form {
+    if form.variant.is_none() {
+        form.variant = form.tag().or(form.only_field()).map(str::to_owned);
+    }
+    form
 }
 
 /// What is known about the old data, apart from its schema.
@@ -218,6 +318,15 @@ struct Buffered {
     new: bool,
 }
 
+impl Buffered {
+    /// Returns what is buffered inside `form`, which is one of `olds`, and inside its counterpart among
+    /// `news`. Serde buffers the content of an untagged enum, and of one whose tag is the value of a field.
+    fn inside(self, form: &Form, olds: &[Form], news: &[Form]) -> Self {
+        let has_tag = form.name_from_tag().is_some();
+        Self { old: self.old || has_tag || is_untagged(olds), new: self.new || has_tag || is_untagged(news) }
+    }
+}
+
 /// Two schemas as text, in one context.
 #[derive(PartialEq, Eq, Hash)]
 struct Pair {
@@ -236,18 +345,56 @@ struct Comparison<'a> {
 }
 
 /// Returns the index in `news` of the form that is meant to read the data of `olds[index]`, if there is one.
-/// Among the forms with the same JSON type and variant name, it prefers an unchanged one, and then the one at
-/// the same position among those forms. The last resort is a form that isn't a variant.
 fn counterpart(olds: &[Form], index: usize, news: &[Form]) -> Option<usize> {
-    let form = &olds[index];
-    let is_like = |other: &Form| other.kind() == form.kind() && other.variant == form.variant;
-    let alike = || (0..news.len()).filter(|at| is_like(&news[*at]));
-    // A string can replace an enum, but no other form can replace one variant.
-    let may_be_plain = form.variant.is_none() || news.iter().all(|it| it.variant.is_none());
-    let is_plain = |new: &Form| may_be_plain && new.variant.is_none() && new.takes_kind_of(form);
-    let rank = olds[..index].iter().filter(|old| is_like(old)).count();
-    let unchanged = alike().find(|at| news[*at].keywords == form.keywords);
-    unchanged.or_else(|| alike().nth(rank)).or_else(|| news.iter().position(is_plain))
+    let old = &olds[index];
+    unchanged_counterpart(old, news)
+        .or_else(|| counterpart_by_order(old, &olds[..index], news))
+        .or_else(|| plain_counterpart(old, news))
+}
+
+/// Returns true if two forms have the same JSON type and the same variant name.
+fn are_alike(one: &Form, other: &Form) -> bool {
+    one.kind() == other.kind() && one.variant == other.variant
+}
+
+/// Finds a new form that equals the old one.
+fn unchanged_counterpart(old: &Form, news: &[Form]) -> Option<usize> {
+    news.iter().position(|new| are_alike(new, old) && new.keywords == old.keywords)
+}
+
+/// Pairs alike forms in their order. For example, the second old number goes with the second new number.
+fn counterpart_by_order(old: &Form, earlier_olds: &[Form], news: &[Form]) -> Option<usize> {
+    let rank = earlier_olds.iter().filter(|earlier| are_alike(earlier, old)).count();
+    (0..news.len()).filter(|at| are_alike(&news[*at], old)).nth(rank)
+}
+
+/// Finds a new form that isn't a named variant, and takes the old form's JSON type.
+fn plain_counterpart(old: &Form, news: &[Form]) -> Option<usize> {
+    // A string can replace a whole enum, but no other form can replace one variant.
+    let is_still_enum = news.iter().any(|new| new.variant.is_some());
+    if old.variant.is_some() && is_still_enum {
+        return None;
+    }
+    news.iter().position(|new| new.variant.is_none() && new.takes_kind_of(old))
+}
+
+/// Returns true if serde could read the data of the form `old` as the form `new`, judging by their JSON
+/// types. Tags keep two tagged variants apart.
+fn could_take_data(new: &Form, old: &Form) -> bool {
+    let are_both_tagged = new.variant.is_some() && old.variant.is_some();
+    new.takes_kind_of(old) && !are_both_tagged
+}
+
+/// Adds the values directly inside an object or an array to `values`, apart from the definitions in `$defs`.
+fn push_children(parent: Value, values: &mut Vec<Value>) {
+    match parent {
+        Value::Object(mut fields) => {
+            fields.remove("$defs");
+            values.extend(fields.values().cloned());
+        }
+        Value::Array(items) => values.extend(items),
+        _ => {}
+    }
 }
 
 /// Returns true if these are the forms of an untagged enum. The null of an `Option` doesn't count as a
@@ -265,36 +412,43 @@ impl Comparison<'_> {
 
     /// Compares each form of the old schema with its counterpart in the new one.
     fn schemas(&mut self, old: &Value, new: &Value, path: &str, buffered: Buffered) {
-        if !self.open.insert(Pair { old: old.to_string(), new: new.to_string(), buffered }) {
+        let pair = || Pair { old: old.to_string(), new: new.to_string(), buffered };
+        // A recursive type leads back to a pair that is already being compared.
+        let is_new_pair = self.open.insert(pair());
+        if !is_new_pair {
             return;
         }
         let olds = forms(self.old_root, old, 0);
         let news = forms(self.new_root, new, 0);
-        for (old_index, form) in olds.iter().enumerate() {
-            let Some(new_index) = counterpart(&olds, old_index, &news) else {
-                self.refuse_lost_form(form, &news, path);
-                continue;
-            };
-            // Add the variant's name to the path, unless the variant is externally tagged: the name is then
-            // its only field, and gets into the path as that field.
-            let tag = form.variant.as_deref().filter(|name| form.field(name).is_none());
-            let path = tag.map_or_else(|| path.to_owned(), |name| format!("{path}.{name}"));
-            let inner = Buffered {
-                old: buffered.old || tag.is_some() || is_untagged(&olds),
-                new: buffered.new || tag.is_some() || is_untagged(&news),
-            };
-            self.forms(form, &news[new_index], &path, inner);
-            if self.may_be_intercepted(form, &olds[..old_index], &news[..new_index]) {
-                self.refuse(
-                    &path,
-                    "has a new or changed untagged variant, which could take the data of a later one",
-                );
-            }
+        for old_index in 0..olds.len() {
+            self.form_with_counterpart(&olds, old_index, &news, path, buffered);
         }
         // A schema without references can't contain itself. Forget its pair, so that a break is reported at
         // every path where the pair occurs.
         if !old.to_string().contains("$ref") {
-            self.open.remove(&Pair { old: old.to_string(), new: new.to_string(), buffered });
+            self.open.remove(&pair());
+        }
+    }
+
+    /// Checks that the data of `olds[old_index]` reaches its counterpart among `news`, and fits it.
+    fn form_with_counterpart(
+        &mut self,
+        olds: &[Form],
+        old_index: usize,
+        news: &[Form],
+        path: &str,
+        buffered: Buffered,
+    ) {
+        let old = &olds[old_index];
+        let Some(new_index) = counterpart(olds, old_index, news) else {
+            self.refuse_lost_form(old, news, path);
+            return;
+        };
+        let path = old.extend_path(path);
+        self.forms(old, &news[new_index], &path, buffered.inside(old, olds, news));
+        if self.may_be_intercepted(old, &olds[..old_index], &news[..new_index]) {
+            let reason = "has a new or changed untagged variant, which could take the data of a later one";
+            self.refuse(&path, reason);
         }
     }
 
@@ -310,44 +464,37 @@ impl Comparison<'_> {
         }
     }
 
-    /// Returns true if the data of an old form may not reach its counterpart. Serde takes the first untagged
-    /// variant that fits. So each new variant that precedes the counterpart, and could take this form's data,
-    /// must have preceded this form unchanged.
+    /// Returns true if a new or changed variant could take the data of the old `form`, because serde picks
+    /// the first untagged variant that fits. `earlier_olds` precede `form`, and `earlier_news` precede its
+    /// counterpart.
     fn may_be_intercepted(&self, form: &Form, earlier_olds: &[Form], earlier_news: &[Form]) -> bool {
-        earlier_news.iter().any(|new| {
-            let are_both_tagged = new.variant.is_some() && form.variant.is_some();
-            let may_fit = new.takes_kind_of(form) && !are_both_tagged;
-            may_fit && !earlier_olds.iter().any(|old| self.is_same(old, new))
-        })
+        let is_unchanged = |new: &Form| earlier_olds.iter().any(|old| self.is_same(old, new));
+        earlier_news.iter().any(|new| could_take_data(new, form) && !is_unchanged(new))
     }
 
     /// Returns true if two forms are equal, and so are all types to which they refer.
     fn is_same(&self, old: &Form, new: &Form) -> bool {
-        if old.keywords != new.keywords {
-            return false;
-        }
-        let mut unvisited = vec![Value::Object(old.keywords.clone())];
-        let mut seen = HashSet::new();
+        old.keywords == new.keywords && !self.refers_to_changed_type(old)
+    }
+
+    /// Follows all references in a form, and those in their targets. Returns true if one of them has
+    /// different targets in the old and the new schema.
+    fn refers_to_changed_type(&self, form: &Form) -> bool {
+        let mut unvisited = vec![Value::Object(form.keywords.clone())];
+        let mut followed = HashSet::new();
         while let Some(value) = unvisited.pop() {
             if let Some(reference) = value["$ref"].as_str()
-                && seen.insert(reference.to_owned())
+                && followed.insert(reference.to_owned())
             {
                 let target = resolve(self.old_root, reference);
                 if target != resolve(self.new_root, reference) {
-                    return false;
+                    return true;
                 }
                 unvisited.extend(target.cloned());
             }
-            match value {
-                Value::Object(mut fields) => {
-                    fields.remove("$defs");
-                    unvisited.extend(fields.values().cloned());
-                }
-                Value::Array(items) => unvisited.extend(items),
-                _ => {}
-            }
+            push_children(value, &mut unvisited);
         }
-        true
+        false
     }
 
     /// Records where the new form takes fewer values than the old one.
@@ -389,26 +536,29 @@ impl Comparison<'_> {
         let new_range = new.range();
         let is_narrower = old_range.start() < new_range.start() || old_range.end() > new_range.end();
         let loses_fraction = old.get("type") == "number" && new.get("type") == "integer";
-        let was_unreadable = buffered.old && old.describe().ends_with("128");
-        let is_unreadable = buffered.new && new.describe().ends_with("128");
         if is_narrower || loses_fraction {
             self.refuse(path, changed(old, new));
-        } else if is_unreadable && !was_unreadable {
+            return;
+        }
+        let was_unreadable = buffered.old && old.has_128_bits();
+        let is_unreadable = buffered.new && new.has_128_bits();
+        if is_unreadable && !was_unreadable {
             self.refuse(path, "has 128 bits, which serde can't read inside a tagged or untagged enum");
         }
     }
 
     /// Compares the items of two arrays: each position of a tuple, and then the schema of all further items.
     fn arrays(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
-        let tuple_length = |form: &Form| form.get("prefixItems").as_array().map_or(0, Vec::len);
-        let item = |form: &Form, index: usize| {
-            form.get("prefixItems").get(index).unwrap_or(form.get("items")).clone()
-        };
-        let positions = tuple_length(old).max(tuple_length(new));
         let max_stored_items = old.get("maxItems").as_u64().unwrap_or(u64::MAX);
-        for index in (0..=positions).filter(|index| (*index as u64) < max_stored_items) {
-            let path = if index < positions { format!("{path}.{index}") } else { format!("{path}[]") };
-            self.schemas(&item(old, index), &item(new, index), &path, buffered);
+        let may_be_stored = |index: usize| (index as u64) < max_stored_items;
+        let tuple_length = old.tuple_length().max(new.tuple_length());
+        for index in 0..tuple_length {
+            if may_be_stored(index) {
+                self.schemas(old.item(index), new.item(index), &format!("{path}.{index}"), buffered);
+            }
+        }
+        if may_be_stored(tuple_length) {
+            self.schemas(old.get("items"), new.get("items"), &format!("{path}[]"), buffered);
         }
     }
 
@@ -459,21 +609,21 @@ impl Comparison<'_> {
         }
     }
 
-    /// Checks that the new form takes the keys and the values of an old map. The keys may stay the same, or
-    /// change from unsigned to signed integers. A map without a pattern takes any key.
+    /// Checks that the new form takes the keys and the values of an old map.
     fn map_entries(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
-        let mut compare_values = |old_values: &Value, new_values: Option<&Value>| match new_values {
-            Some(new_values) => self.schemas(old_values, new_values, &format!("{path}[]"), buffered),
-            None => self.refuse(path, "is a map, and the type no longer takes all its keys"),
-        };
-        let new_patterns = new.get("patternProperties");
-        for (pattern, old_values) in old.entries("patternProperties") {
-            let signed = pattern.replacen(r"^\d", r"^-?\d", 1);
-            let new_values = new_patterns.get(pattern).or(new_patterns.get(&signed)).or(new.map_values());
-            compare_values(old_values, new_values);
+        for (key_pattern, old_values) in old.entries("patternProperties") {
+            self.values_of_maps(old_values, new.values_for_keys(key_pattern), path, buffered);
         }
         if let Some(old_values) = old.map_values() {
-            compare_values(old_values, new.map_values());
+            self.values_of_maps(old_values, new.map_values(), path, buffered);
+        }
+    }
+
+    /// Compares the schemas of two maps' values. `new` is `None` if the new type doesn't take the old keys.
+    fn values_of_maps(&mut self, old: &Value, new: Option<&Value>, path: &str, buffered: Buffered) {
+        match new {
+            Some(new) => self.schemas(old, new, &format!("{path}[]"), buffered),
+            None => self.refuse(path, "is a map, and the type no longer takes all its keys"),
         }
     }
 }

@@ -20,6 +20,10 @@ const UNKNOWN: &str = "unknown";
 /// Ends the making of a value whose first variant contains itself.
 const MAX_DEPTH: usize = 64;
 
+/// The steps of a path that lead into a map's key and into its value.
+const KEY_PART: usize = 0;
+const VALUE_PART: usize = 1;
+
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) kind: String,
@@ -50,8 +54,12 @@ impl de::Error for Node {
 /// or an element.
 pub(super) fn node<T: DeserializeOwned>(path: &[usize]) -> Node {
     let probe = Probe { path: Some(path), outer: Vec::new() };
-    // The probe returns the description as an error. After a success or a panic, the part is unknown.
-    catch(|| T::deserialize(probe).err()).ok().flatten().unwrap_or_else(Node::unknown)
+    // The probe returns the description as the deserialization's error.
+    match catch(|| T::deserialize(probe).err()) {
+        Ok(Some(description)) => description,
+        // The deserialization has succeeded or panicked.
+        Ok(None) | Err(_) => Node::unknown(),
+    }
 }
 
 #[derive(Clone)]
@@ -81,23 +89,26 @@ impl<'a> Probe<'a> {
         names: Vec<String>,
         container: Option<&'static str>,
     ) -> Result<Parts<'a>, Node> {
-        // A type that contains itself is described by a reference to its outer occurrence.
-        let levels_to_same_type = self.outer.iter().rev().position(|outer| Some(*outer) == container);
-        self.outer.push(container.unwrap_or_default());
-        if self.outer.len() > MAX_DEPTH {
+        if self.outer.len() >= MAX_DEPTH {
             return Err(Node::unknown());
         }
         let (target, rest_of_path) = match self.path {
-            None => (None, None),
+            Some([]) => return Err(self.describe(kind, names, container)),
             Some([target, rest @ ..]) => (Some(*target), Some(rest)),
-            Some([]) => {
-                return Err(match levels_to_same_type {
-                    Some(up) => Node { kind: format!("the type {} levels up", up + 1), names: vec![] },
-                    None => Node { kind: kind.to_owned(), names },
-                });
-            }
+            // This value is off the path, and is made only so that the visitor can continue.
+            None => (None, None),
         };
+        self.outer.push(container.unwrap_or_default());
         Ok(Parts { target, inner: Self { path: rest_of_path, outer: self.outer }, names, next: 0 })
+    }
+
+    /// Describes the value at which the path ends. A type that contains itself is described by a reference to
+    /// its outer occurrence.
+    fn describe(&self, kind: &str, names: Vec<String>, container: Option<&'static str>) -> Node {
+        match self.outer.iter().rev().position(|outer| Some(*outer) == container) {
+            Some(up) => Node { kind: format!("the type {} levels up", up + 1), names: vec![] },
+            None => Node { kind: kind.to_owned(), names },
+        }
     }
 
     fn tuple<'de, V: Visitor<'de>>(
@@ -171,8 +182,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         self.deserialize_unit(visitor)
     }
 
-    /// A newtype is no step of the path, because the codec stores only its inner value. The depth limit ends
-    /// a newtype that contains itself.
+    /// Goes straight to the inner value. A newtype is no step of the path, because the codec stores only that
+    /// value. If it contains itself, as in an option, the steps into that option end at `MAX_DEPTH`.
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
@@ -281,32 +292,35 @@ impl<'de> MapAccess<'de> for Entries<'_> {
     type Error = Node;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
+        let index = self.0.next;
         self.0.next += 1;
-        let path_leads_inside = self.0.target.is_some();
-        let is_first_key = self.0.next == 1;
-        if !path_leads_inside || !is_first_key {
+        // The map has one entry if the path leads into it.
+        let entries = usize::from(self.0.target.is_some());
+        if index >= entries {
             return Ok(None);
         }
-        seed.deserialize(self.0.part(0)).map(Some)
+        seed.deserialize(self.0.part(KEY_PART)).map(Some)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Node> {
-        seed.deserialize(self.0.part(1))
+        seed.deserialize(self.0.part(VALUE_PART))
     }
 
-    /// Probes the map's key or its value, whichever the path leads into. The value is reached without making
-    /// a key, which the key's type might reject. A probe that has found its target always returns an error,
-    /// so a success means that the part is unknown.
+    /// Probes the map's key or its value, whichever the path leads into.
     fn next_entry_seed<K: DeserializeSeed<'de>, S: DeserializeSeed<'de>>(
         &mut self,
         key: K,
         value: S,
     ) -> Result<Option<(K::Value, S::Value)>, Node> {
-        match self.0.target {
-            None => Ok(None),
-            Some(0) => key.deserialize(self.0.part(0)).and(Err(Node::unknown())),
-            Some(_) => value.deserialize(self.0.part(1)).and(Err(Node::unknown())),
+        let Some(target) = self.0.target else { return Ok(None) };
+        if target == KEY_PART {
+            key.deserialize(self.0.part(KEY_PART))?;
+        } else {
+            // No key is made first, because the key's type might reject it.
+            value.deserialize(self.0.part(VALUE_PART))?;
         }
+        // A probe that finds the end of its path returns the description as an error, so this one hasn't.
+        Err(Node::unknown())
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::memory::Use;
-use disruptor_engine::{Error, lock};
+use disruptor_engine::{Damage, Error, lock};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -15,6 +15,7 @@ use super::run::Run;
 use super::{Group, Next};
 use crate::raft::formats::message::Report;
 use crate::raft::formats::types::{DiskId, Key};
+use crate::raft::running::heal::Case;
 use crate::raft::running::node::Node;
 use crate::raft::running::replica::{Following, Order, Raft, Replica, SUPERSEDED};
 use crate::raft::storage::store::{Line, Repair, Seed, Store};
@@ -25,24 +26,44 @@ use crate::replication::repair::Part;
 /// A replica writes a checkpoint every second.
 const PEER_CHECKPOINT_TIME: Duration = Duration::from_secs(2);
 
+/// Returns the damage that has caused this error, if damage is the cause.
+fn damage_behind(error: &io::Error) -> Option<Damage> {
+    error.get_ref()?.downcast_ref::<Error>()?.damage()
+}
+
 impl Group {
-    /// Opens the files, and runs the replica until they must be closed. Returns whether to open them again or
-    /// to stop. Damage is repaired where possible. `repair` is applied to the files as they open, and becomes
-    /// `Repair::Nothing` once it is done.
+    /// Opens the files, runs the replica, and closes the files. Returns whether to open them again or to
+    /// stop. `repair` is applied to the files as they open, and becomes `Repair::Nothing` once it is done.
     pub(super) async fn open(&mut self, repair: &mut Repair) -> io::Result<Next> {
-        let storage = Arc::clone(&self.node.storage);
+        let node = Arc::clone(&self.node);
         let wanted = *repair;
         // Damage that the last run has found can be repaired only now, while the stream is closed.
         if self.case.as_ref().is_some_and(|case| case.opens) {
             self.heal().await;
         }
-        let disk = storage.identity.disk.subscribe();
+        let disk = node.storage.identity.disk.subscribe();
         let store = self.open_files(repair).await?;
-        if let Some(case) = self.case.as_ref().filter(|case| case.opens && !case.damage.may_be_torn) {
+        self.report_unhealed_damage(&store);
+        let (result, host_has_stream) = match self.begin_run(&node, &store, wanted, disk).await {
+            Ok(run) => (self.run_with_host(run).await, true),
+            Err(error) => (Err(error), false),
+        };
+        self.close_files(store, host_has_stream).await;
+        result
+    }
+
+    /// Tells the reopened stream about damage that an earlier run has found, and that is still there. A file
+    /// that a crash may have torn doesn't count, because the stream uses its second copy.
+    fn report_unhealed_damage(&self, store: &Store) {
+        let Some(case) = &self.case else { return };
+        if case.opens && !case.damage.may_be_torn {
             store.stream.report_damage(case.damage.clone());
         }
-        let mut host_has_stream = false;
-        let result = self.start(&store, wanted, disk, &mut host_has_stream).await;
+    }
+
+    /// Notes the stream's damage for the next opening, and closes the files. If the host has the stream, it
+    /// must release it.
+    async fn close_files(&mut self, store: Store, host_has_stream: bool) {
         let opens = true;
         self.note_damage(store.stream.damage(), opens);
         let host = Arc::clone(&self.host);
@@ -51,78 +72,86 @@ impl Group {
                 lock(&host).release();
             }
         };
-        storage.world.unblock(move || store.close(release)).await;
-        result
+        self.node.storage.world.unblock(move || store.close(release)).await;
     }
 
-    /// Opens the files with `repair`, which becomes `Repair::Nothing` unless it must be tried again. If
-    /// damage keeps the files from opening, this tries to repair that for the next opening.
+    /// Opens the files with `repair`, which becomes `Repair::Nothing` unless it must be tried again.
     async fn open_files(&mut self, repair: &mut Repair) -> io::Result<Store> {
-        let site = Arc::clone(&self.site);
-        let wanted = *repair;
-        let open = move || {
-            let mut lines = Vec::new();
-            (site.open(wanted, &mut |line| lines.push(line)), lines)
-        };
-        let (opened, lines) = self.node.storage.world.unblock(open).await;
-        self.add_lines(lines);
-        let opens = opened.is_ok();
-        let damage = match &opened {
-            Ok(_) => None,
-            Err(error) => error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()?.damage()),
-        };
+        let opened = self.open_store(*repair).await;
+        let damage = opened.as_ref().err().and_then(damage_behind);
         if damage.is_some() {
+            let opens = false;
             self.note_damage(damage, opens);
             // This opening has failed in any case. The next one shows whether there is more damage.
             self.heal().await;
         }
-        // A failed repair is tried again, apart from a restart, which would replace the stream a second time.
-        // If the restart is still needed, the next run finds that out from the leader.
-        if opens || matches!(repair, Repair::Restart(_)) {
+        // A failed restart isn't tried again, because it would replace the stream a second time. If it is
+        // still needed, the next run finds that out from the leader.
+        if opened.is_ok() || matches!(repair, Repair::Restart(_)) {
             *repair = Repair::Nothing;
         }
         opened
     }
 
-    /// Starts openraft and the replica's tasks on the open files, and follows or leads until the run ends.
-    /// `host_has_stream` is set before the host gets the stream, so that the caller knows whether the host
-    /// must release it, even after an error.
-    async fn start(
+    /// Opens the files without blocking this task, and queues the lines that the opening logs.
+    async fn open_store(&mut self, repair: Repair) -> io::Result<Store> {
+        let site = Arc::clone(&self.site);
+        let open = move || {
+            let mut lines = Vec::new();
+            (site.open(repair, &mut |line| lines.push(line)), lines)
+        };
+        let (opened, lines) = self.node.storage.world.unblock(open).await;
+        self.add_lines(lines);
+        opened
+    }
+
+    /// Starts openraft and the replica's tasks on the open files. If `repair` is a seed, the replica first
+    /// begins a history of its own.
+    async fn begin_run<'a>(
         &mut self,
-        store: &Store,
+        node: &'a Node,
+        store: &'a Store,
         repair: Repair,
         disk: watch::Receiver<DiskId>,
-        host_has_stream: &mut bool,
-    ) -> io::Result<Next> {
-        let node = Arc::clone(&self.node);
+    ) -> io::Result<Run<'a>> {
         let has_resolved = match repair {
             Repair::Seed(seed) => self.begin_history(store, seed).await?,
             Repair::Nothing | Repair::Forget(_) | Repair::Restart(_) => false,
         };
         let (orders, received) = mpsc::unbounded_channel();
         let replica = Arc::new(self.start_raft(store, orders).await?);
-        let raft = replica.raft.clone();
-        let mut run = Run::new(&node, store, replica, received, disk);
+        let mut run = Run::new(node, store, replica, received, disk);
         run.has_resolved = has_resolved;
         self.start_tasks(&mut run);
-        let stream = store.stream.clone();
-        *host_has_stream = true;
+        Ok(run)
+    }
+
+    /// Gives the stream to the host, follows or leads until the run ends, and then stops openraft.
+    async fn run_with_host(&mut self, mut run: Run<'_>) -> io::Result<Next> {
+        let raft = run.replica.raft.clone();
+        let stream = run.store.stream.clone();
         self.with_host(|host| host.follow(stream)).await;
         let result = self.follow(&mut run).await;
         let is_stalled = run.replica.is_stalled();
         drop(run);
-        let problem = match &result {
+        self.show_end_of_run(&result, is_stalled);
+        // An error means that openraft has panicked, and has printed why.
+        let _ = raft.shutdown().await;
+        result
+    }
+
+    /// Shows in the status that the replica is unavailable, with the problem that has ended the run, if any.
+    fn show_end_of_run(&mut self, result: &io::Result<Next>, is_stalled: bool) {
+        let problem = match result {
             Err(error) => Some(error.to_string()),
             Ok(_) if is_stalled => Some(STALLED.to_owned()),
             Ok(_) => None,
         };
-        self.publish_status(false, |status| {
+        let is_available = false;
+        self.publish_status(is_available, |status| {
             status.forget_leader();
             status.problem = problem;
         });
-        // An error means that openraft has panicked, and has printed why.
-        let _ = raft.shutdown().await;
-        result
     }
 
     /// Makes the replica the only voter of a new history. Returns false, and only logs a line, if the seed's
@@ -194,21 +223,12 @@ impl Group {
         }
     }
 
-    /// Tries to repair the closed stream.
+    /// Tries to repair the closed stream. A success clears the noted damage, and a failure is only logged.
     async fn heal(&mut self) {
         let Some(case) = self.case.clone() else { return };
-        let mut healed = self.healer().heal(&case).await;
-        // A copy of a consumer's files must cover the checkpoint that this replica wrote as it closed. The
-        // other replicas need a moment to write theirs, so retry for a while.
-        let closed_at = Instant::now();
-        let is_consumer = matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_));
-        while healed.is_err() && case.opens && is_consumer && closed_at.elapsed() < PEER_CHECKPOINT_TIME {
-            tokio::time::sleep(PEER_CHECKPOINT_TIME / 10).await;
-            healed = self.healer().heal(&case).await;
-        }
-        match healed {
-            Ok(repair) => {
-                self.add_lines(repair.map(Line::Repair).into_iter().collect());
+        match self.heal_with_retries(&case).await {
+            Ok(description) => {
+                self.add_lines(description.map(Line::Repair).into_iter().collect());
                 let opens = true;
                 self.note_damage(None, opens);
             }
@@ -217,6 +237,24 @@ impl Group {
                 tracing::warn!(node, group = self.key.name, %error, "cannot heal");
             }
         }
+    }
+
+    /// Repairs the damage, and returns what was done, if anything was needed. It retries only for a
+    /// consumer's files, in a stream that opens in spite of the damage.
+    async fn heal_with_retries(&self, case: &Case) -> io::Result<Option<String>> {
+        let mut healed = self.healer().heal(case).await;
+        let first_tried_at = Instant::now();
+        let is_consumer = matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_));
+        if !is_consumer || !case.opens {
+            return healed;
+        }
+        // A copy of a consumer's files must cover the checkpoint that this replica wrote as it closed. The
+        // other replicas need a moment to write theirs.
+        while healed.is_err() && first_tried_at.elapsed() < PEER_CHECKPOINT_TIME {
+            tokio::time::sleep(PEER_CHECKPOINT_TIME / 10).await;
+            healed = self.healer().heal(case).await;
+        }
+        healed
     }
 
     /// Queues lines for the host's log, and records each repair among them in the replica's details.
