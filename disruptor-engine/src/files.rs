@@ -294,17 +294,14 @@ pub fn seal(text: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// Reads a file, and returns its text without the [seal], if it has one.
+/// Reads a file, and checks and removes the checksum that [`seal`] has appended. A file without such a
+/// checksum is returned as it is.
 ///
 /// # Errors
 /// Returns [`ErrorKind::InvalidData`] if the text doesn't match its seal, or else the OS error.
 pub fn read_sealed(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = fs::read(path)?;
-    let Some((text, last_line)) = bytes.split_last_chunk::<SEAL_BYTES>() else { return Ok(bytes) };
-    let is_blank = last_line[..SEAL_BYTES - 1].iter().all(|byte| b" \t".contains(byte));
-    if !is_blank || !last_line.ends_with(b"\n") {
-        return Ok(bytes);
-    }
+    let Some(text) = strip_seal(&bytes) else { return Ok(bytes) };
     if seal(text) != bytes {
         let reason =
             "it is damaged, or was edited: if its contents are right, remove its last line, which is blank";
@@ -312,6 +309,13 @@ pub fn read_sealed(path: &Path) -> io::Result<Vec<u8>> {
     }
     bytes.truncate(bytes.len() - SEAL_BYTES);
     Ok(bytes)
+}
+
+/// Returns the text before the seal, or `None` if the last line doesn't have the form of one.
+fn strip_seal(bytes: &[u8]) -> Option<&[u8]> {
+    let (text, last_line) = bytes.split_last_chunk::<SEAL_BYTES>()?;
+    let bits = last_line.strip_suffix(b"\n")?;
+    bits.iter().all(|byte| b" \t".contains(byte)).then_some(text)
 }
 
 /// Returns the sequence at the start of a checksummed file's contents, or `None` if there is no such file.

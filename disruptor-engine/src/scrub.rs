@@ -69,6 +69,11 @@ pub struct Scrubbed {
 }
 
 impl Scrubbed {
+    /// Describes this many bytes, among which are none of the stream's events.
+    fn without_events(bytes: u64) -> Self {
+        Self { bytes, ..Self::default() }
+    }
+
     /// Counts the next event, and adds its length and its bytes to the checksum.
     fn add(&mut self, event: &[u8]) {
         let checksum = crc32c::crc32c_append(self.checksum, &(event.len() as u32).to_le_bytes());
@@ -91,8 +96,8 @@ impl Scrub {
     /// Continues a pass whose stream has been closed and opened again.
     pub fn resume(&mut self, stream: &Stream) {
         self.core = Arc::downgrade(stream.core());
-        // The pass doesn't repeat the parts that it has checked, so it must not clear any damage that the
-        // reopened stream has reported.
+        // Count every report of the reopened stream as newer than this pass. The pass doesn't repeat the
+        // parts that it has checked, so it must not clear the damage in those reports.
         self.reports = 0;
         if let Some(events) = &mut self.events {
             events.follow = None;
@@ -110,41 +115,55 @@ impl Scrub {
     pub fn step(&mut self) -> Result<Option<Scrubbed>, Error> {
         let core = self.core.upgrade().filter(|core| !core.is_closed()).ok_or(Error::Fenced)?;
         let stepped = self.read(&core);
+        // Another writer may be changing the files of a closed stream, so the result proves nothing.
         if core.is_closed() {
             return Err(Error::Fenced);
         }
-        match &stepped {
-            Ok(Some(_)) => {}
-            Ok(None) => core.findings().conclude(self.reports, core.consumers.torn_file()),
-            Err(error) if error.damage().is_some() => core.findings().conclude(self.reports, error.damage()),
-            Err(_) => {}
-        }
+        self.update_findings(&core, &stepped);
         stepped
+    }
+
+    /// Tells the stream the result of the pass, if this step has completed it or has found damage.
+    fn update_findings(&self, core: &StreamCore, stepped: &Result<Option<Scrubbed>, Error>) {
+        match stepped {
+            // The pass goes on.
+            Ok(Some(_)) => {}
+            // The pass is complete. A file that was partly unreadable when the stream opened still counts.
+            Ok(None) => core.findings().conclude(self.reports, core.consumers.torn_file()),
+            Err(error) => {
+                if let Some(damage) = error.damage() {
+                    core.findings().conclude(self.reports, Some(damage));
+                }
+            }
+        }
     }
 
     /// Reads the next part, or its next events. Returns `None` if no part is left.
     fn read(&mut self, core: &StreamCore) -> Result<Option<Scrubbed>, Error> {
         let Some(part) = self.parts.last() else { return Ok(None) };
-        let mut scrubbed = Scrubbed::default();
-        match part {
-            Part::Consumer(name) => scrubbed.bytes = core.consumers.scrub(name)?,
+        let scrubbed = match part {
+            Part::Consumer(name) => Scrubbed::without_events(core.consumers.scrub(name)?),
             Part::Timers => {
-                scrubbed.bytes = core.consumers.fence.guard(|| core.timers.scrub(core.findings()))?
+                let bytes = core.consumers.fence.guard(|| core.timers.scrub(core.findings()))?;
+                Scrubbed::without_events(bytes)
             }
-            Part::Events => scrubbed = self.read_events(core)?,
-            Part::DeadLetters => {
-                if let Some(letters) = DeadLetters::existing(core)? {
-                    scrubbed.bytes = self.read_events(letters.stream.core())?.bytes;
-                }
-            }
-        }
-        // A part with events takes several steps, and is finished once none are left.
-        let is_finished = self.events.as_ref().is_none_or(|events| events.left.is_empty());
-        if is_finished {
+            Part::DeadLetters => Scrubbed::without_events(self.read_dead_letters(core)?),
+            Part::Events => self.read_events(core)?,
+        };
+        // Events and dead letters may take several steps, and any other part takes one.
+        let needs_more_steps = self.events.as_ref().is_some_and(|events| !events.left.is_empty());
+        if !needs_more_steps {
             self.events = None;
             self.parts.pop();
         }
         Ok(Some(scrubbed))
+    }
+
+    /// Reads the next dead letters, which are the events of a stream of their own. Returns their size.
+    fn read_dead_letters(&mut self, core: &StreamCore) -> Result<u64, Error> {
+        let Some(letters) = DeadLetters::existing(core)? else { return Ok(0) };
+        let scrubbed = self.read_events(letters.stream.core())?;
+        Ok(scrubbed.bytes)
     }
 
     /// Reads the next events of this stream. The first call decides which events the pass covers.
@@ -156,32 +175,35 @@ impl Scrub {
                 events.left.end = events.left.end.min(tail.durable());
                 events
             }
-            vacant => {
-                let end = tail.durable().min(core.signal.committed());
-                vacant.insert(Events { left: core.first_sequence()?..end, follow: None })
-            }
+            not_begun => not_begun.insert(Events::all(core, &tail)?),
         };
-        let follow = events.follow.take().map_or_else(|| tail.scrub(events.left.start), Ok);
-        match follow.and_then(|follow| events.read(follow)) {
+        match events.read(&tail) {
             Ok(scrubbed) => Ok(scrubbed),
-            Err(_) => events.read_again(core, &tail),
+            // This needn't be damage: retention may have removed the events.
+            Err(_) => events.read_retained(core, &tail),
         }
     }
 }
 
 impl Events {
-    /// Reads again after an error, from the oldest remaining event that is still retained. The error counts
-    /// only if it recurs although retention hasn't removed the events meanwhile.
-    fn read_again(&mut self, core: &StreamCore, tail: &Tail) -> Result<Scrubbed, Error> {
+    /// Selects all events that are retained, committed and in the journal's files.
+    fn all(core: &StreamCore, tail: &Tail) -> Result<Self, Error> {
+        let end = tail.durable().min(core.signal.committed());
+        Ok(Self { left: core.first_sequence()?..end, follow: None })
+    }
+
+    /// Like `read`, but skips the events that retention has removed.
+    fn read_retained(&mut self, core: &StreamCore, tail: &Tail) -> Result<Scrubbed, Error> {
         loop {
             self.left.start = self.left.start.max(core.first_sequence()?);
             if self.left.is_empty() {
                 return Ok(Scrubbed::default());
             }
-            let error = match tail.scrub(self.left.start).and_then(|follow| self.read(follow)) {
+            let error = match self.read(tail) {
                 Ok(scrubbed) => return Ok(scrubbed),
                 Err(error) => error,
             };
+            // If retention has removed these events too in the meantime, skip them and try again.
             let is_still_retained = core.first_sequence()? <= self.left.start;
             if is_still_retained {
                 return Err(error.into());
@@ -189,9 +211,13 @@ impl Events {
         }
     }
 
-    /// Reads about [`STEP_BYTES`] of the remaining events, and keeps `follow` for the next step. After an
-    /// error, the same events remain.
-    fn read(&mut self, mut follow: Follow) -> Result<Scrubbed, disruptor_journal::Error> {
+    /// Reads about [`STEP_BYTES`] of the remaining events. After an error, the same events remain.
+    fn read(&mut self, tail: &Tail) -> Result<Scrubbed, disruptor_journal::Error> {
+        // The reader is kept for the next step, unless it fails.
+        let mut follow = match self.follow.take() {
+            Some(follow) => follow,
+            None => tail.scrub(self.left.start)?,
+        };
         let mut scrubbed = Scrubbed { events: self.left.start..self.left.start, ..Scrubbed::default() };
         while scrubbed.events.end < self.left.end && scrubbed.bytes < STEP_BYTES {
             let Some(event) = follow.next_event()? else { break };

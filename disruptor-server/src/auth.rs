@@ -147,36 +147,47 @@ impl Grant {
     }
 }
 
-/// Returns the errors in the scopes of tokens, with JSON pointers relative to the list.
+/// Returns the errors in the tokens that are limited to some pipelines, with JSON pointers relative to the
+/// list.
 pub(crate) fn check_scopes(grants: &[Grant]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, grant) in grants.iter().enumerate() {
         let Some(entries) = &grant.pipelines else { continue };
-        let mut add = |key: &str, text: String, help: &str| {
-            problems.push(Problem::new(text).at(format!("/{index}/{key}")).help(help));
-        };
         if entries.is_empty() {
-            let help = "list its pipelines, or remove the key `pipelines` to allow all pipelines";
-            add("pipelines", format!("the token of `{}` has an empty list of pipelines", grant.name), help);
+            problems.push(empty_scope(grant).at(format!("/{index}/pipelines")));
         }
         for (number, entry) in entries.iter().enumerate() {
-            let name = entry.strip_suffix('*').unwrap_or(entry);
-            let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-            if entry.is_empty() || !name.bytes().all(is_valid) {
-                let text = format!("`{}` is neither a pipeline's name nor a prefix", entry.escape_debug());
-                add(
-                    &format!("pipelines/{number}"),
-                    text,
-                    "write a name such as `orders`, or a prefix such as `billing-*`",
-                );
+            if !is_name_or_prefix(entry) {
+                problems.push(invalid_entry(entry).at(format!("/{index}/pipelines/{number}")));
             }
         }
-        if grants.iter().filter(|other| other.sha256 == grant.sha256).count() > 1 {
-            let text = format!("the token of `{}` is listed more than once", grant.name);
-            add("sha256", text, "list all its pipelines in one entry, or create a token for each role");
+        let times_listed = grants.iter().filter(|other| other.sha256 == grant.sha256).count();
+        if times_listed > 1 {
+            problems.push(repeated_token(grant).at(format!("/{index}/sha256")));
         }
     }
     problems
+}
+
+/// Whether an entry of a scope is a pipeline's name, or a prefix followed by `*`. The prefix may be empty.
+fn is_name_or_prefix(entry: &str) -> bool {
+    let name = entry.strip_suffix('*').unwrap_or(entry);
+    !entry.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+fn empty_scope(grant: &Grant) -> Problem {
+    Problem::new(format!("the token of `{}` has an empty list of pipelines", grant.name))
+        .help("list its pipelines, or remove the key `pipelines` to allow all pipelines")
+}
+
+fn invalid_entry(entry: &str) -> Problem {
+    Problem::new(format!("`{}` is neither a pipeline's name nor a prefix", entry.escape_debug()))
+        .help("write a name such as `orders`, or a prefix such as `billing-*`")
+}
+
+fn repeated_token(grant: &Grant) -> Problem {
+    Problem::new(format!("the token of `{}` is listed more than once", grant.name))
+        .help("list all its pipelines in one entry, or create a token for each role")
 }
 
 /// Returns 256 random bits in hexadecimal digits.

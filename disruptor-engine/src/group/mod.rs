@@ -66,10 +66,13 @@ pub(crate) fn replace<T>(core: &StreamCore, consumer: &str, change: impl FnOnce(
     change()
 }
 
-/// Seals a group in memory, because its files can't be written. The group's next save stores the result.
+/// Rolls a group back to a stream that now ends at `end`, but only in memory, because the group's files can't
+/// be written. The group must be unloaded. Its next save stores the result.
 pub(crate) fn seal_in_memory(core: &Arc<StreamCore>, group: &Named, end: Sequence) {
-    // The group reports a failure when it is loaded again.
-    let _ = load(core, &mut lock(&core.groups), &group.name[GROUP_PREFIX.len()..], Some(end));
+    let mut loaded = lock(&core.groups);
+    let name = &group.name[GROUP_PREFIX.len()..];
+    // Loading does the rollback. If it fails, the group reports that when it is loaded again.
+    let _ = load(core, &mut loaded, name, Some(end));
 }
 
 /// Returns the sequence below which a group may read.
@@ -125,40 +128,89 @@ fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError>
     Ok(is_found)
 }
 
-/// Returns the group with this name, or `None` if there is none. A group that isn't in `loaded` is read from
-/// its files, and added. With `seal_at`, that group also forgets the events from this sequence on, and its
-/// earlier leases don't count for them.
+/// Returns the group with this name, or `None` if there is none. A group that isn't in `loaded` yet is read
+/// from its files, rolled back to `new_end` if that is given, and added.
 fn load(
     core: &Arc<StreamCore>,
     loaded: &mut LoadedGroups,
     name: &str,
-    seal_at: Option<Sequence>,
+    new_end: Option<Sequence>,
 ) -> Result<Option<Arc<Shared>>, GroupError> {
     let consumer = format!("{GROUP_PREFIX}{name}");
     if let Some(shared) = loaded.get(&consumer) {
         return Ok(Arc::clone(shared).downcast().ok());
     }
     let Some(named) = core.consumers.get(&consumer) else { return Ok(None) };
-    let (head, open) = match (saved::load(&core.consumers, &named)?, named.position()) {
-        (Some((next, bytes)), _) => {
-            let end = seal_at.map_or(next, |seal_at| seal_at.min(next));
-            let decoded = stored::decode(&bytes, end, SystemTime::now());
-            let reason = "a newer version wrote this group, or its format is invalid";
-            decoded.ok_or(Error::Damaged { path: named.snapshot_path(), reason })?
-        }
-        // The group's creation or removal was interrupted. Its position holds back retention, so the group
-        // must be visible.
-        (None, Some(frontier)) => (Head { frontier, ..Head::default() }, Vec::new()),
-        (None, None) => return Ok(None),
-    };
-    let mut state = GroupState::new(core, name, head, open);
-    state.is_inherited = true;
-    if let Some(end) = seal_at {
+    let unread_from = new_end.unwrap_or(Sequence::MAX);
+    let Some(mut state) = read_state(core, &named, name, unread_from)? else { return Ok(None) };
+    if let Some(end) = new_end {
+        // The group's earlier leases must not count for the events from `end` on, which may be other events.
         state.seal(end);
     }
     let shared = Arc::new(Shared::new(core, named, name, state));
     loaded.insert(consumer, Arc::clone(&shared) as _);
     Ok(Some(shared))
+}
+
+/// Reads a group's state from the files of its consumer, or returns `None` if they hold nothing. The saved
+/// state's events from `unread_from` on count as unread.
+fn read_state(
+    core: &Arc<StreamCore>,
+    consumer: &Named,
+    name: &str,
+    unread_from: Sequence,
+) -> Result<Option<GroupState>, GroupError> {
+    let saved_state = saved::load(&core.consumers, consumer)?;
+    let (head, open_events) = match (saved_state, consumer.position()) {
+        (Some((saved_end, bytes)), _) => {
+            let decoded = stored::decode(&bytes, saved_end.min(unread_from), SystemTime::now());
+            let reason = "a newer version wrote this group, or its format is invalid";
+            decoded.ok_or(Error::Damaged { path: consumer.snapshot_path(), reason })?
+        }
+        // The group's creation or removal was interrupted. Its position holds back retention, so the group
+        // must be visible.
+        (None, Some(position)) => (Head { frontier: position, ..Head::default() }, Vec::new()),
+        (None, None) => return Ok(None),
+    };
+    let mut state = GroupState::new(core, name, head, open_events);
+    state.is_inherited = true;
+    Ok(Some(state))
+}
+
+/// Fails unless the stream can now take a group with this name and these options.
+fn check_definition(core: &StreamCore, name: &str, options: &GroupOptions) -> Result<(), GroupError> {
+    if !is_portable_name(name, MAX_NAME_BYTES) {
+        let help = "use 1 to 90 ASCII letters, digits, `-` and `_`";
+        return Err(GroupError::invalid(format!("`{}` can't name a group: {help}", name.escape_debug())));
+    }
+    options.check()?;
+    check_writable(core)?;
+    if let Some(after) = &options.after
+        && core.consumers.get(after).is_none()
+    {
+        return Err(GroupError::NoUpstream { after: after.clone() });
+    }
+    Ok(())
+}
+
+/// Adds a new group to `loaded`, and returns it. The caller must save it.
+fn add_new(
+    core: &Arc<StreamCore>,
+    loaded: &mut LoadedGroups,
+    name: &str,
+    options: &GroupOptions,
+    start: Start,
+) -> Result<Arc<Shared>, GroupError> {
+    let frontier = resolve(core, start)?;
+    let run = Run::new(has_dead_letters(core, name)?);
+    let head = Head { options: options.clone(), frontier, run, ..Head::default() };
+    let consumer = format!("{GROUP_PREFIX}{name}");
+    let mut state = GroupState::new(core, name, head, Vec::new());
+    // Mark the state as changed, so that the caller's save writes it, although it has its options already.
+    state.version += 1;
+    let shared = Arc::new(Shared::new(core, core.consumers.get_or_add(&consumer)?, name, state));
+    loaded.insert(consumer, Arc::clone(&shared) as _);
+    Ok(shared)
 }
 
 impl Stream {
@@ -175,17 +227,7 @@ impl Stream {
         start: Start,
     ) -> Result<Group, GroupError> {
         let core = self.core();
-        if !is_portable_name(name, MAX_NAME_BYTES) {
-            let help = "use 1 to 90 ASCII letters, digits, `-` and `_`";
-            return Err(GroupError::invalid(format!("`{}` can't name a group: {help}", name.escape_debug())));
-        }
-        options.check()?;
-        check_writable(core)?;
-        if let Some(after) = &options.after
-            && core.consumers.get(after).is_none()
-        {
-            return Err(GroupError::NoUpstream { after: after.clone() });
-        }
+        check_definition(core, name, options)?;
         let _pause = core.pause_retention();
         let mut loaded = lock(&core.groups);
         let shared = match load(core, &mut loaded, name, None)? {
@@ -193,18 +235,7 @@ impl Stream {
             None if self.group_names().len() >= MAX_GROUPS => {
                 return Err(GroupError::invalid("the stream has 1000 groups, the maximum: delete one first"));
             }
-            None => {
-                let frontier = resolve(core, start)?;
-                let run = Run::new(has_dead_letters(core, name)?);
-                let head = Head { options: options.clone(), frontier, run, ..Head::default() };
-                let consumer = format!("{GROUP_PREFIX}{name}");
-                let mut state = GroupState::new(core, name, head, Vec::new());
-                // The new state must be saved, although its options don't change below.
-                state.version += 1;
-                let shared = Arc::new(Shared::new(core, core.consumers.get_or_add(&consumer)?, name, state));
-                loaded.insert(consumer, Arc::clone(&shared) as _);
-                shared
-            }
+            None => add_new(core, &mut loaded, name, options, start)?,
         };
         drop(loaded);
         shared.change_durably(|state| {

@@ -14,10 +14,13 @@
 //! The order matters: no sequence is used again before its loss is recorded. While the journal can't even be
 //! read, nobody knows which events are stored. They are then *in doubt*, and aren't reported as lost.
 
+use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disruptor_journal::Suspended;
+use disruptor_runtime::Sequence;
 
 use super::idle::{Activity, Stopped};
 use super::journal::open_suspended;
@@ -34,20 +37,42 @@ const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration
 /// The longest pause while the disk is full. Checking for room is much cheaper than opening the journal.
 const MAX_PAUSE_FOR_ROOM: Duration = Duration::from_millis(500);
 
+/// How far a recovery has got, between two attempts to start the writer.
+enum Recovery {
+    /// The journal isn't open, so the next attempt begins by reading it.
+    Unread,
+    /// The journal is open without a writer, and the publishers know which events it has stored.
+    Open(Suspended),
+    /// Like `Open`, but the disk has no room for more events.
+    DiskFull(Suspended),
+}
+
+impl Recovery {
+    /// Returns how long to pause before the next attempt.
+    fn next_pause(&self, backoff: &mut Backoff) -> Duration {
+        match self {
+            Self::Unread | Self::Open(_) => backoff.next_delay(),
+            Self::DiskFull(_) => backoff.next_delay().min(MAX_PAUSE_FOR_ROOM),
+        }
+    }
+}
+
 impl StreamCore {
-    /// Runs the journal's writer, and reopens the journal after each failure, until the stream is closed or
-    /// goes idle. `started` is the first writer, or the reason why that writer couldn't start. With such a
-    /// reason, `journal` may be the journal, opened without a writer. `activity` is given if the stream can
-    /// go idle.
+    /// Runs the journal's writer, and starts a new one after each failure, until the stream is closed or goes
+    /// idle.
+    ///
+    /// If the first writer couldn't start, `writer` has the reason, and the caller may pass the journal that
+    /// it has opened instead. `activity` is given if the stream can go idle.
     pub(super) fn supervise(
         self: &Arc<Self>,
-        mut started: Result<Writer, String>,
-        epoch: usize,
+        mut writer: Result<Writer, String>,
+        mut epoch: usize,
         mut activity: Option<Activity>,
-        mut journal: Option<Suspended>,
+        mut open_journal: Option<Suspended>,
     ) {
-        for next_epoch in epoch + 1.. {
-            let reason = match started.and_then(|writer| writer.run(activity.as_mut())) {
+        loop {
+            let stopped = writer.and_then(|writer| writer.run(activity.as_mut()));
+            let reason = match stopped {
                 Ok(Stopped::Idle) => return,
                 Ok(Stopped::Closed) => break,
                 Err(reason) => reason,
@@ -57,10 +82,10 @@ impl StreamCore {
             if let Some(activity) = &mut activity {
                 activity.settle();
             }
-            match self.recover(next_epoch, reason, journal.take()) {
-                Some(writer) => started = Ok(writer),
-                None => break,
-            }
+            // Each failure ends an epoch.
+            epoch += 1;
+            let Some(new_writer) = self.recover(epoch, reason, open_journal.take()) else { break };
+            writer = Ok(new_writer);
         }
         self.end();
     }
@@ -70,48 +95,66 @@ impl StreamCore {
     fn recover(self: &Arc<Self>, epoch: usize, reason: String, journal: Option<Suspended>) -> Option<Writer> {
         assert!(journal.is_none() || epoch == 1, "a writer that fails leaves no journal open");
         self.set_unavailable(&reason);
-        if journal.is_some() {
-            // No event was published, but each epoch must end with a recorded loss.
-            self.signal.record_loss(epoch - 1, self.synced());
-        }
-        // Find out which events are stored before the first pause, so that publishers get their answers at
-        // once. If that fails, the loop tries again and reports the error.
-        let mut journal = journal.or_else(|| self.settle(epoch).ok());
+        let mut recovery = match journal {
+            Some(journal) => {
+                // No event was published, but each epoch must end with a recorded loss.
+                self.signal.record_loss(epoch - 1, self.synced());
+                Recovery::Open(journal)
+            }
+            // Read the journal before the first pause, so that publishers get their answers at once.
+            None => self.settle_if_possible(epoch),
+        };
         let mut backoff = REOPEN_BACKOFF;
-        let mut needs_room = false;
         loop {
-            let pause = backoff.next_delay();
-            let pause = if needs_room { pause.min(MAX_PAUSE_FOR_ROOM) } else { pause };
-            if self.signal.wait_until(Some(Instant::now() + pause), || self.is_closed()) {
+            let pause = recovery.next_pause(&mut backoff);
+            let is_closed = self.signal.wait_until(Some(Instant::now() + pause), || self.is_closed());
+            if is_closed {
                 return None;
             }
-            needs_room = false;
-            let settled = match journal.take().map_or_else(|| self.settle(epoch), Ok) {
-                Ok(settled) => settled,
+            match self.try_recover(recovery, epoch) {
+                ControlFlow::Break(writer) => return Some(writer),
+                ControlFlow::Continue(reached) => recovery = reached,
+            }
+        }
+    }
+
+    /// Makes one attempt to start the writer. Returns the writer, or else where the next attempt begins.
+    fn try_recover(self: &Arc<Self>, recovery: Recovery, epoch: usize) -> ControlFlow<Writer, Recovery> {
+        let journal = match recovery {
+            Recovery::Open(journal) | Recovery::DiskFull(journal) => journal,
+            Recovery::Unread => match self.settle(epoch) {
+                Ok(journal) => journal,
                 Err(error) => {
                     self.signal.doubt();
                     self.set_unavailable(&error.to_string());
-                    continue;
+                    return ControlFlow::Continue(Recovery::Unread);
                 }
-            };
-            let resumed = match self.make_room(settled) {
-                Ok(still_full) if still_full.needs_room() => {
-                    needs_room = true;
-                    journal = Some(still_full);
-                    continue;
-                }
-                Ok(with_room) => self.resume(with_room, epoch),
-                Err(error) => Err(error),
-            };
-            match resumed {
-                Ok(writer) => return Some(writer),
-                Err(error) => {
-                    // Take the lock again at once, so that no other writer gets in during the pause.
-                    journal = self.settle(epoch).ok();
-                    self.set_unavailable(&error.to_string());
-                }
-            }
+            },
+        };
+        let journal = match self.make_room(journal) {
+            Ok(journal) => journal,
+            Err(error) => return ControlFlow::Continue(self.restart_recovery(epoch, &error)),
+        };
+        if journal.needs_room() {
+            return ControlFlow::Continue(Recovery::DiskFull(journal));
         }
+        match self.resume(journal, epoch) {
+            Ok(writer) => ControlFlow::Break(writer),
+            Err(error) => ControlFlow::Continue(self.restart_recovery(epoch, &error)),
+        }
+    }
+
+    /// Reports an error that has closed the journal, and returns where the next attempt begins.
+    fn restart_recovery(&self, epoch: usize, error: &Error) -> Recovery {
+        // Take the journal's lock again at once, so that no other writer gets in during the pause.
+        let recovery = self.settle_if_possible(epoch);
+        self.set_unavailable(&error.to_string());
+        recovery
+    }
+
+    /// Runs `settle`, and ignores its error. The next attempt then runs it again, and reports the error.
+    fn settle_if_possible(&self, epoch: usize) -> Recovery {
+        self.settle(epoch).map_or(Recovery::Unread, Recovery::Open)
     }
 
     /// Rejects events with this reason, unless the stream is closed.
@@ -127,40 +170,54 @@ impl StreamCore {
     /// journal, which is locked but has no writer.
     fn settle(&self, epoch: usize) -> Result<Suspended, Error> {
         let path = self.directory.join("journal");
+        let journal = self.open_unless_missing(&path)?;
+        // A write-ahead log keeps all events that it has taken. If there is one, its end therefore says where
+        // the lost events begin, whatever the journal has.
+        let write_ahead_end = self.unwritten.as_ref().map(Unwritten::end);
+        let is_complete = |journal: &Suspended| journal.next_sequence() >= self.written();
+        let Some(journal) = journal.filter(is_complete) else {
+            // The journal was removed, or replaced with an older backup. Refuse to continue, because new
+            // events would reuse the sequences of acknowledged events.
+            self.signal.record_loss(epoch - 1, write_ahead_end.unwrap_or(self.synced()));
+            return Err(removed_or_replaced(&path));
+        };
+        let first_lost = write_ahead_end.unwrap_or(journal.next_sequence());
+        self.forget_lost_events(first_lost);
+        // Commit first, so that a publisher that learns of the loss can count its stored events.
+        self.commit_stored_events(&journal);
+        // The loss is recorded before the next queue exists, whose events reuse the lost sequences.
+        self.signal.record_loss(epoch - 1, first_lost);
+        Ok(journal)
+    }
+
+    /// Opens the stream's journal, which is at `path`, without a writer. Returns `None` if it is missing.
+    fn open_unless_missing(&self, path: &Path) -> Result<Option<Suspended>, Error> {
         let exists = path.try_exists().unwrap_or(true);
-        let journal = if exists {
-            Some(open_suspended(&self.options, &self.directory).map_err(|error| self.noticed(error))?)
-        } else {
-            None
-        };
-        // A write-ahead log keeps all events that it has taken.
-        let log_end = self.unwritten.as_ref().map(Unwritten::end);
-        // Refuse to continue if the journal was removed or replaced with an older backup. New events would
-        // otherwise reuse the sequences of acknowledged events.
-        let Some(journal) = journal.filter(|journal| journal.next_sequence() >= self.written()) else {
-            self.signal.record_loss(epoch - 1, log_end.unwrap_or(self.synced()));
-            let reason =
-                "its files were removed or replaced while the stream was open; restore them, and restart";
-            return Err(Error::io("reopen", &path)(std::io::Error::other(reason)));
-        };
-        let next = log_end.unwrap_or(journal.next_sequence());
-        // A standby's write-ahead log goes on adding events while the journal is down.
-        let is_still_growing = log_end.is_some() && self.is_standby();
-        if !is_still_growing {
-            // Events from `next` on never reached the disk, and new events will reuse their sequences.
-            lock(&self.ids).forget_from(next);
-            self.timers.forget_from(next);
+        if !exists {
+            return Ok(None);
         }
+        open_suspended(&self.options, &self.directory).map(Some).map_err(|error| self.noticed(error))
+    }
+
+    /// Forgets the ids and timers of the events from `first_lost` on. These events never reached the disk,
+    /// and new events will reuse their sequences.
+    fn forget_lost_events(&self, first_lost: Sequence) {
+        if self.unwritten.is_some() && self.is_standby() {
+            // Forget nothing: a standby's write-ahead log goes on adding events while the journal is down.
+            return;
+        }
+        lock(&self.ids).forget_from(first_lost);
+        self.timers.forget_from(first_lost);
+    }
+
+    /// Makes readers use this reopened journal, and announces that its events are on the disk.
+    fn commit_stored_events(&self, journal: &Suspended) {
         self.window.clear();
         *lock(&self.tail) = journal.tail();
-        // Commit first, so that a publisher that learns of the loss can count its stored events. The loss is
-        // recorded before the next queue exists, whose events reuse the lost sequences.
         match &self.unwritten {
             Some(unwritten) => unwritten.set_written(journal.next_sequence()),
-            None => self.sync_to(next),
+            None => self.sync_to(journal.next_sequence()),
         }
-        self.signal.record_loss(epoch - 1, next);
-        Ok(journal)
     }
 
     /// Applies retention to a journal that has no writer.
@@ -181,4 +238,10 @@ impl StreamCore {
         journal.apply_retention()?;
         Ok(self.open_queue(journal, epoch))
     }
+}
+
+/// Returns the error for a journal that is missing, or that lacks events which it had.
+fn removed_or_replaced(journal: &Path) -> Error {
+    let reason = "its files were removed or replaced while the stream was open; restore them, and restart";
+    Error::io("reopen", journal)(std::io::Error::other(reason))
 }

@@ -3,7 +3,7 @@
 use std::marker::PhantomData;
 use std::mem::offset_of;
 use std::sync::Arc;
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use disruptor_ipc::{OnDeath, Options, Processes, Shape, Shareable};
@@ -130,8 +130,8 @@ fn not_attached(error: disruptor_ipc::Error) -> Failure {
     Failure::new(kind, error)
 }
 
-/// Starts the stage processes on the new ring, and waits until they are ready. Returns the launched ring with
-/// a `join` that also closes the links, and joins their threads. After a failure, the ring is halted.
+/// Starts the stage processes on the new ring, and waits until they are ready. Returns the ring with a `join`
+/// that also ends the links to these processes. After a failure, the ring is halted.
 fn connect<D: Declaration>(
     Launched { feed, monitor, join: join_ring, .. }: Launched<D>,
     wiring: &Wiring<D>,
@@ -141,35 +141,12 @@ fn connect<D: Declaration>(
 ) -> Result<Launched<D>, Failure> {
     let ports = Arc::clone(&wiring.ports);
     ports.peers.get_or_init(|| Arc::new(Links(links.clone())));
-    let mut threads = Vec::new();
-    for link in &links {
-        let started = start(link, ring, wiring).and_then(|()| {
-            let link = Arc::clone(link);
-            let ports = Arc::clone(&ports);
-            let thread = thread::Builder::new().name(format!("{}/link", D::NAME));
-            thread.spawn(move || link.run(&ports)).map_err(Failure::storage)
-        });
-        match started {
-            Ok(thread) => threads.push(thread),
-            Err(failure) => ports.fail(failure),
-        }
-    }
+    let threads = start_all(&links, ring, wiring);
     let ready = wait_until_ready(&links, &ports, is_stopping);
     let join: Box<dyn FnOnce(Duration)> = Box::new(move |timeout| {
-        ports.is_stopping.set(true);
-        // An effect that is waiting for the leader must stop waiting, or the ring can't drain.
-        for link in &links {
-            drop(link.send(&Down::Status(status(&ports)), &[]));
-        }
+        announce_stop(&ports, &links);
         join_ring(timeout);
-        ports.receive();
-        for link in &links {
-            link.close();
-        }
-        // A thread that panicked has already printed its message.
-        for thread in threads {
-            drop(thread.join());
-        }
+        close_links(&ports, &links, threads);
     });
     if let Err(failure) = ready {
         // Halt the stages without waiting. No slot has been published yet, and a stage whose process is
@@ -178,6 +155,49 @@ fn connect<D: Declaration>(
         return Err(failure);
     }
     Ok(Launched { feed, monitor, join, host: None, replicate: None })
+}
+
+/// Starts each stage process, and a thread for its link. Returns the threads. A failure is left in the ports.
+fn start_all<D: Declaration>(links: &[Arc<Link>], ring: &str, wiring: &Wiring<D>) -> Vec<JoinHandle<()>> {
+    let mut threads = Vec::new();
+    for link in links {
+        match start(link, ring, wiring).and_then(|()| spawn_link_thread(link, wiring)) {
+            Ok(thread) => threads.push(thread),
+            Err(failure) => wiring.ports.fail(failure),
+        }
+    }
+    threads
+}
+
+fn spawn_link_thread<D: Declaration>(
+    link: &Arc<Link>,
+    wiring: &Wiring<D>,
+) -> Result<JoinHandle<()>, Failure> {
+    let link = Arc::clone(link);
+    let ports = Arc::clone(&wiring.ports);
+    let thread = thread::Builder::new().name(format!("{}/link", D::NAME));
+    thread.spawn(move || link.run(&ports)).map_err(Failure::storage)
+}
+
+/// Tells the stages of all processes that the run stops. An effect that is waiting for the leader must stop
+/// waiting, or the ring can't drain.
+fn announce_stop(ports: &Ports, links: &[Arc<Link>]) {
+    ports.is_stopping.set(true);
+    for link in links {
+        drop(link.send(&Down::Status(status(ports)), &[]));
+    }
+}
+
+/// Takes the last messages of the stage processes, closes their links, and waits for the links' threads.
+fn close_links(ports: &Ports, links: &[Arc<Link>], threads: Vec<JoinHandle<()>>) {
+    ports.receive();
+    for link in links {
+        link.close();
+    }
+    // A thread that panicked has already printed its message.
+    for thread in threads {
+        drop(thread.join());
+    }
 }
 
 fn wait_until_ready(
@@ -201,11 +221,7 @@ fn wait_until_ready(
 
 /// Sends a stage process its parts of the snapshot, and tells it to attach to the ring.
 fn start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<(), Failure> {
-    // A saved state names its stage by the id, which the manifest maps to the declared name.
-    let runs_name = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
-    let runs_id =
-        |id: &str| wiring.basis.manifest.stages.iter().any(|stage| stage.id == id && runs_name(&stage.name));
-    for saved in wiring.states.iter().filter(|saved| runs_id(&saved.stage)) {
+    for saved in wiring.states.iter().filter(|saved| runs_stage(link, &saved.stage, wiring)) {
         link.send(&Down::Saved { stage: saved.stage.clone() }, &saved.bytes)
             .map_err(|error| lost(link, &error))?;
     }
@@ -216,6 +232,13 @@ fn start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<
         status: status(&wiring.ports),
     };
     link.send(&Down::Start(Box::new(start)), &[]).map_err(|error| lost(link, &error))
+}
+
+/// Whether the link's process runs the stage with this id.
+fn runs_stage<D: Declaration>(link: &Link, id: &str, wiring: &Wiring<D>) -> bool {
+    // The link knows its stages by their place in the declaration, and the manifest maps ids to names.
+    let runs_name = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
+    wiring.basis.manifest.stages.iter().any(|stage| stage.id == id && runs_name(&stage.name))
 }
 
 /// A stage process publishes nothing.

@@ -61,6 +61,61 @@ struct Inbox {
     offset: usize,
 }
 
+impl Inbox {
+    #[inline]
+    fn uncollected(&self) -> &[u8] {
+        &self.bytes[self.offset..]
+    }
+
+    #[inline]
+    fn remove_collected(&mut self) {
+        self.bytes.drain(..self.offset);
+        self.offset = 0;
+    }
+
+    /// Moves these outputs to the end of the inbox.
+    #[inline]
+    fn append(&mut self, outputs: &mut Vec<u8>) {
+        if self.bytes.is_empty() {
+            // Swapping the buffers saves a copy.
+            std::mem::swap(&mut self.bytes, outputs);
+        } else {
+            self.bytes.append(outputs);
+        }
+    }
+}
+
+/// The fields of a collector that outputs go to, borrowed apart from its inboxes.
+struct Recipients<'a, R> {
+    setup: &'a mut Setup<R>,
+    ports: &'a Ports,
+    hashes: &'a mut Hashes,
+    has_touched_sessions: &'a mut bool,
+    has_sent: &'a mut bool,
+}
+
+impl<R> Recipients<'_, R> {
+    /// Passes an output of the entry with this sequence and time to its recipient.
+    #[inline(always)]
+    fn deliver(&mut self, output: Output<'_>, sequence: Sequence, time: u64) {
+        match output.recipient {
+            Recipient::Stream(key) => self.setup.writer.add(output, key, time),
+            Recipient::Session(session) => {
+                lock(&self.ports.sessions).push(session, Stamp::new(sequence, time), output.payload);
+                *self.has_touched_sessions = true;
+            }
+            Recipient::Service(target) => {
+                let is_full = self.ports.channels.send(target, time, output.payload, self.setup.max_backlog);
+                if is_full {
+                    self.ports.signals.supervisor.wake();
+                }
+                *self.has_sent = true;
+            }
+            Recipient::Schedule => self.hashes.push_schedule(sequence, output.payload),
+        }
+    }
+}
+
 /// Describes an encoded reply.
 #[derive(Clone, Copy)]
 struct Encoded {
@@ -144,13 +199,14 @@ impl<D: Declaration> Collector<D> {
 
     /// Takes the waiting callers from the gate, and the new outputs from the workers. Once per batch is
     /// enough, because the callers and outputs of every slot in the batch were added before the batch began.
-    /// A side run takes no callers, and stops writing outputs.
     #[inline(never)]
     fn begin_batch(&mut self) {
         self.is_in_batch = true;
         self.ports.receive();
+        // Only a recovering run can become a side run, which is kept just to run its effects.
         self.is_aside = !self.ports.is_live.get() && self.ports.side_run.begin_batch();
         if self.is_aside {
+            // Another run writes the outputs, and answers the callers.
             self.setup.writer.retire();
         } else {
             self.setup.gate.take_callers(&mut self.callers, self.ports.due().call);
@@ -160,20 +216,16 @@ impl<D: Declaration> Collector<D> {
         self.fill_inboxes();
     }
 
-    /// Replaces the collected outputs in each inbox with its worker's new ones, and updates `next_output`.
+    /// Removes the collected outputs from each inbox, adds its worker's new ones, and updates `next_output`.
     #[inline]
     fn fill_inboxes(&mut self) {
         self.next_output = Sequence::MAX;
-        for (Inbox { bytes, offset }, port) in self.inboxes.iter_mut().zip(&self.ports.workers) {
-            bytes.drain(..std::mem::take(offset));
-            let mut new = lock(&port.outputs);
-            if bytes.is_empty() {
-                std::mem::swap(bytes, &mut new)
-            } else {
-                bytes.append(&mut new)
-            }
-            if let Some((output, _)) = Output::decode(bytes) {
-                self.next_output = self.next_output.min(output.sequence);
+        for (inbox, worker) in self.inboxes.iter_mut().zip(&self.ports.workers) {
+            inbox.remove_collected();
+            let mut new_outputs = lock(&worker.outputs);
+            inbox.append(&mut new_outputs);
+            if let Some((first, _)) = Output::decode(inbox.uncollected()) {
+                self.next_output = self.next_output.min(first.sequence);
             }
         }
     }
@@ -222,33 +274,41 @@ impl<D: Declaration> Collector<D> {
     fn answer(&mut self) {
         let mut answers = self.answers.drain(..);
         for Range { start, end } in self.answered.drain(..) {
+            // Each range of consecutive calls has that many replies in `answers`.
             let mut replies = answers.by_ref().take((end - start) as usize);
             self.callers.answer(start, &mut replies);
+            // Skip the replies that no caller has taken, so that the next range begins with its own.
             replies.for_each(drop);
         }
     }
 
     /// Encodes the reply, and returns its hash and size. If the call has an id, the reply is also stored for
-    /// retries. The call has changed the states already, so a reply that can't be stored only causes a
-    /// warning, and makes the retries fail.
+    /// retries.
     #[inline(always)]
     fn store_reply(&mut self, header: &Header, reply: &D::Reply) -> Encoded {
-        let has_id = header.has(Header::HAS_ID);
-        match encode_reply(&mut self.buffer, reply, has_id) {
+        // Only a reply that is stored must be checked to read back the same.
+        let must_store = header.has(Header::HAS_ID);
+        match encode_reply(&mut self.buffer, reply, must_store) {
             Ok(bytes) => {
-                if has_id {
+                if must_store {
                     self.setup.replies.push(header.sequence, bytes);
                 }
                 Encoded::of(bytes)
             }
-            Err(error) => {
-                let reason = format!("the reply at sequence {} can't be stored: {error}", header.sequence);
-                self.ports.warn(Warning { stage: None, reason, count: 1 });
-                // The entry's hash covers the reply even if that wouldn't read back.
-                let is_checked = false;
-                encode_reply(&mut self.buffer, reply, is_checked).map_or(Encoded::NONE, Encoded::of)
-            }
+            Err(error) => self.give_up_storing(header.sequence, reply, &error),
         }
+    }
+
+    /// Warns that a reply can't be stored, so that retries of its call fail. Returns the reply's hash and
+    /// size all the same, or `Encoded::NONE` if it can't be encoded at all.
+    #[cold]
+    fn give_up_storing(&mut self, sequence: Sequence, reply: &D::Reply, error: &str) -> Encoded {
+        // The call has changed the states already, so this is only a warning.
+        let reason = format!("the reply at sequence {sequence} can't be stored: {error}");
+        self.ports.warn(Warning { stage: None, reason, count: 1 });
+        // The entry's hash covers the reply even if that wouldn't read back.
+        let is_checked = false;
+        encode_reply(&mut self.buffer, reply, is_checked).map_or(Encoded::NONE, Encoded::of)
     }
 
     /// Collects an entry's outputs, and stores the entry's hash.
@@ -259,37 +319,26 @@ impl<D: Declaration> Collector<D> {
         self.hashes.push(sequence, hash);
     }
 
-    /// Passes an entry's outputs to their recipients, and returns `hash` with these outputs added. It takes
-    /// them in the order of the workers, so that every replay writes them in the same order.
+    /// Passes an entry's outputs to their recipients, and returns `hash` with these outputs added.
     #[inline(never)]
     fn collect_outputs(&mut self, sequence: Sequence, time: u64, mut hash: u64) -> u64 {
-        self.next_output = Sequence::MAX;
-        for Inbox { bytes, offset } in &mut self.inboxes {
-            while let Some((output, length)) = Output::decode(&bytes[*offset..]) {
+        let Self { setup, ports, hashes, has_touched_sessions, has_sent, inboxes, next_output, .. } = self;
+        let mut recipients = Recipients { setup, ports, hashes, has_touched_sessions, has_sent };
+        *next_output = Sequence::MAX;
+        // Take the outputs in the order of the workers, so that every replay writes them in the same order.
+        for inbox in inboxes {
+            while let Some((output, length)) = Output::decode(inbox.uncollected()) {
                 if output.sequence > sequence {
-                    self.next_output = self.next_output.min(output.sequence);
+                    // The rest of this inbox belongs to later entries.
+                    *next_output = output.sequence.min(*next_output);
                     break;
                 }
+                // Changes to the scheduled calls have a hash of their own.
                 if output.recipient != Recipient::Schedule {
-                    hash = hashes::add(hash, &bytes[*offset..*offset + length]);
+                    hash = hashes::add(hash, &inbox.uncollected()[..length]);
                 }
-                match output.recipient {
-                    Recipient::Stream(key) => self.setup.writer.add(output, key, time),
-                    Recipient::Session(session) => {
-                        lock(&self.ports.sessions).push(session, Stamp::new(sequence, time), output.payload);
-                        self.has_touched_sessions = true;
-                    }
-                    Recipient::Service(target) => {
-                        let max_backlog = self.setup.max_backlog;
-                        let is_full = self.ports.channels.send(target, time, output.payload, max_backlog);
-                        if is_full {
-                            self.ports.signals.supervisor.wake();
-                        }
-                        self.has_sent = true;
-                    }
-                    Recipient::Schedule => self.hashes.push_schedule(sequence, output.payload),
-                }
-                *offset += length;
+                recipients.deliver(output, sequence, time);
+                inbox.offset += length;
             }
         }
         hash
@@ -324,34 +373,43 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
-    /// Compares this replica's results with the leader's hashes, which the `Entry::Hashes` at this sequence
-    /// holds. Fails if they differ, unless the operator has accepted the divergence.
+    /// Handles the `Entry::Hashes` at this sequence, which holds the leader's hashes of earlier entries.
+    /// Fails if this replica has diverged in those entries, unless the operator has accepted that.
     fn verify_hashes(&mut self, sequence: Sequence) -> Result<(), Failure> {
-        let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
-        let verified =
-            self.hashes.verify(sequence, Record { bytes: &record.bytes, scheduled: record.scheduled });
-        // These entries have now been checked against the leader's hashes. Those hashes are authoritative, so
-        // a mismatch with this replica's own stored outputs counts only if a skipped call may have caused it.
-        let mismatches = self.setup.writer.forget_mismatches_before(self.hashes.first());
-        if sequence >= self.setup.accepted_below {
-            verified?;
+        let compared = self.compare_with_leader(sequence);
+        // The leader's hashes are authoritative. So it no longer matters if the outputs of those entries
+        // differ from the ones that this replica has stored, unless a skipped call may be the cause.
+        let checked_end = self.hashes.first();
+        let mismatches = self.setup.writer.forget_mismatches_before(checked_end);
+        let is_accepted = sequence < self.setup.accepted_below;
+        if !is_accepted {
+            compared?;
         }
         self.check_skipped_calls(&mismatches)
     }
 
-    /// Fails if one of these mismatches is at or after a skipped call. An earlier run of this replica may
-    /// have handled that call and stored its outputs, and then heard of the skip before any hash could stop
-    /// it. Skips from before this run's first entry, or before an accepted divergence, don't count.
+    /// Takes the leader's hashes that were logged at this sequence, and fails if this replica's differ.
+    fn compare_with_leader(&mut self, sequence: Sequence) -> Result<(), Failure> {
+        let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
+        self.hashes.verify(sequence, Record { bytes: &record.bytes, scheduled: record.scheduled })
+    }
+
+    /// Fails if this replica may have stored outputs that result from a skipped call. `mismatches` are the
+    /// entries whose stored outputs differ from the ones that this run has computed.
     fn check_skipped_calls(&self, mismatches: &BTreeSet<Sequence>) -> Result<(), Failure> {
+        let Some(skip) = self.first_relevant_skip() else { return Ok(()) };
+        // An earlier run of this replica may have handled that call and stored its outputs, and then heard of
+        // the skip before any hash could stop it. Any mismatch from there on may be the result.
+        let Some(mismatch) = mismatches.range(skip..).next() else { return Ok(()) };
+        let reason = "this replica has stored outputs that result from a call that the leader has skipped";
+        Err(Failure::new(FailureKind::Diverged, reason).at(*mismatch))
+    }
+
+    /// Returns the first skipped call. Those before this run's first entry, or before an accepted divergence,
+    /// don't count.
+    fn first_relevant_skip(&self) -> Option<Sequence> {
         let from = self.setup.first.max(self.setup.accepted_below);
-        if let Some(first_skip) = self.setup.skipped.iter().copied().find(|skip| *skip >= from)
-            && let Some(mismatch) = mismatches.range(first_skip..).next()
-        {
-            let reason =
-                "this replica has stored outputs that result from a call that the leader has skipped";
-            return Err(Failure::new(FailureKind::Diverged, reason).at(*mismatch));
-        }
-        Ok(())
+        self.setup.skipped.iter().copied().find(|skip| *skip >= from)
     }
 
     /// Publishes the pending outputs, and sends the snapshots' thread the collector's part: copies of the
@@ -406,12 +464,15 @@ impl<D: Declaration> Collector<D> {
     #[inline]
     fn answer_waiting(&mut self, next: Sequence) {
         for Waiting { end, request, .. } in self.callers.retries.extract_if(.., |it| it.end <= next) {
-            request.complete(stored_reply::<D>(&self.setup, end - 1));
+            // A retry waits until just after the call that it repeats.
+            let original_call = end - 1;
+            request.complete(stored_reply::<D>(&self.setup, original_call));
         }
         for Waiting { request, .. } in self.callers.connects.extract_if(.., |it| it.end <= next) {
             let Connect { client, since, promise } = request;
             let resumed = self.setup.clients.resume(client, since, next);
-            promise.complete(resumed.map(|resumed| Answer::new(next - 1, resumed)));
+            let last_processed = next - 1;
+            promise.complete(resumed.map(|resumed| Answer::new(last_processed, resumed)));
         }
     }
 
@@ -423,19 +484,26 @@ impl<D: Declaration> Collector<D> {
         ports.work.set(self.work);
         ports.outputs.set(self.setup.writer.produced.count as i64);
         ports.version.set(version.into());
-        // The gate shows only the progress of the run that answers calls. A side run keeps its progress in
-        // `side_run`, and then wakes the gate's waiters, as `set_processed` would.
-        if !self.is_aside {
-            self.setup.gate.set_processed(next);
-        }
-        if !ports.is_live.get() {
-            ports.side_run.end_batch(next);
-        }
         if self.is_aside {
+            // The gate shows only the progress of the run that answers calls. So keep this run's progress in
+            // `side_run`, and then wake the gate's waiters, as `set_processed` would.
+            self.note_end_of_batch(next);
             self.setup.gate.changed.notify(usize::MAX);
+        } else {
+            self.setup.gate.set_processed(next);
+            self.note_end_of_batch(next);
         }
-        if next >= ports.wake_at_sequence.get() || self.work >= ports.wake_at_work.get() {
+        let is_awaited = next >= ports.wake_at_sequence.get() || self.work >= ports.wake_at_work.get();
+        if is_awaited {
             ports.signals.supervisor.wake();
+        }
+    }
+
+    /// Tells `side_run` that a batch has ended before `next`. A live run can't be set aside, so it needn't.
+    #[inline]
+    fn note_end_of_batch(&self, next: Sequence) {
+        if !self.ports.is_live.get() {
+            self.ports.side_run.end_batch(next);
         }
     }
 
@@ -463,25 +531,41 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
-    /// Writes every full record of hashes to the log. Also writes a partial record if the supervisor has
-    /// requested one. If the log has no room, this is retried after the next batch.
+    /// Writes the entries' hashes to the log: all of them if `wants_hashes` asks for that, and otherwise only
+    /// as many as fill whole records. If the log has no room, this is retried after the next batch.
     fn record_hashes(&mut self) {
+        if self.ports.wants_hashes.get() {
+            let min_entries = 1;
+            let has_written_all = self.write_hash_records(min_entries);
+            if has_written_all {
+                self.ports.wants_hashes.set(false);
+            }
+        } else {
+            let min_entries = self.max_record_entries();
+            self.write_hash_records(min_entries);
+        }
+    }
+
+    /// Writes records of hashes while at least `min_entries` entries need one. Returns false if the log
+    /// refuses a record.
+    fn write_hash_records(&mut self, min_entries: usize) -> bool {
         let gate = &self.setup.gate;
-        let is_wanted = self.ports.wants_hashes.get();
-        // A record needs two bytes per entry. Fill only half of the maximum entry size, to leave room for the
-        // envelope.
-        let max_entries = (self.setup.max_entry_bytes / 4).clamp(1, MAX_RECORD_ENTRIES);
-        let min_entries = if is_wanted { 1 } else { max_entries };
+        let max_entries = self.max_record_entries();
         while self.hashes.unrecorded() >= min_entries {
             let append = |record: Record<'_>| gate.append(Entry::Hashes(record), SystemTime::now()).is_ok();
             let is_written = self.hashes.record(max_entries, append);
             if !is_written {
-                return;
+                return false;
             }
         }
-        if is_wanted {
-            self.ports.wants_hashes.set(false);
-        }
+        true
+    }
+
+    /// Returns the number of entries whose hashes fill a record.
+    fn max_record_entries(&self) -> usize {
+        // A record needs two bytes per entry. Fill only half of the maximum entry size, to leave room for the
+        // envelope.
+        (self.setup.max_entry_bytes / 4).clamp(1, MAX_RECORD_ENTRIES)
     }
 }
 

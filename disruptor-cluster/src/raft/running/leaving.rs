@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::node::Node;
 use super::recovery::POLL_INTERVAL;
 use super::replica::{LEADER_TIMEOUT, Replica};
-use crate::raft::formats::message::Request;
-use crate::raft::formats::types::{DiskId, Key};
+use crate::raft::formats::message::{Request, Standing};
+use crate::raft::formats::types::{DiskId, Key, Members};
 use crate::raft::transport::link::decode_reply;
 use crate::raft::transport::peers::Peer;
 
@@ -25,6 +25,34 @@ const MAX_SURVEYS: usize = 32;
 
 const NOT_JOINED: &str = "this server can't give up its vote while it is joining the cluster; wait until \
                           `voters` shows it, or stop it and run `disruptor cluster remove`";
+
+/// The other voters of a group, by whether a replica that leaves can count on them.
+#[derive(Default)]
+struct OtherVoters<'a> {
+    staying: usize,
+    /// The names of those that can't vote now.
+    absent: Vec<&'a str>,
+    /// The names of those that leave, too.
+    leaving: Vec<&'a str>,
+}
+
+impl OtherVoters<'_> {
+    /// Whether those that stay are a majority.
+    fn have_majority(&self) -> bool {
+        self.staying > self.absent.len() + self.leaving.len()
+    }
+
+    /// Says what the operator can do if they have no majority.
+    fn remedy(&self) -> String {
+        if !self.leaving.is_empty() {
+            format!("let one server leave at a time (also leaving: {})", self.leaving.join(", "))
+        } else if !self.absent.is_empty() {
+            format!("first start {}, and wait until `voters` shows them", self.absent.join(", "))
+        } else {
+            "add a server first".to_owned()
+        }
+    }
+}
 
 impl Replica {
     /// Whether this replica is a member, and no earlier replica of its server still votes.
@@ -35,34 +63,42 @@ impl Replica {
         members.all.contains_key(&self.id) && !has_predecessor && !self.is_in_doubt()
     }
 
-    /// Fails if the group would have no majority without this replica. A server whose replica is closed, new
-    /// or in doubt has no vote, even though it is connected.
+    /// Fails if this replica votes, and the group would have no majority without it and the servers that are
+    /// `leaving`.
     async fn check_leave(&self, leaving: &BTreeSet<DiskId>) -> io::Result<()> {
         let members = self.members();
         let standings = self.survey().await;
-        let mut staying = 0;
-        let mut absent = Vec::new();
-        let mut also_leaving = Vec::new();
+        let others = self.other_voters(&members, &standings, leaving);
+        if members.is_voter(self.id) && !others.have_majority() {
+            let remedy = others.remedy();
+            return Err(io::Error::other(format!(
+                "the other voters of {} have no majority; {remedy}",
+                self.key
+            )));
+        }
+        Ok(())
+    }
+
+    /// Sorts the other voters into absent, leaving and staying ones. `standings` are the replies to a survey.
+    fn other_voters<'a>(
+        &self,
+        members: &'a Members,
+        standings: &[Standing],
+        leaving: &BTreeSet<DiskId>,
+    ) -> OtherVoters<'a> {
+        let mut others = OtherVoters::default();
         for (id, voter) in members.voting().filter(|(id, _)| *id != self.id) {
-            if !standings.iter().any(|it| it.replica == id && !it.is_in_doubt) {
-                absent.push(voter.name.as_str());
+            // A server whose replica is closed, new or in doubt has no vote, even though it is connected.
+            let can_vote = standings.iter().any(|it| it.replica == id && !it.is_in_doubt);
+            if !can_vote {
+                others.absent.push(voter.name.as_str());
             } else if leaving.contains(&voter.disk) {
-                also_leaving.push(voter.name.as_str());
+                others.leaving.push(voter.name.as_str());
             } else {
-                staying += 1;
+                others.staying += 1;
             }
         }
-        if !members.is_voter(self.id) || staying > absent.len() + also_leaving.len() {
-            return Ok(());
-        }
-        let fix = if !also_leaving.is_empty() {
-            format!("let one server leave at a time (also leaving: {})", also_leaving.join(", "))
-        } else if !absent.is_empty() {
-            format!("first start {}, and wait until `voters` shows them", absent.join(", "))
-        } else {
-            "add a server first".to_owned()
-        };
-        Err(io::Error::other(format!("the other voters of {} have no majority; {fix}", self.key)))
+        others
     }
 }
 
@@ -78,27 +114,33 @@ impl Node {
         checked
     }
 
-    /// Waits until this node's replica of the list of pipelines has joined, unless it has left already. A
-    /// replica gives up only its own vote, so the vote of an emptied or replaced disk would otherwise stay.
-    /// The pipelines drop an absent voter once the list has.
+    /// Waits until this node's replica of the list of pipelines has joined its group, or has left already.
     async fn wait_until_joined(&self) {
+        // Waiting for the list is enough, because the pipelines drop an absent voter once the list has.
         let has_joined = || self.replica(&Key::REGISTRY).is_ok_and(|list| list.has_joined());
-        while self.site(&Key::REGISTRY).is_ok() && !has_joined() {
+        let has_left = || self.site(&Key::REGISTRY).is_err();
+        while !has_left() && !has_joined() {
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Fails if this node is still joining, or if a group would have no majority without it.
     pub(crate) async fn check_leave(&self) -> io::Result<()> {
+        // Until this node has joined, its emptied or replaced disk may still be a voter. That vote would stay
+        // behind, because a replica gives up only its own.
         timeout(LEADER_TIMEOUT, self.wait_until_joined()).await.map_err(|_| io::Error::other(NOT_JOINED))?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             let leaving = self.find_leaving().await;
-            let checked = self.check_groups(&leaving).await;
-            // A voter is absent for a moment while it reopens its replica, as after each handover. Waiting
-            // for another leave to end would instead let both servers go.
-            if checked.is_ok() || !leaving.is_empty() || Instant::now() >= deadline {
-                return checked;
+            let Err(no_majority) = self.check_groups(&leaving).await else { return Ok(()) };
+            // Don't wait for another server's leave to end, because that would let both servers go.
+            if !leaving.is_empty() {
+                return Err(no_majority);
+            }
+            // A voter is absent for a moment while it reopens its replica, as after each handover. So try
+            // again until the deadline.
+            if Instant::now() >= deadline {
+                return Err(no_majority);
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -111,15 +153,21 @@ impl Node {
         futures_util::stream::iter(replicas).map(Ok).try_for_each_concurrent(MAX_SURVEYS, check).await
     }
 
-    /// Returns the peers that are leaving, and those that don't respond. A peer says that it stays by
-    /// refusing the request `IsLeaving`. An earlier release refuses it too, and so counts as staying.
+    /// Returns the peers that are leaving, and those that don't respond.
     async fn find_leaving(&self) -> BTreeSet<DiskId> {
         // An async closure here crashes rustc 1.95 in incremental builds.
-        let ask = |peer: Arc<Peer>| async move {
-            let reply = timeout(LEADER_TIMEOUT, peer.link.call(&Request::IsLeaving).raw()).await;
-            let stays = matches!(reply, Ok(Ok(reply)) if decode_reply(&reply).is_err());
-            if stays { None } else { Some(peer.member.disk) }
+        let disk_if_leaving = |peer: Arc<Peer>| async move {
+            if says_it_stays(&peer).await { None } else { Some(peer.member.disk) }
         };
-        join_all(self.endpoint.peers.all().into_iter().map(ask)).await.into_iter().flatten().collect()
+        let answers = join_all(self.endpoint.peers.all().into_iter().map(disk_if_leaving)).await;
+        answers.into_iter().flatten().collect()
     }
+}
+
+/// Whether this peer replies in time that it isn't leaving.
+async fn says_it_stays(peer: &Peer) -> bool {
+    let reply = timeout(LEADER_TIMEOUT, peer.link.call(&Request::IsLeaving).raw()).await;
+    let Ok(Ok(reply)) = reply else { return false };
+    // A peer says no by refusing the request. An earlier release refuses it too, and so counts as staying.
+    decode_reply(&reply).is_err()
 }

@@ -28,38 +28,47 @@ pub(crate) struct SalvagedEnd {
 }
 
 impl Site {
-    /// Reads the events, dead letters or consumer's files that another replica wants for repairing its own. A
-    /// journal has only committed events, so any replica of the same history can supply them. A consumer's
-    /// files are refused if this replica is behind.
+    /// Reads the events, dead letters or consumer's files that another replica wants for repairing its own.
+    /// Fails if that replica's `history` isn't this one's.
     pub(crate) fn salvage(&self, history: History, wanted: Wanted) -> io::Result<Reply> {
         let checkpoint = self.checkpoint()?;
         if checkpoint.lineage() != Some(history) {
             return Err(io::Error::other("the replica has another history"));
         }
-        let read_journal = |part: repair::Part, from: Sequence| -> io::Result<Reply> {
-            let journal = part.journal(&self.directory).expect("both parts have one");
-            Ok(Reply::Events(Events(Arc::new(repair::salvage_events(&journal, from)?)), from))
-        };
         match wanted {
-            Wanted::Events(from) => read_journal(repair::Part::Events, from),
-            Wanted::DeadLetters(from) => read_journal(repair::Part::DeadLetters, from),
-            Wanted::Consumer(name, needed) => {
-                // The files have at least what the checkpoint covers.
-                if checkpoint.applied.last < Some(needed) || self.is_partial() {
+            // A journal has only committed events, so any replica of the same history can supply them.
+            Wanted::Events(from) => self.salvage_journal(repair::Part::Events, from),
+            Wanted::DeadLetters(from) => self.salvage_journal(repair::Part::DeadLetters, from),
+            Wanted::Consumer(name, needed_entry) => {
+                // The consumer's files have at least the entries that the checkpoint covers.
+                let has_needed_entry = checkpoint.applied.last.is_some_and(|last| last >= needed_entry);
+                if !has_needed_entry || self.is_partial() {
                     return Err(io::Error::other("the replica is behind"));
                 }
-                let files = ConsumerFiles::read(&self.directory, &name).map_err(io::Error::other)?;
-                Ok(Reply::Files(files.into_files().map(|(name, it)| (name, it.into())).collect()))
+                self.salvage_consumer(&name)
             }
         }
     }
 
-    /// Searches the logs of this replica's former ids for events that continue the stream at `next`. Returns
-    /// those of the log whose events end in the latest entry, or `None` if no log has any. `replica` is the
-    /// current id.
-    pub(crate) fn salvage_logs(&self, replica: ReplicaId, next: Sequence) -> Option<Salvaged> {
-        let old = self.logs().into_iter().filter(|log| !log.ends_with(log_name(replica)));
-        old.filter_map(|log| continuation(wal::salvage(&log), next)).max_by_key(|it| it.end)
+    /// Reads the journal of the events or of the dead letters, beginning at `from`.
+    fn salvage_journal(&self, part: repair::Part, from: Sequence) -> io::Result<Reply> {
+        let journal = part.journal(&self.directory).expect("both parts have one");
+        let batch = repair::salvage_events(&journal, from)?;
+        Ok(Reply::Events(Events(Arc::new(batch)), from))
+    }
+
+    fn salvage_consumer(&self, name: &str) -> io::Result<Reply> {
+        let files = ConsumerFiles::read(&self.directory, name).map_err(io::Error::other)?;
+        Ok(Reply::Files(files.into_files().map(|(name, it)| (name, it.into())).collect()))
+    }
+
+    /// Returns the events that continue the stream at `next`, from a log that this replica has written under
+    /// another id than `current_id`. Returns `None` if no such log has any.
+    pub(crate) fn salvage_logs(&self, current_id: ReplicaId, next: Sequence) -> Option<Salvaged> {
+        let former_logs = self.logs().into_iter().filter(|log| !log.ends_with(log_name(current_id)));
+        let continuations = former_logs.filter_map(|log| continuation(wal::salvage(&log), next));
+        // If several logs have such events, take those that end in the latest entry.
+        continuations.max_by_key(|salvaged| salvaged.end)
     }
 }
 
@@ -81,8 +90,8 @@ fn remaining_entries(records: Vec<Record>) -> Vec<StoredEntry> {
     entries
 }
 
-/// Returns the batches in a log's records, of which some may be lost, that continue a stream from `next`
-/// without a gap.
+/// Returns the batches in a log's records that continue a stream from `next`, or `None` if there are none.
+/// Records may be missing, so the result ends at the first gap in the events.
 fn continuation(records: Vec<Record>, mut next: Sequence) -> Option<Salvaged> {
     let mut batches = Vec::new();
     let mut end = None;

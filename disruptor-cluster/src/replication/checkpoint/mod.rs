@@ -106,19 +106,26 @@ impl NatsCheckpoint {
         self.term.as_ref().map_or(Ballot { generation: 0, epoch: self.epoch() }, |term| term.ballot)
     }
 
-    /// Returns the ballot of the latest established term that this replica has caught up with, which ranks
-    /// its [`History`](term::History). That may be an earlier term than the last one that it has accepted.
+    /// Returns the ballot by which elections rank this replica's [`History`](term::History). It belongs to
+    /// the latest established term that this replica has caught up with. With `quorum` consistency, a term is
+    /// established once a majority has accepted it.
     pub(crate) fn rank(&self) -> Ballot {
-        if self.term.is_some() { self.rank } else { self.ballot() }
+        match self.term {
+            // The replica may not have caught up with its last term yet, so this may be an earlier one.
+            Some(_) => self.rank,
+            // Leaders of earlier versions send no terms, so only the last leader's epoch counts.
+            None => self.ballot(),
+        }
     }
 
-    /// Returns the key by which replicas that come from NATS are compared. Its `end` is 0 until `ending_at`
-    /// sets it. Returns `None` if the replica has never had a leader on NATS.
+    /// Returns the key by which replicas that come from NATS are compared, or `None` if this replica has
+    /// never had a leader on NATS.
     pub(crate) fn nats_rank(&self) -> Option<NatsRank> {
         let leader = self.leader.as_ref()?;
         let Ballot { generation, epoch } = self.rank();
         Some(NatsRank {
             ballot: (generation, epoch),
+            // Only the journal knows the end, which `ending_at` fills in later.
             end: 0,
             was_leader: self.is_leader() && self.is_ranked(),
             record: self.record(),
@@ -132,11 +139,15 @@ impl NatsCheckpoint {
         self.rank() == self.ballot()
     }
 
-    /// Returns the number of the last log record that this replica has applied in the term that `rank`
-    /// returns. Notes and changes of the voters add no events, so only this number shows which replica has
-    /// them.
+    /// Returns the number of the last log record that counts for this replica in elections. Notes and changes
+    /// of the voters add no events, so only this number shows which replica has them.
     pub(crate) fn record(&self) -> u64 {
-        if self.is_ranked() { self.log } else { self.ranked_log }
+        if self.is_ranked() {
+            self.log
+        } else {
+            // Until the last term counts for its rank, the replica keeps its last record of the earlier term.
+            self.ranked_log
+        }
     }
 
     /// Whether the log names this node as its last leader.

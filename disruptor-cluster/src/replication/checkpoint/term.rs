@@ -70,12 +70,17 @@ pub(crate) struct Term {
 }
 
 impl Term {
-    /// Whether a replica with this history and last record may accept the term before a majority has. It may
-    /// if the term's leader, when elected, was at least as far as the replica, or if there are too few voters
-    /// for a quorum.
+    /// Whether a replica with this history and last record may accept the term before a majority has.
     pub(crate) fn admits(&self, history: History, record: u64) -> bool {
-        self.voters.len() < MIN_QUORUM_VOTERS
-            || (history, record) <= (self.basis, self.basis_record.unwrap_or(u64::MAX))
+        // With too few voters for a quorum, the log alone decides who leads.
+        if self.voters.len() < MIN_QUORUM_VOTERS {
+            return true;
+        }
+        // An earlier version doesn't report the leader's last record, so then only the histories count.
+        let leader_record = self.basis_record.unwrap_or(u64::MAX);
+        let leader_when_elected = (self.basis, leader_record);
+        // The replica must not be ahead of that. The records matter only if the histories are equal.
+        (history, record) <= leader_when_elected
     }
 }
 
@@ -108,11 +113,13 @@ pub(crate) struct Divergence {
 }
 
 impl Divergence {
-    /// Whether the term with this ballot ends the divergence. An operator must have resolved the stream after
-    /// the last term that the diverged replica had accepted began. The operator of an earlier resolve didn't
-    /// know about that replica's events.
+    /// Whether the term with this ballot ends the divergence, because an operator has resolved the stream.
     pub(crate) fn is_resolved_by(&self, ballot: Ballot) -> bool {
-        ballot.generation > self.ballot.generation.max(self.ballot.epoch)
+        let epoch_of_resolve = ballot.generation;
+        // The resolve must be later than the start of the diverged replica's last term, and than any resolve
+        // that this term knew of. The operator of an earlier resolve didn't know about that replica's events.
+        let diverged_term = self.ballot;
+        epoch_of_resolve > diverged_term.epoch && epoch_of_resolve > diverged_term.generation
     }
 
     pub(crate) fn error(&self, pipeline: &str) -> Error {

@@ -67,69 +67,129 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
     mut agent: A,
     poller: &mut AgentPoller<M>,
 ) -> Result<End, BoxError> {
-    let mut has_state = place.state.is_some() || agent.save().is_some();
-    place.route.check(has_state)?;
-    if let Some(state) = &place.state {
-        agent.load(state)?;
-    }
-    let has_upstream = !place.before.is_empty();
-    let gets_all_in_order = !has_upstream && place.route.takes_all() && place.overtaking.is_none();
-    let mut since_saved = 0;
+    let mut feed = Feed::restore(place, &mut agent)?;
     let mut rests = poller.rests();
     let mut was_last_poll_busy = false;
-    while !place.shared.stops() {
-        let is_outbox_empty = place.output.flush()?;
-        let shared = Arc::clone(&place.shared);
-        let is_simple = gets_all_in_order && !has_state && place.dead.is_none();
-        let mut batch = Batch {
-            place: &mut *place,
-            agent: &mut agent,
-            has_state,
-            since_saved: &mut since_saved,
-            control: None,
-            begun: 0,
-            next_note: 0,
-            handled: Handled { name: &shared.name, progress: &shared.progress, count: 0 },
-        };
+    while !feed.place.shared.stops() {
+        let is_outbox_empty = feed.place.output.flush()?;
+        match feed.handle_batch(poller)? {
+            Found::Messages { count, control } => {
+                // After a short batch, a brief rest may let more messages gather for the next one.
+                if count < MAX_BATCH_MESSAGES {
+                    poller.rest(&mut rests, count, was_last_poll_busy);
+                }
+                was_last_poll_busy = true;
+                if let Some(end) = feed.end_batch(control) {
+                    return Ok(end);
+                }
+            }
+            Found::Nothing => {
+                was_last_poll_busy = false;
+                poller.wait_within(if is_outbox_empty { LONGEST_WAIT } else { OUTBOX_PAUSE });
+            }
+            Found::Closed => break,
+        }
+    }
+    Ok(End::Stop)
+}
+
+/// What a poll of the ring has found.
+enum Found {
+    /// `count` messages, which are now handled. `control` is the control message that has ended the batch.
+    Messages { count: usize, control: Option<(Sequence, Control)> },
+    /// No message is available to the agent yet.
+    Nothing,
+    /// No more messages will arrive.
+    Closed,
+}
+
+/// An agent, with what its loop remembers from one batch to the next.
+struct Feed<'a, M: MessageType, A> {
+    place: &'a mut Place<M>,
+    agent: &'a mut A,
+    /// True if the agent gets every message, and none overtakes another.
+    gets_all_in_order: bool,
+    has_state: bool,
+    /// The number of messages since the state was saved.
+    since_saved: u64,
+}
+
+impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
+    /// Loads the last saved state, if any, into a new agent.
+    fn restore(place: &'a mut Place<M>, agent: &'a mut A) -> Result<Self, BoxError> {
+        let has_state = place.state.is_some() || agent.save().is_some();
+        place.route.check(has_state)?;
+        if let Some(state) = &place.state {
+            agent.load(state)?;
+        }
+        let has_upstream = !place.before.is_empty();
+        let gets_all_in_order = !has_upstream && place.route.takes_all() && place.overtaking.is_none();
+        Ok(Self { place, agent, gets_all_in_order, has_state, since_saved: 0 })
+    }
+
+    /// Handles the urgent messages, and then the next batch of the ring. Fails if the agent does.
+    #[inline]
+    fn handle_batch(&mut self, poller: &mut AgentPoller<M>) -> Result<Found, BoxError> {
+        let shared = Arc::clone(&self.place.shared);
+        let is_simple = self.gets_all_in_order && !self.has_state && self.place.dead.is_none();
+        let mut batch = self.new_batch(&shared);
         batch.handle_urgent(poller)?;
         let polled = poller.take(MAX_BATCH_MESSAGES).poll(batch.deliver(is_simple));
         let control = batch.control;
         drop(batch);
-        if !has_state && polled.is_ok() {
-            // An agent may return no snapshot while its state is empty, so check again whether the agent has
-            // state.
-            place.state = agent.save();
-            has_state = place.state.is_some();
-        }
-        match polled {
-            Ok(Poll::Handled(messages)) => {
-                // After a short batch, a brief rest may let more messages gather for the next one.
-                if messages < MAX_BATCH_MESSAGES {
-                    poller.rest(&mut rests, messages, was_last_poll_busy);
-                }
-                was_last_poll_busy = true;
-            }
-            Ok(Poll::Idle | Poll::Gated) => {
-                was_last_poll_busy = false;
-                poller.wait_within(if is_outbox_empty { LONGEST_WAIT } else { OUTBOX_PAUSE });
-                continue;
-            }
+        let found = match polled {
+            Ok(Poll::Handled(count)) => Found::Messages { count, control },
+            Ok(Poll::Idle | Poll::Gated) => Found::Nothing,
             Err(PollError::Failed { error, .. }) => return Err(error),
-            Err(_) => return Ok(End::Stop),
-        }
-        shared.progress.end_batch();
-        place.route.settle();
-        match control {
-            Some((sequence, Control::Pause)) => shared.wait_for_resume(sequence),
-            Some((_, Control::Drain)) => return Ok(End::Stop),
-            Some((_, Control::Reload)) => {
-                place.state = agent.save();
-                return Ok(End::Reload);
-            }
-            _ => {}
+            Err(_) => return Ok(Found::Closed),
+        };
+        self.save_first_state();
+        Ok(found)
+    }
+
+    #[inline]
+    fn new_batch<'b>(&'b mut self, shared: &'b Shared) -> Batch<'b, M, A> {
+        Batch {
+            place: &mut *self.place,
+            agent: &mut *self.agent,
+            has_state: self.has_state,
+            since_saved: &mut self.since_saved,
+            control: None,
+            begun: 0,
+            next_note: 0,
+            handled: Handled { name: &shared.name, progress: &shared.progress, count: 0 },
         }
     }
-    Ok(End::Stop)
+
+    /// Saves the state of an agent that has had none so far. An agent may return no snapshot while its state
+    /// is empty, so it must be asked again.
+    #[inline]
+    fn save_first_state(&mut self) {
+        if !self.has_state {
+            self.place.state = self.agent.save();
+            self.has_state = self.place.state.is_some();
+        }
+    }
+
+    /// Reports that a batch has ended, and obeys its control message, if any. Returns why the agent must
+    /// leave its loop, or `None` if it goes on.
+    #[inline]
+    fn end_batch(&mut self, control: Option<(Sequence, Control)>) -> Option<End> {
+        self.place.shared.progress.end_batch();
+        self.place.route.settle();
+        match control {
+            None | Some((_, Control::Resume)) => None,
+            Some((sequence, Control::Pause)) => {
+                self.place.shared.wait_for_resume(sequence);
+                None
+            }
+            Some((_, Control::Drain)) => Some(End::Stop),
+            Some((_, Control::Reload)) => {
+                self.place.state = self.agent.save();
+                Some(End::Reload)
+            }
+        }
+    }
 }
 
 /// The messages of one poll.
@@ -174,22 +234,27 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     fn handle_urgent(&mut self, poller: &mut AgentPoller<M>) -> Result<(), BoxError> {
         let position = poller.next_sequence();
         while let Some(urgent) = self.place.next_urgent(position) {
-            let handle = |message: &M| -> Result<(), BoxError> {
-                // Check again: now that this message is visible, so are the notes of all earlier messages. An
-                // earlier message may turn out to be urgent too, or to be a control message for this agent.
-                if self.place.next_urgent(position) == Some(urgent) {
-                    let flow = self.handle_unusual(message, urgent)?;
-                    assert!(flow.is_continue(), "a control message isn't urgent");
-                    self.place.overtaking.as_mut().expect("it has chosen the message").finish_urgent(urgent);
-                }
-                Ok(())
-            };
-            match poller.peek(urgent, handle) {
+            match poller.peek(urgent, |message: &M| self.overtake(message, urgent, position)) {
                 Some(handled) => handled?,
                 // The message isn't available to this agent yet.
                 None => break,
             }
         }
+        Ok(())
+    }
+
+    /// Handles the urgent message at `sequence` before the one at `position`, if it is still the next that
+    /// may overtake.
+    fn overtake(&mut self, message: &M, sequence: Sequence, position: Sequence) -> Result<(), BoxError> {
+        // Now that this message is visible, so are the notes of all earlier messages. One of those may turn
+        // out to be urgent too, or to be a control message for this agent.
+        let is_still_next = self.place.next_urgent(position) == Some(sequence);
+        if !is_still_next {
+            return Ok(());
+        }
+        let flow = self.handle_unusual(message, sequence)?;
+        assert!(flow.is_continue(), "a control message isn't urgent");
+        self.place.overtaking.as_mut().expect("it has chosen the message").finish_urgent(sequence);
         Ok(())
     }
 
@@ -215,66 +280,71 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         Ok(())
     }
 
-    /// Handles a message with all the checks that the fast path omits: the message may be a latency sample,
-    /// filtered out, dead-lettered, or a control message. Returns `Break` for a control message for this
-    /// agent, which is left in `self.control`.
+    /// Handles any message, with all the checks that the fast path omits. Returns `Break` if it is a control
+    /// message for this agent, which is left in `self.control`.
     fn handle_unusual(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
-        const NEXT: ControlFlow<()> = ControlFlow::Continue(());
         let is_first_of_batch = self.begun == 0;
         if is_first_of_batch {
             self.begun = self.handled.progress.begin_batch(Instant::now());
         }
-        let Place { settings, route, before, notes, dead, .. } = &mut *self.place;
         // Find the next latency sample or control message. A publisher records such a message in `notes`
         // before publishing it, so this lookup covers the whole batch.
-        self.next_note = notes.next(sequence + 1);
-        if let Some((agent, control)) = notes.control(sequence) {
-            if agent != settings.name {
-                return Ok(NEXT);
+        self.next_note = self.place.notes.next(sequence + 1);
+        match self.place.notes.control(sequence) {
+            None => self.handle_if_wanted(message, sequence)?,
+            Some((agent, control)) if agent == self.place.settings.name => {
+                self.control = Some((sequence, control));
+                return Ok(ControlFlow::Break(()));
             }
-            self.control = Some((sequence, control));
-            return Ok(ControlFlow::Break(()));
+            // The message controls another agent.
+            Some(_) => {}
         }
-        if let Some(age) = notes.age(sequence, self.begun) {
-            self.handled.progress.measure(age, 1);
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Passes a message to the agent, unless it is a dead letter, is filtered out, or is for another worker.
+    #[inline]
+    fn handle_if_wanted(&mut self, message: &M, sequence: Sequence) -> Result<(), BoxError> {
+        if let Some(latency_sample) = self.place.notes.age(sequence, self.begun) {
+            self.handled.progress.measure(latency_sample, 1);
         }
         // Mark the message as in progress before routing it, because the filter and the key function are user
         // code too, and may hang or panic.
         self.handled.progress.begin_message(sequence);
-        if finish_dead_letter(dead, sequence, message, settings)
-            || before.iter().any(|upstream| upstream.gave_up_on(sequence))
-            || !route.takes(sequence, message)
-        {
-            return Ok(NEXT);
+        if let Some((_, reason)) = self.place.dead.take_if(|(dead, _)| *dead == sequence) {
+            report_dead_letter(&self.place.settings, message, &reason);
+            return Ok(());
+        }
+        let is_dead_upstream = self.place.before.iter().any(|upstream| upstream.gave_up_on(sequence));
+        if is_dead_upstream || !self.place.route.takes(sequence, message) {
+            return Ok(());
         }
         self.handle(message, sequence)?;
         if self.has_state {
-            *self.since_saved += 1;
-            if *self.since_saved >= self.place.settings.messages_per_snapshot {
-                *self.since_saved = 0;
-                self.place.state = self.agent.save();
-            }
+            self.count_towards_snapshot();
         }
-        Ok(NEXT)
+        Ok(())
+    }
+
+    /// Counts a handled message, and saves the agent's state after every `messages_per_snapshot` of them.
+    #[inline]
+    fn count_towards_snapshot(&mut self) {
+        *self.since_saved += 1;
+        if *self.since_saved >= self.place.settings.messages_per_snapshot {
+            *self.since_saved = 0;
+            self.place.state = self.agent.save();
+        }
     }
 }
 
-/// Whether the agent has dead-lettered this message. If so, this clears `dead`, and calls the user's hook.
-fn finish_dead_letter<M: MessageType>(
-    dead: &mut Option<(Sequence, String)>,
-    sequence: Sequence,
-    message: &M,
-    settings: &Settings<M>,
-) -> bool {
-    let Some((_, reason)) = dead.take_if(|(dead, _)| *dead == sequence) else { return false };
-    if let Some(hook) = &settings.on_dead_letter {
-        // The message stays a dead letter even if the hook panics.
-        let _ = catch(|| {
-            hook(message, &reason);
-            Ok(())
-        });
-    }
-    true
+/// Calls the user's hook, if any, for a message that the agent has dead-lettered.
+fn report_dead_letter<M: MessageType>(settings: &Settings<M>, message: &M, reason: &str) {
+    let Some(hook) = &settings.on_dead_letter else { return };
+    // The message stays a dead letter even if the hook panics.
+    let _ = catch(|| {
+        hook(message, reason);
+        Ok(())
+    });
 }
 
 /// Counts the messages of a batch, even if it ends with a panic.

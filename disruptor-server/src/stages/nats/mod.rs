@@ -50,6 +50,9 @@ struct Message {
     data: Vec<u8>,
 }
 
+/// The messages that JetStream hasn't confirmed: the number in each one's reply subject, and its event.
+type Unconfirmed = BTreeMap<u64, Sequence>;
+
 /// JetStream's reply to a message. An error reply names the stream too, so that variant is tried first.
 #[derive(Deserialize)]
 #[serde(untagged)]
@@ -77,13 +80,16 @@ struct Refusal {
 const TOO_LARGE: [u32; 2] = [10054, 10097];
 
 impl Refusal {
-    /// Blames the event only for its size. The reply's status doesn't tell the causes apart: a full account
-    /// and a sealed stream have the status 400 too.
+    /// Returns a failure that counts against the event if the message is too large. After any other refusal,
+    /// the stage waits and retries.
     fn to_failure(&self) -> Failure {
         let reason = format!("JetStream rejected the message: {}", self.description);
-        let is_too_large = self
-            .err_code
-            .map_or_else(|| self.description.contains("size exceeds"), |it| TOO_LARGE.contains(&it));
+        // The reply's status can't tell: a full account and a stream that takes no more writes have the
+        // status 400 too.
+        let is_too_large = match self.err_code {
+            Some(code) => TOO_LARGE.contains(&code),
+            None => self.description.contains("size exceeds"),
+        };
         if is_too_large { Failure::Attempt(reason) } else { Failure::Wait(reason) }
     }
 }
@@ -239,6 +245,16 @@ impl Nats {
     /// Publishes the batch, and waits for JetStream's acks. After a failure, this remembers the messages that
     /// were stored, so that the retry leaves them out.
     fn publish_to_jetstream(&mut self, client: &mut Client) -> Result<(), Failure> {
+        let mut unconfirmed = self.queue_requests(client);
+        let result = self.await_acks(client, &mut unconfirmed);
+        if result.is_err() {
+            self.remember_stored(unconfirmed);
+        }
+        result
+    }
+
+    /// Queues the batch's messages in the client, each with a reply subject of its own, and returns them.
+    fn queue_requests(&mut self, client: &mut Client) -> Unconfirmed {
         // Each attempt uses new reply numbers, so that a late ack can't confirm the wrong message.
         let numbers = self.requests..self.requests + self.messages.len() as u64;
         self.requests = numbers.end;
@@ -246,28 +262,39 @@ impl Nats {
             let reply = format!("{}{number}", self.inbox);
             client.publish(&self.stage.subject, &reply, &message.headers, &message.data);
         }
-        let sequences = self.messages.iter().map(|message| message.sequence);
-        let mut waiting: BTreeMap<_, _> = numbers.zip(sequences.clone()).collect();
-        let result = self.await_acks(client, &mut waiting);
-        if result.is_err() {
-            let unconfirmed: BTreeSet<_> = waiting.into_values().collect();
-            self.stored.extend(sequences.filter(|sequence| !unconfirmed.contains(sequence)));
-        }
-        result
+        numbers.zip(self.messages.iter().map(|message| message.sequence)).collect()
     }
 
-    /// Sends the queued messages, and waits for JetStream's reply to each. `waiting` maps reply numbers to
-    /// events, and afterwards has only the messages that JetStream hasn't confirmed. Fails if it refuses any
-    /// of them.
-    fn await_acks(&self, client: &mut Client, waiting: &mut BTreeMap<u64, Sequence>) -> Result<(), Failure> {
-        let failed = |error| self.failed("publish to JetStream on", &error);
-        client.send().map_err(failed)?;
+    /// Adds the batch's events to `stored`, except for the unconfirmed ones.
+    fn remember_stored(&mut self, unconfirmed: Unconfirmed) {
+        let unconfirmed: BTreeSet<_> = unconfirmed.into_values().collect();
+        let sequences = self.messages.iter().map(|message| message.sequence);
+        self.stored.extend(sequences.filter(|sequence| !unconfirmed.contains(sequence)));
+    }
+
+    /// Sends the queued messages, waits for JetStream's reply to each, and removes those that it has stored
+    /// from `unconfirmed`. If it refuses any, this fails with the first refusal.
+    fn await_acks(&self, client: &mut Client, unconfirmed: &mut Unconfirmed) -> Result<(), Failure> {
+        client.send().map_err(|error| self.jetstream_failed(&error))?;
         let mut first_refusal: Option<Failure> = None;
-        let mut refused_count = 0;
-        while waiting.len() > refused_count {
-            let Some(reply) = client.receive().map_err(failed)? else { continue };
+        // JetStream replies once to each message.
+        for _ in 0..unconfirmed.len() {
+            match self.next_ack(client, unconfirmed)? {
+                (number, Ack::Stored { .. }) => _ = unconfirmed.remove(&number),
+                (_, Ack::Refused { error }) => _ = first_refusal.get_or_insert_with(|| error.to_failure()),
+            }
+        }
+        first_refusal.map_or(Ok(()), Err)
+    }
+
+    /// Waits for JetStream's next reply to one of the unconfirmed messages, and returns it with its number.
+    fn next_ack(&self, client: &mut Client, unconfirmed: &Unconfirmed) -> Result<(u64, Ack), Failure> {
+        loop {
+            let Some(reply) = client.receive().map_err(|error| self.jetstream_failed(&error))? else {
+                continue;
+            };
             let Some(number) = self.reply_number(&reply.subject) else { continue };
-            if !waiting.contains_key(&number) {
+            if !unconfirmed.contains_key(&number) {
                 continue;
             }
             if reply.has_no_responders {
@@ -276,17 +303,15 @@ impl Nats {
                     self.stage.subject
                 )));
             }
-            match serde_json::from_slice(&reply.payload) {
-                Ok(Ack::Refused { error }) => {
-                    first_refusal.get_or_insert_with(|| error.to_failure());
-                    refused_count += 1;
-                }
-                Ok(Ack::Stored { .. }) => _ = waiting.remove(&number),
-                // Ignore a reply that isn't from JetStream. It comes from another subscriber to the subject.
-                Err(_) => {}
+            // Ignore a reply that isn't from JetStream. It comes from another subscriber to the subject.
+            if let Ok(ack) = serde_json::from_slice::<Ack>(&reply.payload) {
+                return Ok((number, ack));
             }
         }
-        first_refusal.map_or(Ok(()), Err)
+    }
+
+    fn jetstream_failed(&self, error: &io::Error) -> Failure {
+        self.failed("publish to JetStream on", error)
     }
 
     /// Returns the number in one of this stage's reply subjects, or `None` for any other subject.

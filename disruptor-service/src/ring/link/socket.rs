@@ -53,6 +53,7 @@ impl Listener {
 
     /// Returns the next connection, or `None` after the timeout.
     pub(crate) fn accept(&self, timeout: Duration) -> io::Result<Option<UnixStream>> {
+        // This only waits. The socket doesn't block, so `accept` itself says if no connection has come.
         is_readable(&self.socket, Some(timeout));
         match self.socket.accept() {
             Ok((stream, _)) => Ok(Some(stream)),
