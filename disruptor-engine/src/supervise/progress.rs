@@ -247,12 +247,6 @@ impl Progress {
 
     /// Returns the status for this position. `end` is the exclusive end of the log.
     pub(crate) fn status_at(&self, position: Sequence, end: Sequence) -> Status {
-        let since = |nanos: u64| {
-            if nanos == 0 {
-                return None;
-            }
-            Some(self.started.elapsed().saturating_sub(Duration::from_nanos(nanos)))
-        };
         let message = self.message();
         let handled = self.handled();
         let Latencies { all: histogram, last: last_latency } = lock(&self.latencies).clone();
@@ -263,13 +257,13 @@ impl Progress {
             state: life.state,
             position: position.unsigned_abs(),
             counts: Default::default(),
-            lag: (end - position).max(0).unsigned_abs() + self.replaying.load(Ordering::Relaxed),
+            lag: self.lag(position, end),
             handled,
             withheld: self.withheld.load(Ordering::Relaxed),
             per_second: lock(&self.rate).update(handled),
             message,
-            busy_for: message.and(since(self.batch_began.load(Ordering::Relaxed))),
-            idle_for: since(self.batch_ended.load(Ordering::Relaxed)),
+            busy_for: if message.is_some() { self.time_since(&self.batch_began) } else { None },
+            idle_for: self.time_since(&self.batch_ended),
             errors: life.errors,
             restarts: life.restarts,
             dead: self.dead(),
@@ -282,5 +276,20 @@ impl Progress {
             histogram,
             thread: None,
         }
+    }
+
+    /// Counts the events from `position` to `end`, and those that a replay still has to read.
+    fn lag(&self, position: Sequence, end: Sequence) -> u64 {
+        let unhandled = (end - position).max(0).unsigned_abs();
+        unhandled + self.replaying.load(Ordering::Relaxed)
+    }
+
+    /// Returns how long ago `batch_began` or `batch_ended` was, or `None` if there was no such batch yet.
+    fn time_since(&self, batch_time: &AtomicU64) -> Option<Duration> {
+        let nanos_after_start = batch_time.load(Ordering::Relaxed);
+        if nanos_after_start == 0 {
+            return None;
+        }
+        Some(self.started.elapsed().saturating_sub(Duration::from_nanos(nanos_after_start)))
     }
 }

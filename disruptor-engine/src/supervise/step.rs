@@ -60,21 +60,27 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Whether the wait after a [`Step::Idle`] is over. A task with a full window waits for a report, a
-    /// paused task for the commit of the `awaited` event, and any other task for its next event or a report.
-    /// A stop or the end of the stream ends the wait too.
+    /// Whether the wait after a [`Step::Idle`] is over.
     pub(super) fn has_work(&self) -> bool {
-        if !self.window.is_empty() && self.task.has_reports() {
+        let has_reports_on_window = !self.window.is_empty() && self.task.has_reports();
+        if has_reports_on_window {
             return true;
         }
         if self.window.is_full {
-            return self.has_ended() || self.stopper.is_stopped();
+            // New events must wait until a report makes room.
+            return self.is_ended_or_stopped();
         }
         if let Some(awaited) = self.awaited {
+            // The task is paused until this event is committed.
             let is_committed = self.consumer.core.signal.committed() > awaited;
-            return is_committed || self.has_ended() || self.stopper.is_stopped();
+            return is_committed || self.is_ended_or_stopped();
         }
+        // This is `Some` for a new event, and also for a stop or the end of the stream.
         self.consumer.is_available(self.consumer.next).is_some()
+    }
+
+    fn is_ended_or_stopped(&self) -> bool {
+        self.has_ended() || self.stopper.is_stopped()
     }
 
     /// Whether the stream has ended, so that there is no point in running the supervisor again.
@@ -88,16 +94,25 @@ impl<T: Task> Supervisor<T> {
     pub fn step(&mut self) -> Step {
         let stops = self.stopper.is_stopped();
         self.batch = Batch::at(self.consumer.next);
-        let failure = match catch(|| Ok(if stops { self.end() } else { self.work() })) {
-            Ok(Ok(step)) => return step,
-            Ok(Err(failure)) => failure,
-            Err(panic) => {
-                self.has_state = None;
-                Failure::Attempt(panic)
-            }
+        let failure = match self.try_step(stops) {
+            Ok(step) => return step,
+            Err(failure) => failure,
         };
-        let step = self.recover(&failure);
-        if stops || self.has_ended() { Step::Done } else { step }
+        let retry = self.recover(&failure);
+        if stops || self.has_ended() { Step::Done } else { retry }
+    }
+
+    /// Does a step's work, or ends the task if the supervisor `stops`. A panic counts as a failed attempt,
+    /// after which the task restarts.
+    #[inline]
+    fn try_step(&mut self, stops: bool) -> Result<Step, Failure> {
+        match catch(|| Ok(if stops { self.end() } else { self.work() })) {
+            Ok(result) => result,
+            Err(panic) => {
+                self.schedule_restart();
+                Err(Failure::Attempt(panic))
+            }
+        }
     }
 
     /// Starts the task if necessary, stores what is due, and carries out the task's next plan.
@@ -106,57 +121,97 @@ impl<T: Task> Supervisor<T> {
         let now = Instant::now();
         self.checkpoint_if_due(now)?;
         match self.task.begin()? {
-            Plan::Batch(max_events) => {
-                if self.awaited.take().is_some() {
-                    self.progress.set_state(AgentState::Running);
-                }
-                if self.handle_batch(max_events, now)? {
-                    return Ok(Step::Busy);
-                }
-                if self.consumer.has_ended() {
-                    return self.end();
-                }
-            }
-            Plan::Window(_) if self.has_ended() => return self.end(),
+            Plan::Window(_) | Plan::Pause(_) if self.has_ended() => self.end(),
+            Plan::Batch(max_events) => self.step_in_batch(max_events, now),
             Plan::Window(max_events) => {
-                if self.slide_window(max_events, now)? {
-                    return Ok(Step::Busy);
-                }
+                let has_more_work = self.slide_window(max_events, now)?;
+                Ok(if has_more_work { Step::Busy } else { self.idle_step(now) })
             }
-            Plan::Pause(_) if self.has_ended() => return self.end(),
             Plan::Pause(awaited) => {
-                self.store()?;
-                self.awaited = Some(awaited);
-                self.progress.set_state(AgentState::Paused);
+                self.pause_until_committed(awaited)?;
+                Ok(self.idle_step(now))
             }
             Plan::Restart => {
                 self.checkpoint()?;
-                self.has_state = None;
-                return Ok(Step::Busy);
+                self.schedule_restart();
+                Ok(Step::Busy)
             }
-            Plan::End => return self.end(),
+            Plan::End => self.end(),
         }
+    }
+
+    /// Handles a batch of up to `max_events`. Ends the task once it has read all of a stream that has ended.
+    #[inline]
+    fn step_in_batch(&mut self, max_events: usize, now: Instant) -> Result<Step, Failure> {
+        let was_paused = self.awaited.take().is_some();
+        if was_paused {
+            self.progress.set_state(AgentState::Running);
+        }
+        let had_events = self.handle_batch(max_events, now)?;
+        if had_events {
+            return Ok(Step::Busy);
+        }
+        if self.consumer.has_ended() {
+            return self.end();
+        }
+        Ok(self.idle_step(now))
+    }
+
+    /// Stores the position, and pauses the task until the event `awaited` is committed.
+    fn pause_until_committed(&mut self, awaited: Sequence) -> Result<(), Failure> {
+        self.store()?;
+        self.awaited = Some(awaited);
+        self.progress.set_state(AgentState::Paused);
+        Ok(())
+    }
+
+    /// Returns a wait that ends, at the latest, when the task wants to run or the position must be stored.
+    #[inline]
+    fn idle_step(&self, now: Instant) -> Step {
         let task_deadline = self.task.wake_within().and_then(|time| now.checked_add(time));
         let earliest_deadline = task_deadline.into_iter().chain(self.store_deadline()).min();
-        Ok(Step::Idle(earliest_deadline))
+        Step::Idle(earliest_deadline)
     }
 
     /// Starts the task if it isn't started, and reports it as running again once it has overcome a failure.
     #[inline]
     fn start_or_resume(&mut self) -> Result<(), Failure> {
-        // A retry shows as running again at once, but a halted task only once it is past the failed event.
-        if std::mem::take(&mut self.is_retrying) && self.halted_at.is_none() {
-            self.progress.restart();
-        }
-        if self.has_state.is_none() {
+        self.report_retry_as_running();
+        if !self.is_started() {
             self.start()?;
+            // The start may have moved the consumer.
             self.batch = Batch::at(self.consumer.next);
         }
+        self.end_halt_if_overcome();
+        Ok(())
+    }
+
+    /// On the first step after a failure, reports the task as running again, unless it has halted.
+    #[inline]
+    fn report_retry_as_running(&mut self) {
+        let follows_failure = std::mem::take(&mut self.is_retrying);
+        if follows_failure && self.halted_at.is_none() {
+            self.progress.restart();
+        }
+    }
+
+    /// Reports a halted task as running again once it is past the event at which it has failed.
+    #[inline]
+    fn end_halt_if_overcome(&mut self) {
         if self.halted_at.is_some_and(|sequence| self.consumer.next > sequence) {
             self.halted_at = None;
             self.progress.restart();
         }
-        Ok(())
+    }
+
+    #[inline]
+    fn is_started(&self) -> bool {
+        self.has_state.is_some()
+    }
+
+    /// Marks the task as not started, so that the next step starts it again.
+    fn schedule_restart(&mut self) {
+        self.has_state = None;
     }
 
     fn end(&mut self) -> Result<Step, Failure> {
@@ -165,50 +220,75 @@ impl<T: Task> Supervisor<T> {
         Ok(Step::Done)
     }
 
-    /// Handles a failure of the current batch, rewinds to the start of that batch, and returns when to retry.
-    ///
-    /// Setting `has_state` to `None` makes the next step restart the task.
+    /// Reports a failure of the current batch, and prepares the retry. Returns when to retry.
     fn recover(&mut self, failure: &Failure) -> Step {
         let batch = std::mem::take(&mut self.batch);
-        // If the task halts, it counts as halted until it is past the event `failed_at`. That is -1 if the
-        // task hasn't started, so that a successful start ends the halt.
-        let failed_at = match self.consumer.next {
-            next if next > batch.begin => next - 1,
-            next if self.has_state.is_some() => next,
-            _ => -1,
-        };
-        // If the failed batch has changed the state, a retry without a restart would apply its events twice.
-        let may_have_changed = batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_));
-        if self.task.needs_restart() || (self.has_state == Some(true) && may_have_changed) {
-            self.has_state = None;
+        let failed_at = self.failed_event(&batch);
+        if self.must_restart_after(&batch, failure) {
+            self.schedule_restart();
         }
         let Reaction { reason, halts, backs_off } = self.blame(batch.suspect, failure);
         self.halted_at = if halts { Some(failed_at) } else { None };
         self.progress.fail(reason, halts);
-        self.is_retrying = true;
-        self.consumer.next = batch.begin;
-        if matches!(failure.cause(), Failure::Rewind(_)) {
-            self.advance(self.stored);
-            self.has_state = None;
-        }
+        self.rewind_for_retry(batch.begin, failure);
         let delay = if backs_off { self.retry.delay(failure) } else { failure.min_delay() };
         if delay.is_zero() { Step::Busy } else { Step::Backoff(Instant::now() + delay) }
     }
 
-    /// If the failure blames one of several events, has them retried one at a time. If it blames a single
-    /// event that has no attempts left, gives up on that event.
+    /// Returns the event at which the batch has failed. A task that halts must get past that event.
+    fn failed_event(&self, batch: &Batch) -> Sequence {
+        let has_read_events = self.consumer.next > batch.begin;
+        if has_read_events {
+            return self.consumer.next - 1;
+        }
+        if !self.is_started() {
+            // Every position is past this one, so a successful start ends the halt.
+            return -1;
+        }
+        self.consumer.next
+    }
+
+    /// Whether the task must restart before the failed batch is retried.
+    fn must_restart_after(&self, batch: &Batch, failure: &Failure) -> bool {
+        if self.task.needs_restart() {
+            return true;
+        }
+        // If the failed batch has changed the state, a retry without a restart would apply its events twice.
+        let is_stateful = self.has_state == Some(true);
+        let may_have_changed = batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_));
+        is_stateful && may_have_changed
+    }
+
+    /// Makes the next step a retry from `batch_begin`. After a `Failure::Rewind`, the task restarts at the
+    /// stored position instead.
+    fn rewind_for_retry(&mut self, batch_begin: Sequence, failure: &Failure) {
+        self.is_retrying = true;
+        self.consumer.next = batch_begin;
+        if matches!(failure.cause(), Failure::Rewind(_)) {
+            self.advance(self.stored);
+            self.schedule_restart();
+        }
+    }
+
+    /// Deals with the events that may have caused a failure, and returns how the supervisor reacts to it.
     fn blame(&mut self, suspect: Suspect, failure: &Failure) -> Reaction {
         let halts = matches!(failure.cause(), Failure::Halt(_));
         let usual = Reaction { reason: failure.reason().to_owned(), halts, backs_off: true };
+        if !failure.blames_event() {
+            return usual;
+        }
         match suspect {
-            Suspect::Among(events) if failure.blames_event() => {
+            Suspect::None => usual,
+            Suspect::Among(events) => {
+                // Retry these events one at a time, to find the one that fails.
                 self.isolated = events;
                 Reaction { backs_off: !failure.is_permanent(), ..usual }
             }
-            Suspect::Event(sequence) if self.retry.gives_up(failure, sequence) => {
-                self.give_up(sequence, usual)
+            Suspect::Event(sequence) => {
+                // This also counts the attempt.
+                let was_last_attempt = self.retry.gives_up(failure, sequence);
+                if was_last_attempt { self.give_up(sequence, usual) } else { usual }
             }
-            _ => usual,
         }
     }
 

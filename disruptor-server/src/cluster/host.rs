@@ -57,9 +57,10 @@ impl Host for Program {
         {
             outputs.pipeline.stop(Duration::ZERO);
         }
-        // If a problem is already recorded, don't overwrite it, so that clients still see the real reason why
-        // the pipeline is unavailable.
-        if self.problem.is_none() {
+        // Releasing tells clients that another server is taking over. If the pipeline has failed to open,
+        // they should keep seeing that reason instead.
+        let has_failed_to_open = self.problem.is_some();
+        if !has_failed_to_open {
             self.pipelines.release(&self.definition.name);
         }
     }
@@ -80,8 +81,12 @@ impl Host for Program {
     }
 
     fn is_complete(&self) -> bool {
-        let outputs = self.service.as_ref().map(|service| service.replica.outputs());
-        !matches!(outputs, Some(OutputsState::Unchecked | OutputsState::Copying))
+        // Only a service keeps data beside its stream: its outputs.
+        let Some(service) = &self.service else { return true };
+        match service.replica.outputs() {
+            OutputsState::Unchecked | OutputsState::Copying => false,
+            OutputsState::Complete | OutputsState::Wrong => true,
+        }
     }
 
     fn expects_events(&self) -> bool {

@@ -47,55 +47,72 @@ impl Cluster {
     }
 
     /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas. Returns
-    /// the names of the pipelines whose replicas may still be voters. Those replicas have stopped, so a later
-    /// call returns the same names.
+    /// the names of the pipelines whose replicas may still be voters.
     pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
         let mut outcome = lock(&self.leave_outcome);
-        if let Some(busy) = &*outcome {
-            return Ok(busy.clone());
+        // After an earlier leave, the replicas have stopped, so its outcome is final.
+        if let Some(still_voting) = &*outcome {
+            return Ok(still_voting.clone());
         }
         self.ensure_replicas_started()?;
         self.backend().begin_leave()?;
         self.show_as_leaving();
-        let unfinished = self.end(limit, Replication::leave);
-        let mut busy = unfinished.late;
-        // On NATS, only a running replica can give up its vote. On Raft, the pipelines drop an absent voter
-        // once the list has.
-        if !self.is_raft() {
-            busy.extend(unfinished.stopped);
-        }
-        if !self.backend().leave(limit) {
-            busy.push("the pipeline list".to_owned());
-        }
+        let still_voting = self.give_up_votes(limit);
         self.membership.leave();
         self.show_as_left();
-        *outcome = Some(busy.clone());
-        Ok(busy)
+        *outcome = Some(still_voting.clone());
+        Ok(still_voting)
     }
 
-    /// On NATS, reconciles with the list if this server may lack a replica, and fails if it still may. Only a
-    /// replica can give up a vote, and a server with an emptied disk has none until it has read the entry.
+    /// Gives up this server's votes on the pipelines, and then on the list of pipelines. Returns the names of
+    /// those on which it may still have a vote.
+    fn give_up_votes(&self, limit: Duration) -> Vec<String> {
+        let Unfinished { late, stopped } = self.end(limit, Replication::leave);
+        let mut still_voting = late;
+        // On NATS, a stopped replica can't give up its vote. On Raft it needn't, because the pipelines drop
+        // an absent voter once the list has dropped it.
+        if !self.is_raft() {
+            still_voting.extend(stopped);
+        }
+        let has_left_list = self.backend().leave(limit);
+        if !has_left_list {
+            still_voting.push("the pipeline list".to_owned());
+        }
+        still_voting
+    }
+
+    /// On NATS, starts the replicas that this server lacks, because only a replica can give up a vote. A
+    /// server with an emptied disk has none until it has read the list of pipelines.
     fn ensure_replicas_started(&self) -> Result<(), Refusal> {
         if self.is_raft() || !self.may_lack_replica() {
             return Ok(());
         }
-        let reconciled = self.reconcile();
+        // This reads the list, and starts the replicas that it names.
+        let result = self.reconcile();
+        if self.may_lack_replica() {
+            return result;
+        }
         // An error in a pipeline that has its replica must not keep this server from leaving.
-        if self.may_lack_replica() { reconciled } else { Ok(()) }
+        Ok(())
     }
 
-    /// Whether no round has read the list yet, or the last one has failed for a name that has no replica.
+    /// Whether the list of pipelines may name a pipeline of which this server has no replica.
     fn may_lack_replica(&self) -> bool {
-        let unsettled = lock(&self.state).unsettled.clone();
-        unsettled.is_none_or(|names| names.iter().any(|name| !self.has(name)))
+        let failed_to_reconcile = lock(&self.state).unsettled.clone();
+        match failed_to_reconcile {
+            // The list hasn't been read yet, so it may name any pipeline.
+            None => true,
+            Some(names) => names.iter().any(|name| !self.has(name)),
+        }
     }
 
-    /// Makes this server unhealthy. Its disk is no longer probed from here on, and a fault can hold up the
-    /// rest of the leave for long.
+    /// Records that this server has begun to leave, and can't turn back.
     fn show_as_leaving(&self) {
         let mut state = lock(&self.state);
         state.is_stopping = true;
         state.has_left = true;
+        // Make the server unhealthy right away. Its disk is no longer probed from here on, and a fault can
+        // hold up the rest of the leave for long.
         state.problem = Some(format!("{LEAVING}; {LEFT_HELP}"));
     }
 

@@ -1,5 +1,6 @@
 //! Changing the definition of a pipeline that exists.
 
+use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -66,26 +67,44 @@ pub(super) async fn change(
     access: Access,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let changed = blocking(move || {
-        if let Some(cluster) = &app.cluster {
-            cluster.catch_up(&pipeline, "change the pipeline")?;
-        }
-        let _one_at_a_time = lock(&app.editing);
-        let original = original(&app, &pipeline, query.revision.as_deref())?;
-        let edited = original.as_ref().map(|original| &original.definition);
-        let definition = read_definition(&app, &access, &body, edited).map_err(ApiError::definition)?;
-        if definition.name != pipeline {
-            let text = format!("the pipeline's name is `{pipeline}`, and can't be changed");
-            return Err(ApiError::definition(vec![
-                Problem::new(text).at("/name").help("create a pipeline with the new name"),
-            ]));
-        }
-        let before = find(&app, &pipeline)?.pipeline.spec().clone();
-        let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
-        let is_changed = *hosted.pipeline.spec() != before;
-        Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))
-    });
-    Ok(json(StatusCode::OK, &changed.await??))
+    let job = move || change_definition(&app, &pipeline, query.revision.as_deref(), &access, &body);
+    let details = blocking(job).await??;
+    Ok(json(StatusCode::OK, &details))
+}
+
+/// Gives a pipeline the definition in `body`. Returns the pipeline's details, which also say whether the
+/// definition differs from the previous one.
+fn change_definition(
+    app: &Shared,
+    pipeline: &str,
+    expected_revision: Option<&str>,
+    access: &Access,
+    body: &Bytes,
+) -> Result<PipelineDetails, ApiError> {
+    if let Some(cluster) = &app.cluster {
+        cluster.catch_up(pipeline, "change the pipeline")?;
+    }
+    let _one_at_a_time = lock(&app.editing);
+    let original = original(app, pipeline, expected_revision)?;
+    // A secret that is `***` takes its value from the definition that the client has edited.
+    let secrets_source = original.as_ref().map(|original| &original.definition);
+    let definition = read_definition(app, access, body, secrets_source).map_err(ApiError::definition)?;
+    check_same_name(&definition, pipeline)?;
+
+    let previous = find(app, pipeline)?.pipeline.spec().clone();
+    let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
+    let is_changed = *hosted.pipeline.spec() != previous;
+    Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))
+}
+
+/// Fails if the definition would rename the pipeline.
+fn check_same_name(definition: &Definition, pipeline: &str) -> Result<(), ApiError> {
+    if definition.name == pipeline {
+        return Ok(());
+    }
+    let text = format!("the pipeline's name is `{pipeline}`, and can't be changed");
+    let problem = Problem::new(text).at("/name").help("create a pipeline with the new name");
+    Err(ApiError::definition(vec![problem]))
 }
 
 /// Returns the current pipeline if it has the `expected` revision, and fails if it has another. Returns

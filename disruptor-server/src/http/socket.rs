@@ -34,28 +34,48 @@ impl Socket {
     /// `max_bytes`. If the caller wrote more, the rest would stay in hyper's buffers while the client stalls.
     pub(super) fn poll_room(&self, context: &mut Context<'_>, max_bytes: usize) -> Poll<usize> {
         let stream = lock(&self.0);
-        let options = SockRef::from(&*stream);
-        // Limit the unsent bytes, so that a stalled client can't tie up much of the kernel's memory. Double
-        // the limit, because Linux reports the socket as writable only while less than half of it is unsent.
         #[cfg(target_os = "linux")]
-        let _ = options.set_tcp_notsent_lowat(u32::try_from(2 * max_bytes).unwrap_or(u32::MAX));
-        // Tokio considers a socket writable until a write has blocked, so ask the kernel.
-        let no_wait = Timespec::default();
-        let check_writable = || match poll(&mut [PollFd::new(&*stream, PollFlags::OUT)], Some(&no_wait)) {
-            Ok(0) => Err(ErrorKind::WouldBlock.into()),
-            // If `poll` fails, treat the socket as writable. The next write then reports any error.
-            _ => Ok(()),
-        };
-        while ready!(stream.poll_write_ready(context)).is_ok() {
-            // If the check fails, `try_io` clears tokio's readiness, so that the next poll waits.
-            if stream.try_io(Interest::WRITABLE, check_writable).is_ok() {
-                break;
-            }
-        }
+        limit_unsent_bytes(&stream, max_bytes);
+        ready!(poll_writable(&stream, context));
         // Linux reports a socket as writable when at least a third of its send buffer is free. Assume only a
         // quarter, because the kernel's own bookkeeping uses part of that space.
-        let room = options.send_buffer_size().map_or(0, |bytes| bytes / 4);
+        let room = SockRef::from(&*stream).send_buffer_size().map_or(0, |bytes| bytes / 4);
         Poll::Ready(room.min(max_bytes).max(MIN_ROOM_BYTES))
+    }
+}
+
+/// Makes the socket writable only while less than `max_bytes` are unsent, so that a stalled client can't tie
+/// up much of the kernel's memory.
+#[cfg(target_os = "linux")]
+fn limit_unsent_bytes(stream: &TcpStream, max_bytes: usize) {
+    // Linux reports the socket as writable only while less than half of the limit is unsent, so double it.
+    let limit = u32::try_from(2 * max_bytes).unwrap_or(u32::MAX);
+    let _ = SockRef::from(stream).set_tcp_notsent_lowat(limit);
+}
+
+/// Waits until both tokio and the kernel consider the socket writable, or until tokio reports an error.
+fn poll_writable(stream: &TcpStream, context: &mut Context<'_>) -> Poll<()> {
+    loop {
+        let readiness = ready!(stream.poll_write_ready(context));
+        if readiness.is_err() {
+            return Poll::Ready(());
+        }
+        // Tokio considers a socket writable until a write has blocked, so ask the kernel too. If it
+        // disagrees, `try_io` clears tokio's readiness, so that the next round waits.
+        if stream.try_io(Interest::WRITABLE, || check_writable(stream)).is_ok() {
+            return Poll::Ready(());
+        }
+    }
+}
+
+/// Fails with `WouldBlock` if the kernel says that the socket isn't writable now.
+fn check_writable(stream: &TcpStream) -> io::Result<()> {
+    let no_wait = Timespec::default();
+    let ready_sockets = poll(&mut [PollFd::new(stream, PollFlags::OUT)], Some(&no_wait));
+    match ready_sockets {
+        Ok(0) => Err(ErrorKind::WouldBlock.into()),
+        // If `poll` fails, treat the socket as writable. The next write then reports any error.
+        _ => Ok(()),
     }
 }
 

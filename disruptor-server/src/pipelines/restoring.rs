@@ -186,9 +186,8 @@ impl Pipelines {
         Ok(())
     }
 
-    /// Opens a restored directory as a local pipeline. It then converts the pipeline to a replicated one, if
-    /// the definition is replicated and `is_local` is false. If the conversion fails, this returns the error,
-    /// and the cluster keeps trying, also after a restart.
+    /// Makes a restored directory a pipeline of this server. With `is_local`, the pipeline stays local even
+    /// if its definition is replicated.
     pub(crate) fn adopt_restored(
         &self,
         restored: &Path,
@@ -199,21 +198,20 @@ impl Pipelines {
         let one_at_a_time = self.lock_changes();
         self.check_restore(&definition, is_local)?;
         let cluster = if definition.is_replicated() && !is_local { self.cluster() } else { None };
-        if cluster.is_some() {
-            write_wanted_definition(restored, &definition)?;
-        }
-        tracing::debug!(pipeline = name, will_replicate = cluster.is_some(), "adopting a restored pipeline");
+        let Some(cluster) = cluster else {
+            tracing::debug!(pipeline = name, will_replicate = false, "adopting a restored pipeline");
+            return self.open_restored(restored, &name);
+        };
+
+        // A replicated pipeline is opened as a local one first, and then converted.
+        write_wanted_definition(restored, &definition)?;
+        tracing::debug!(pipeline = name, will_replicate = true, "adopting a restored pipeline");
         let opened = self.open_restored(restored, &name);
         drop(one_at_a_time);
-        let Some(cluster) = cluster else { return opened };
-        let replicated = opened.and_then(|local| {
-            // The conversion reopens the stream, so no handle may remain.
-            drop(local);
-            self.replicate_restored(&definition)
-        });
+        let replicated = opened.and_then(|local| self.replicate_restored(local, &definition));
         match &replicated {
             Ok(_) => self.end_restore(&name),
-            // This only queues the pipeline for further attempts.
+            // This only queues the pipeline. The cluster keeps trying to convert it, also after a restart.
             Err(_) => cluster.finish_restore(definition),
         }
         replicated
@@ -221,14 +219,14 @@ impl Pipelines {
 
     /// Moves a restored directory into place, and opens its pipeline. If that fails, the pipeline is removed.
     fn open_restored(&self, restored: &Path, name: &str) -> Result<Arc<Hosted>, Refusal> {
-        match move_into_place(restored, &self.directory, name) {
-            Ok(()) => {}
-            // The directory was moved, and only the sync has failed.
-            Err(Refusal::Failed(problem)) if matches!(restored.try_exists(), Ok(false)) => {
+        if let Err(refusal) = move_into_place(restored, &self.directory, name) {
+            // If the directory is gone from its old place, it was moved, and only the sync has failed.
+            if let Refusal::Failed(problem) = &refusal
+                && matches!(restored.try_exists(), Ok(false))
+            {
                 self.discard_restored(name, vec![problem.clone()]);
-                return Err(Refusal::Failed(problem));
             }
-            Err(refusal) => return Err(refusal),
+            return Err(refusal);
         }
         self.open_stored(name).map_err(|problems| {
             self.discard_restored(name, problems.clone());
@@ -247,7 +245,14 @@ impl Pipelines {
         }
     }
 
-    fn replicate_restored(&self, definition: &Definition) -> Result<Arc<Hosted>, Refusal> {
+    /// Converts a restored pipeline, which is open as `local`, to a replicated one.
+    fn replicate_restored(
+        &self,
+        local: Arc<Hosted>,
+        definition: &Definition,
+    ) -> Result<Arc<Hosted>, Refusal> {
+        // The conversion reopens the stream, so no handle may remain.
+        drop(local);
         self.change(definition.clone(), None, STOP_TIMEOUT).map_err(|refusal| {
             let name = &definition.name;
             let text = format!("`{name}` was restored, but isn't replicated yet: {}", refusal.into_text());

@@ -37,12 +37,40 @@ pub(super) enum Syntax {
 #[inline]
 fn unparsed_input<T: Any>(body: &[u8]) -> Result<Option<T>, BoxError> {
     let mut input = None::<T>;
-    if let Some(bytes) = (&mut input as &mut dyn Any).downcast_mut::<Option<Vec<u8>>>() {
-        *bytes = Some(body.to_vec());
-    } else if let Some(text) = (&mut input as &mut dyn Any).downcast_mut::<Option<String>>() {
-        *text = Some(str::from_utf8(body)?.to_owned());
+    // A downcast succeeds only if `T` is that very type, and then lets this generic code fill in `input`.
+    let any_input: &mut dyn Any = &mut input;
+    if let Some(bytes_input) = any_input.downcast_mut::<Option<Vec<u8>>>() {
+        *bytes_input = Some(body.to_vec());
+    } else if let Some(text_input) = any_input.downcast_mut::<Option<String>>() {
+        *text_input = Some(str::from_utf8(body)?.to_owned());
     }
     Ok(input)
+}
+
+/// Parses a body as JSON. If `T` is `Vec<u8>` or `String`, the body becomes the input unchanged instead.
+#[inline]
+fn parse_input<T: DeserializeOwned + Any>(body: &[u8]) -> Result<T, BoxError> {
+    match unparsed_input::<T>(body)? {
+        Some(input) => Ok(input),
+        None => Ok(serde_json::from_slice(body)?),
+    }
+}
+
+/// Returns what a body is to `parse_input`, for an input of the type `T`.
+fn input_syntax<T: Any>() -> Syntax {
+    let input_type = TypeId::of::<T>();
+    let is_unparsed = input_type == TypeId::of::<Vec<u8>>() || input_type == TypeId::of::<String>();
+    if is_unparsed { Syntax::Encoded } else { Syntax::Json }
+}
+
+/// Appends a reply as JSON. A `Vec<u8>` is shown like an event's data, and not as an array of numbers.
+#[inline]
+fn show_reply<T: Serialize + Any>(reply: T, into: &mut Vec<u8>) -> serde_json::Result<()> {
+    let as_bytes = (&reply as &dyn Any).downcast_ref::<Vec<u8>>();
+    match as_bytes {
+        Some(bytes) => serde_json::to_writer(into, &crate::lines::data_as_json(bytes)),
+        None => serde_json::to_writer(into, &reply),
+    }
 }
 
 impl<D: Declaration> Formats<D> {
@@ -53,23 +81,12 @@ impl<D: Declaration> Formats<D> {
         D::Input: DeserializeOwned,
         D::Reply: Serialize,
     {
-        let parse = |body: &[u8]| -> Result<D::Input, BoxError> {
-            match unparsed_input::<D::Input>(body)? {
-                Some(input) => Ok(input),
-                None => Ok(serde_json::from_slice(body)?),
-            }
-        };
-        let show = |reply: D::Reply, into: &mut Vec<u8>| {
-            let as_bytes = (&reply as &dyn Any).downcast_ref::<Vec<u8>>();
-            match as_bytes {
-                Some(bytes) => serde_json::to_writer(into, &crate::lines::data_as_json(bytes)),
-                None => serde_json::to_writer(into, &reply),
-            }
-        };
-        let is_encoded =
-            [TypeId::of::<Vec<u8>>(), TypeId::of::<String>()].contains(&TypeId::of::<D::Input>());
-        let syntax = if is_encoded { Syntax::Encoded } else { Syntax::Json };
-        Self { parse: Box::new(parse), syntax, show: Box::new(show), binary: Some(BinaryFormat::new()) }
+        Self {
+            parse: Box::new(parse_input::<D::Input>),
+            syntax: input_syntax::<D::Input>(),
+            show: Box::new(show_reply::<D::Reply>),
+            binary: Some(BinaryFormat::new()),
+        }
     }
 
     /// Uses the user's own conversions.

@@ -1,7 +1,9 @@
 //! How a standby becomes the leader: by appending to the log, or by rebuilding the log from its replica.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Standby;
@@ -41,7 +43,7 @@ pub(super) struct Takeover {
     pub(super) is_blocked: bool,
     /// Whether this node is the designated leader. That is the case if the previous leader has handed over to
     /// it, or if it was the leader before a restart.
-    is_due: bool,
+    is_designated: bool,
     /// When the leader's last heartbeat arrived. Log records aren't used as a sign of life, because they may
     /// be read long after they were written.
     heard: Instant,
@@ -57,9 +59,9 @@ impl Takeover {
     pub(super) fn new(checkpoint: &NatsCheckpoint, own_name: &str) -> Self {
         // Compare the node name too. A node that was started from a clone of the leader's disk has the same
         // instance id, but a different name.
-        let is_due =
+        let is_designated =
             checkpoint.is_leader() && checkpoint.leader.as_ref().is_some_and(|it| it.node == own_name);
-        Self { is_due, ..Self::waiting(None) }
+        Self { is_designated, ..Self::waiting(None) }
     }
 
     /// Returns the state of a standby that has just heard from a leader. `bid` is the id of the term for
@@ -69,7 +71,7 @@ impl Takeover {
             bid,
             has_won: false,
             is_blocked: false,
-            is_due: false,
+            is_designated: false,
             heard: Instant::now(),
             not_before: Instant::now(),
             has_given_way: false,
@@ -80,45 +82,99 @@ impl Takeover {
     /// Restarts the election timeout, because a leader is alive, and forgets the delays and failures of
     /// earlier attempts to take over.
     pub(super) fn wait_for_leader(&mut self) {
-        *self = Self { is_due: self.is_due, has_won: self.has_won, ..Self::waiting(self.bid) };
+        *self = Self { is_designated: self.is_designated, has_won: self.has_won, ..Self::waiting(self.bid) };
     }
 
     /// Notes that the replica has caught up from a snapshot. An earlier handover to this node is then
     /// outdated, so the node no longer counts as the designated leader.
     pub(super) fn note_snapshot(&mut self) {
-        self.is_due = false;
+        self.is_designated = false;
     }
 
-    /// Updates the election state from a record that was applied: whether this node's bid has won, and
-    /// whether this node is the designated leader, which stands for election at once.
+    /// Updates the election state from a record that was just applied to `checkpoint`.
     pub(super) fn note(&mut self, record: &Record, checkpoint: &mut NatsCheckpoint, own_name: &str) {
         match record {
-            Record::Leader(leader) => {
-                self.has_won = self.bid == Some(checkpoint.term_id());
-                if self.has_won {
-                    checkpoint.won = checkpoint.term_id();
-                }
-                self.is_due = checkpoint.is_leader() && leader.node == own_name;
-                if !self.is_due {
-                    self.wait_for_leader();
-                }
-            }
-            Record::Handover { to } => self.is_due = to.as_ref().is_none_or(|to| to == own_name),
+            Record::Leader(leader) => self.note_leader(leader, checkpoint, own_name),
+            // A handover that names no node designates every node.
+            Record::Handover { to } => self.is_designated = to.as_ref().is_none_or(|to| to == own_name),
             Record::Events { .. } | Record::Progress(_) | Record::State(_) | Record::Extension(_) => {}
         }
     }
+
+    /// Notes that the log names `leader`, whose term `checkpoint` already has.
+    fn note_leader(&mut self, leader: &Leader, checkpoint: &mut NatsCheckpoint, own_name: &str) {
+        // This node has won if the term is the one for which it has last stood.
+        self.has_won = self.bid == Some(checkpoint.term_id());
+        if self.has_won {
+            checkpoint.won = checkpoint.term_id();
+        }
+        let is_this_node = checkpoint.is_leader() && leader.node == own_name;
+        self.is_designated = is_this_node;
+        if !is_this_node {
+            self.wait_for_leader();
+        }
+    }
+}
+
+/// Why a node doesn't stand for election now.
+#[derive(Clone, Copy)]
+enum Obstacle {
+    /// The node can't lead, or it knows of a divergence.
+    Ineligible,
+    /// Its replica is empty, although another node is known to have events.
+    LacksEvents,
+    /// Its host isn't ready, and another node may still take over instead.
+    NotReady,
+    /// The log seems to be lost, which a second look must confirm.
+    LogInDoubt,
+    /// The NATS server that leads the log runs on this machine, so the other nodes go first.
+    BesideLogLeader,
+}
+
+/// The record that a bid must follow.
+struct LastRecord {
+    number: u64,
+    /// Its headers. They are read only before a rebuild of the log, and only if the record still exists.
+    stamp: Option<Stamp>,
+}
+
+/// What a candidate has learned from the log and the other replicas.
+struct PollResult {
+    candidate: Candidate,
+    responses: Vec<Standing>,
+    last_record: LastRecord,
+}
+
+/// What a candidate does after its poll.
+enum Decision {
+    Bid,
+    /// It doesn't bid, and its status shows the `problem`, if there is one.
+    Withdraw {
+        problem: Option<Error>,
+    },
 }
 
 impl Standby<'_> {
     /// Returns when this node will stand for election, unless it hears from a leader first.
     pub(super) fn due(&mut self) -> Instant {
-        let Takeover { is_due, heard, not_before, .. } = self.takeover;
+        let timeout = self.election_timeout();
+        self.takeover.not_before.max(self.takeover.heard + timeout)
+    }
+
+    /// Returns how long this node waits for a heartbeat before it stands for election.
+    fn election_timeout(&mut self) -> Duration {
         let never_had_leader = self.copy.checkpoint.leader.is_none();
-        // If the leader is known to be gone, stand immediately. The exception is a node that would have to
-        // rebuild the log: it waits one lease period, so that the other replicas have time to start.
-        let is_vacant = is_due || self.exited_leader().is_some();
-        let is_at_once = never_had_leader || is_vacant && !self.is_detached || self.node.resolves();
-        not_before.max(if is_at_once { heard } else { heard + self.node.lease() })
+        if never_had_leader {
+            return Duration::ZERO;
+        }
+        let is_leader_known_gone = self.takeover.is_designated || self.exited_leader().is_some();
+        // A node that would rebuild the log still waits, so that the other replicas have time to start.
+        let would_rebuild_log = self.is_detached;
+        if is_leader_known_gone && !would_rebuild_log {
+            return Duration::ZERO;
+        }
+        let is_chosen_by_operator = self.node.resolves();
+        if is_chosen_by_operator { Duration::ZERO } else { self.node.lease() }
     }
 
     /// Whether an election has failed since the leader's last heartbeat, or that heartbeat is several leases
@@ -129,248 +185,364 @@ impl Standby<'_> {
 
     /// Stands for election, if this node is eligible. Returns whether it won.
     pub(super) async fn take_over(&mut self) -> Result<bool, Error> {
-        let is_forced = self.node.resolves();
-        if !self.check_eligible(is_forced) {
+        let is_chosen_by_operator = self.node.resolves();
+        if is_chosen_by_operator {
+            self.take_over_by_force().await
+        } else {
+            self.take_over_if_elected().await
+        }
+    }
+
+    /// Polls the other replicas, and bids for leadership if their responses allow that. Returns whether this
+    /// node has won.
+    async fn take_over_if_elected(&mut self) -> Result<bool, Error> {
+        if let Some(obstacle) = self.find_obstacle().await {
+            self.postpone_election(obstacle);
             return Ok(false);
         }
-        if !is_forced && (self.waits_for_ready_node() || self.rechecks() || self.gives_way().await) {
+        let is_rebuild = self.is_detached;
+        let poll = self.poll_replicas(is_rebuild).await?;
+        if let Decision::Withdraw { problem } = self.decide(&poll) {
+            self.withdraw(problem);
             return Ok(false);
         }
+        self.bid(poll.next_term(), poll.last_record.number).await
+    }
+
+    /// Bids to rebuild the log from this replica, which an operator has chosen. Neither a divergence, nor an
+    /// empty replica, nor the other replicas' responses prevent that. Returns whether this node has won.
+    async fn take_over_by_force(&mut self) -> Result<bool, Error> {
+        if !self.node.can_lead() {
+            self.postpone_election(Obstacle::Ineligible);
+            return Ok(false);
+        }
+        let is_rebuild = true;
+        let poll = self.poll_replicas(is_rebuild).await?;
+        self.bid(poll.forced_term(), poll.last_record.number).await
+    }
+
+    /// Returns the first reason why this node doesn't stand for election now, if there is one.
+    async fn find_obstacle(&self) -> Option<Obstacle> {
+        if !self.node.can_lead() || self.copy.checkpoint.divergence.is_some() {
+            return Some(Obstacle::Ineligible);
+        }
+        if self.lacks_expected_events() {
+            return Some(Obstacle::LacksEvents);
+        }
+        if self.waits_for_ready_node() {
+            return Some(Obstacle::NotReady);
+        }
+        if self.doubts_loss_of_log() {
+            return Some(Obstacle::LogInDoubt);
+        }
+        // If one machine led both the pipeline and the log, its failure would stop writes for seconds.
+        if self.may_give_way() && self.is_beside_log_leader().await {
+            return Some(Obstacle::BesideLogLeader);
+        }
+        None
+    }
+
+    /// Whether this replica is empty, although another node is known to have events. It must then not start
+    /// a new history. That node may still be opening its replica, and would miss the poll.
+    fn lacks_expected_events(&self) -> bool {
+        let is_blank = self.copy.checkpoint.leader.is_none() && self.copy.replica.next_sequence() == 0;
+        is_blank && self.node.host.expects_events()
+    }
+
+    /// Whether this node's host isn't ready, and another node may still take over instead.
+    fn waits_for_ready_node(&self) -> bool {
+        let has_several_voters = self.copy.checkpoint.voters().len() > 1;
+        has_several_voters
+            && self.takeover.heard.elapsed() < self.node.lease() * NOT_READY_LEASES
+            && !self.node.is_ready()
+    }
+
+    /// Whether the log seems to be lost, but this node hasn't looked a second time yet. The first response
+    /// may have come from a NATS server that was still catching up.
+    fn doubts_loss_of_log(&self) -> bool {
+        // A replica that needs a snapshot is detached from the log, whatever the log contains.
+        let seems_lost = self.is_detached && !self.copy.checkpoint.needs_snapshot;
+        seems_lost && !self.takeover.has_rechecked
+    }
+
+    /// Whether this node may let the others stand for election first.
+    fn may_give_way(&self) -> bool {
+        let is_first_election = self.copy.checkpoint.leader.is_none();
+        !self.takeover.is_designated && !self.takeover.has_given_way && !is_first_election
+    }
+
+    /// Whether the NATS server that leads the log is known to run on this machine.
+    async fn is_beside_log_leader(&self) -> bool {
+        let local_server = self.node.cluster.nearest_server();
+        let response = tokio::time::timeout(self.node.lease() / 5, self.log.leader()).await;
+        let Ok(Ok(Some(log_leader))) = response else { return false };
+        local_server == Some(log_leader)
+    }
+
+    /// Puts off the next attempt to take over, in the way that suits the obstacle.
+    fn postpone_election(&mut self, obstacle: Obstacle) {
+        match obstacle {
+            Obstacle::Ineligible => {
+                self.takeover.not_before = Instant::now() + RETRY_DELAY;
+                // Check whether NATS is down. If it is, that is the error to report.
+                self.must_check_log = true;
+            }
+            Obstacle::LacksEvents => {
+                self.takeover.not_before = Instant::now() + RETRY_DELAY;
+                self.must_check_log = true;
+                self.takeover.is_blocked = true;
+                self.problem = Some(Error::Gap { next: 0 }.to_string());
+            }
+            Obstacle::NotReady => self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY,
+            Obstacle::LogInDoubt => self.recheck_log(),
+            Obstacle::BesideLogLeader => self.give_way(),
+        }
+    }
+
+    /// Makes this replica read the log again, as if the log continued its history.
+    fn recheck_log(&mut self) {
+        self.is_detached = false;
+        self.must_check_log = true;
+        self.takeover.has_rechecked = true;
+    }
+
+    /// Gives the other nodes a head start in the election.
+    fn give_way(&mut self) {
+        let lease = self.node.lease();
+        let delay = if self.exited_leader().is_some() { HEAD_START.min(lease / 4) } else { lease / 4 };
+        self.takeover.has_given_way = true;
+        self.takeover.not_before = Instant::now() + delay;
+    }
+
+    /// Asks the other replicas for their histories. `is_rebuild` says that this node means to rebuild the log
+    /// from its replica.
+    async fn poll_replicas(&mut self, is_rebuild: bool) -> Result<PollResult, Error> {
         // Store the checkpoint as a test of the disk. If that fails, this node couldn't store events either,
         // and must not lead.
         self.store()?;
-        // Read the end of the log before polling, so that this bid fails if another node takes over after the
+        // Find the end of the log before polling, so that the bid fails if another node takes over after the
         // poll.
-        let is_rebuild = is_forced || self.is_detached;
-        let (after, last) =
-            if is_rebuild { self.last_record().await? } else { (self.copy.checkpoint.log, None) };
+        let last_record = if is_rebuild {
+            self.read_last_record().await?
+        } else {
+            LastRecord { number: self.copy.checkpoint.log, stamp: None }
+        };
         let candidate = self.show_candidate(is_rebuild);
         let lease = self.node.lease();
         let timeout = if candidate.has_quorum() || is_rebuild { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.rpc, timeout).await;
-        for response in &responses {
-            self.must_store |= self.copy.checkpoint.remember(response.divergence.as_ref());
-        }
-        // Whether or not this node wins, read the log afterwards to find out who leads.
-        self.must_check_log = true;
-        self.takeover.has_rechecked = false;
-        if !is_forced && !self.may_stand(&candidate, &responses, after, last.as_ref()) {
-            self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY.mul_f64(1.0 + fastrand::f64());
-            return Ok(false);
-        }
-        self.takeover.is_due = false;
-        let term = next_term(&candidate, &responses, last.as_ref(), is_forced);
-        self.bid(term, after).await
+        self.end_poll(&responses);
+        Ok(PollResult { candidate, responses, last_record })
     }
 
-    /// Publishes this replica's standing, and returns the replica as the candidate of a poll.
+    /// Asks NATS for the log's last record.
+    async fn read_last_record(&self) -> Result<LastRecord, Error> {
+        let number = self.log.last().await?;
+        let is_log_empty = number == 0;
+        if is_log_empty {
+            return Ok(LastRecord { number, stamp: None });
+        }
+        let stamp = match self.log.get_surely(number).await? {
+            Entry::Record(stored) => Some(stored.stamp),
+            Entry::Next | Entry::Removed => None,
+        };
+        Ok(LastRecord { number, stamp })
+    }
+
+    /// Publishes this replica's history to the other replicas, and returns the replica as a candidate.
     fn show_candidate(&mut self, is_rebuild: bool) -> Candidate {
-        let is_designated = self.takeover.is_due && !is_rebuild;
+        let is_attached = !is_rebuild;
         Candidate {
-            own: self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !is_rebuild),
+            own: self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), is_attached),
             voters: self.copy.checkpoint.voters(),
             needs_snapshot: self.copy.checkpoint.needs_snapshot,
             exited: self.exited_leader().map(str::to_owned),
             is_quorum: self.copy.is_quorum,
-            is_patient: !is_designated && self.takeover.heard.elapsed() < self.node.lease() * PATIENT_LEASES,
+            is_patient: self.is_patient(is_rebuild),
         }
     }
 
-    /// Returns whether this node may stand for election at all. If not, the next attempt is delayed.
-    /// `is_forced` says that an operator has chosen this replica, which may then stand despite a divergence,
-    /// or although it is empty.
-    fn check_eligible(&mut self, is_forced: bool) -> bool {
-        let is_barred_by_divergence = self.copy.checkpoint.divergence.is_some() && !is_forced;
-        if !self.node.can_lead() || is_barred_by_divergence {
-            self.takeover.not_before = Instant::now() + RETRY_DELAY;
-            // Check whether NATS is down. If it is, that is the error to report.
-            self.must_check_log = true;
+    /// Whether this node still lets a replica with more events take over first.
+    fn is_patient(&self, is_rebuild: bool) -> bool {
+        // The designated leader goes first, unless it has to rebuild the log.
+        if self.takeover.is_designated && !is_rebuild {
             return false;
         }
-        // An empty replica must not start a new history if another node is known to have events. That node
-        // may still be opening its replica, and would then miss the poll.
-        let is_blank = self.copy.checkpoint.leader.is_none() && self.copy.replica.next_sequence() == 0;
-        if is_blank && !is_forced && self.node.host.expects_events() {
-            self.takeover.not_before = Instant::now() + RETRY_DELAY;
-            self.must_check_log = true;
-            self.takeover.is_blocked = true;
-            self.problem = Some(Error::Gap { next: 0 }.to_string());
-            return false;
-        }
-        true
+        self.takeover.heard.elapsed() < self.node.lease() * PATIENT_LEASES
     }
 
-    /// Returns true, and schedules a check of the log, if this node should reread the log instead of standing
-    /// for election. A replica whose history the log doesn't seem to continue does so once before it treats
-    /// the log as lost. The earlier response may have come from a NATS server that was still catching up.
-    fn rechecks(&mut self) -> bool {
-        let rechecks =
-            self.is_detached && !self.copy.checkpoint.needs_snapshot && !self.takeover.has_rechecked;
-        if rechecks {
-            self.is_detached = false;
-            self.must_check_log = true;
-            self.takeover.has_rechecked = true;
+    /// Remembers a divergence that the responses report, and schedules a check of the log.
+    fn end_poll(&mut self, responses: &[Standing]) {
+        for response in responses {
+            let has_changed = self.copy.checkpoint.remember(response.divergence.as_ref());
+            self.must_store |= has_changed;
         }
-        rechecks
+        // Whether or not this node wins, read the log afterwards to find out who leads.
+        self.must_check_log = true;
+        self.takeover.has_rechecked = false;
     }
 
-    /// Whether this node postpones its bid, because its host isn't ready and another node may still take over
-    /// instead.
-    fn waits_for_ready_node(&mut self) -> bool {
-        let waits = self.copy.checkpoint.voters().len() > 1
-            && self.takeover.heard.elapsed() < self.node.lease() * NOT_READY_LEASES
-            && !self.node.is_ready();
-        if waits {
-            self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY;
+    /// Decides from the result of its poll whether this node bids for leadership.
+    fn decide(&self, poll: &PollResult) -> Decision {
+        let has_missed_progress = self.has_missed_progress(poll);
+        let verdict = poll.candidate.judge(&poll.responses);
+        if self.copy.checkpoint.divergence.is_some() {
+            // The status already reports the divergence.
+            return Decision::Withdraw { problem: None };
         }
-        waits
-    }
-
-    /// Whether this node lets another node stand for election first. It does so if the NATS server that leads
-    /// the log runs on this machine. If one machine led both the pipeline and the log, its failure would stop
-    /// writes for several seconds.
-    async fn gives_way(&mut self) -> bool {
-        if self.takeover.is_due || self.takeover.has_given_way || self.copy.checkpoint.leader.is_none() {
-            return false;
-        }
-        let lease = self.node.lease();
-        let nearest = self.node.cluster.nearest_server();
-        let response = tokio::time::timeout(lease / 5, self.log.leader()).await;
-        let Ok(Ok(Some(log_leader))) = response else { return false };
-        if nearest != Some(log_leader) {
-            return false;
-        }
-        let delay = if self.exited_leader().is_some() { HEAD_START.min(lease / 4) } else { lease / 4 };
-        self.takeover.has_given_way = true;
-        self.takeover.not_before = Instant::now() + delay;
-        true
-    }
-
-    /// Returns the number of the log's last record, and its headers if the record still exists.
-    async fn last_record(&self) -> Result<(u64, Option<Stamp>), Error> {
-        let last = self.log.last().await?;
-        let entry = if last == 0 { Entry::Next } else { self.log.get_surely(last).await? };
-        Ok((last, if let Entry::Record(stored) = entry { Some(stored.stamp) } else { None }))
-    }
-
-    /// Whether the log's record with these headers and this number comes after this replica's last record.
-    /// This node's own bid doesn't count, nor does a record of the current epoch if this node has led it.
-    fn is_unread(&self, stamp: &Stamp, number: u64) -> bool {
-        if stamp.term().is_some_and(|term| Some(term.id) == self.takeover.bid) {
-            return false;
-        }
-        let checkpoint = &self.copy.checkpoint;
-        let own_epoch = Some(checkpoint.epoch());
-        if stamp.epoch == own_epoch {
-            number > checkpoint.log && !checkpoint.is_leader()
-        } else {
-            stamp.epoch > own_epoch
-        }
-    }
-
-    /// Returns whether the poll's responses let this node stand for election. If not, this sets the problem
-    /// that the status shows, if there is one.
-    ///
-    /// `after` is the number of the record that the bid must follow. `last` is set only if the log is to be
-    /// rebuilt. It then has the headers of the log's last record, and `after` is that record's number.
-    fn may_stand(
-        &mut self,
-        candidate: &Candidate,
-        responses: &[Standing],
-        after: u64,
-        last: Option<&Stamp>,
-    ) -> bool {
-        let checkpoint = &self.copy.checkpoint;
-        // Before a rebuild, check whether the log's last record shows progress that this replica has missed.
-        let is_outrun = last.is_some_and(|it| candidate.is_outrun(responses, it, self.is_unread(it, after)));
-        let problem = match candidate.judge(responses) {
-            // A replica that has diverged must not stand, and its status already says why.
-            _ if checkpoint.divergence.is_some() => None,
-            Verdict::Stand | Verdict::Missing(_) if is_outrun => Some(Error::Gap { next: checkpoint.next }),
-            Verdict::Stand => return true,
-            Verdict::Defer => self.is_detached.then_some(Error::Log),
+        let problem = match verdict {
+            Verdict::Defer if self.is_detached => Some(Error::Log),
+            Verdict::Defer => None,
+            _ if has_missed_progress => Some(Error::Gap { next: self.copy.checkpoint.next }),
             Verdict::Missing(missing) => Some(Error::NoQuorum { pipeline: self.node.name.clone(), missing }),
+            Verdict::Stand => return Decision::Bid,
         };
+        Decision::Withdraw { problem }
+    }
+
+    /// Whether the log's last record shows that the stream may have moved on without this replica. This is
+    /// checked only before a rebuild, since only then are the record's headers read.
+    fn has_missed_progress(&self, poll: &PollResult) -> bool {
+        let Some(stamp) = &poll.last_record.stamp else { return false };
+        let is_unread = self.is_unread(stamp, poll.last_record.number);
+        poll.candidate.is_outrun(&poll.responses, stamp, is_unread)
+    }
+
+    /// Whether the log's record with these headers and this number is news to this replica.
+    fn is_unread(&self, stamp: &Stamp, number: u64) -> bool {
+        let is_own_bid = stamp.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
+        if is_own_bid {
+            return false;
+        }
+        let checkpoint = &self.copy.checkpoint;
+        match stamp.epoch.cmp(&Some(checkpoint.epoch())) {
+            Ordering::Less => false,
+            // If this node has led the epoch, it has written the record itself.
+            Ordering::Equal => number > checkpoint.log && !checkpoint.is_leader(),
+            Ordering::Greater => true,
+        }
+    }
+
+    /// Ends an attempt without a bid, and delays the next one by a random time. The status shows `problem`.
+    fn withdraw(&mut self, problem: Option<Error>) {
         self.takeover.is_blocked = problem.is_some();
         self.problem = problem.map(|problem| problem.to_string());
-        false
+        self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY.mul_f64(1.0 + fastrand::f64());
     }
 
     /// Writes this node's claim to leadership, which succeeds only if the log still ends with the record
     /// `after`. Returns whether this node has won.
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
+        self.takeover.is_designated = false;
         let commit = self.copy.is_quorum.then(|| Commit { next: self.copy.promised(), has_majority: false });
+        let record = self.leader_record(&term)?;
+        tracing::debug!(pipeline = self.node.name, epoch = term.ballot.epoch, term.is_rebuild, "taking over");
+        self.takeover.bid = Some(term.id);
+        let message = Encoder::default().record(&record);
+        let stamp = Stamp::new(&message, term.ballot.epoch, self.copy.checkpoint.checksum, Some(&term))
+            .of_generation(term.ballot.generation)
+            .with_commit(commit);
+        let has_won = self.append_bid(message, &stamp, after).await?;
+        if has_won {
+            self.begin_own_term(&term, after, &record, &stamp);
+        } else {
+            // Wait and read the log, to see whether the former leader or a new one has written to it.
+            let delay = if term.is_rebuild { RETRY_DELAY } else { REJECTED_BID_DELAY };
+            self.takeover.not_before = Instant::now() + delay;
+        }
+        Ok(has_won)
+    }
+
+    /// Returns the record that names this node as the leader of `term`.
+    fn leader_record(&self, term: &Term) -> Result<Record, Error> {
         let settings = self.node.cluster.settings();
-        let checkpoint = &mut *self.copy.checkpoint;
+        let checkpoint = &self.copy.checkpoint;
         // Start at the oldest retained event or later, because retention may have removed events before they
         // reached the log.
-        let logged = checkpoint.next.max(self.copy.stream.first_sequence()?);
-        let record = Record::Leader(Leader {
+        let logged_end = checkpoint.next.max(self.copy.stream.first_sequence()?);
+        Ok(Record::Leader(Leader {
             epoch: term.ballot.epoch,
             node: settings.node.clone(),
             instance: checkpoint.instance,
             url: settings.url.clone(),
-            next: if term.is_rebuild { term.basis.end } else { logged },
-        });
-        tracing::debug!(pipeline = self.node.name, epoch = term.ballot.epoch, term.is_rebuild, "taking over");
-        self.takeover.bid = Some(term.id);
-        let message = Encoder::default().record(&record);
-        let stamp = Stamp::new(&message, term.ballot.epoch, checkpoint.checksum, Some(&term))
-            .of_generation(term.ballot.generation)
-            .with_commit(commit);
-        let response = self.log.append(message, &stamp, after).await?;
+            next: if term.is_rebuild { term.basis.end } else { logged_end },
+        }))
+    }
+
+    /// Appends a bid directly after the record `after`. Returns false if another record got there first.
+    async fn append_bid(&self, message: Bytes, stamp: &Stamp, after: u64) -> Result<bool, Error> {
+        let pending = self.log.append(message, stamp, after).await?;
         // If there is no response, reading the log will show whether this node leads.
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
-        match response.map_err(|late| Error::nats("take over", late))? {
-            Ok(accepted) if accepted.sequence == after + 1 => {
-                // Accept the term while the checkpoint still has its last record in the previous log.
-                checkpoint.accept(checkpoint.leader.clone(), Some(term.clone()));
-                checkpoint.log = after;
-                checkpoint.won = term.id;
-                checkpoint.needs_snapshot = false;
-                checkpoint.advance_past(&record, &stamp);
-                if term.is_rebuild {
-                    self.node.host.log(&format!(
-                        "rebuilt the log in NATS from this replica, which has the events below {}",
-                        term.basis.end
-                    ));
-                }
-                Ok(true)
-            }
-            Err(error) if !is_overtaken(&error) => Err(Error::nats("take over", error)),
-            _ => {
-                // Another record reached the log first, or the bid got no response. Wait and read the log, to
-                // see whether the former leader or a new one has written to it.
-                self.takeover.not_before =
-                    Instant::now() + if term.is_rebuild { RETRY_DELAY } else { REJECTED_BID_DELAY };
-                Ok(false)
-            }
+        let waited = tokio::time::timeout(RESPONSE_TIMEOUT, pending).await;
+        let response = waited.map_err(|late| Error::nats("take over", late))?;
+        match response {
+            Ok(accepted) => Ok(accepted.sequence == after + 1),
+            Err(error) if is_overtaken(&error) => Ok(false),
+            Err(error) => Err(Error::nats("take over", error)),
+        }
+    }
+
+    /// Moves the checkpoint past this node's winning bid, which is the `record` that follows the record
+    /// `after`.
+    fn begin_own_term(&mut self, term: &Term, after: u64, record: &Record, stamp: &Stamp) {
+        let checkpoint = &mut *self.copy.checkpoint;
+        // Accept the term while the checkpoint still has its last record in the previous log.
+        checkpoint.accept(checkpoint.leader.clone(), Some(term.clone()));
+        checkpoint.log = after;
+        checkpoint.won = term.id;
+        checkpoint.needs_snapshot = false;
+        checkpoint.advance_past(record, stamp);
+        if term.is_rebuild {
+            self.node.host.log(&format!(
+                "rebuilt the log in NATS from this replica, which has the events below {}",
+                term.basis.end
+            ));
         }
     }
 }
 
-/// Returns the term for which the candidate stands. Its epoch is later than any that the replicas or the
-/// log's `last` record know. If `is_forced`, an operator has chosen this replica, so the term begins a new
-/// generation, with the candidate as its only voter.
-fn next_term(candidate: &Candidate, responses: &[Standing], last: Option<&Stamp>, is_forced: bool) -> Term {
-    let own = &candidate.own;
-    let standings = || responses.iter().chain([own]);
-    // A generation is numbered with the epoch in which it began, so it counts as an epoch.
-    let of_replicas = standings().flat_map(|it| [it.epoch, it.ballot.generation]);
-    let of_log = last.iter().flat_map(|it| [it.epoch.unwrap_or(0), it.generation]);
-    let of_divergences = standings().filter_map(|it| it.divergence.as_ref()).map(|it| it.ballot.epoch);
-    let latest_epoch = of_replicas.chain(of_log).chain(of_divergences).max().unwrap_or(0);
-    let epoch = latest_epoch + 1;
-    Term {
-        ballot: Ballot { generation: if is_forced { epoch } else { own.ballot.generation }, epoch },
-        id: random_id(),
-        basis: own.history,
-        basis_record: own.record,
-        voters: match is_forced {
-            true => Roster::default().with(&own.node, own.instance),
-            false => candidate.next_voters(responses),
-        },
-        is_rebuild: !own.is_attached,
+impl PollResult {
+    /// Returns the term for which the candidate stands in an ordinary election.
+    fn next_term(&self) -> Term {
+        let ballot = Ballot { generation: self.candidate.own.ballot.generation, epoch: self.next_epoch() };
+        self.new_term(ballot, self.candidate.next_voters(&self.responses))
+    }
+
+    /// Returns the term of a candidate that an operator has chosen. It begins a new generation, which
+    /// outranks the earlier terms, and the candidate is its only voter.
+    fn forced_term(&self) -> Term {
+        let own = &self.candidate.own;
+        let epoch = self.next_epoch();
+        self.new_term(Ballot { generation: epoch, epoch }, Roster::default().with(&own.node, own.instance))
+    }
+
+    /// Returns a term with a new id, which is based on the candidate's history.
+    fn new_term(&self, ballot: Ballot, voters: Roster) -> Term {
+        let own = &self.candidate.own;
+        Term {
+            ballot,
+            id: random_id(),
+            basis: own.history,
+            basis_record: own.record,
+            voters,
+            is_rebuild: !own.is_attached,
+        }
+    }
+
+    /// Returns an epoch that is later than any that the replicas or the log's last record know.
+    fn next_epoch(&self) -> u64 {
+        let mut latest: u64 = 0;
+        for standing in self.responses.iter().chain([&self.candidate.own]) {
+            // A generation is numbered with the epoch in which it began, so it counts as an epoch.
+            latest = latest.max(standing.epoch).max(standing.ballot.generation);
+            if let Some(divergence) = &standing.divergence {
+                latest = latest.max(divergence.ballot.epoch);
+            }
+        }
+        if let Some(stamp) = &self.last_record.stamp {
+            latest = latest.max(stamp.epoch.unwrap_or(0)).max(stamp.generation);
+        }
+        latest + 1
     }
 }
 

@@ -1,12 +1,14 @@
 //! A node on a thread of its own, with blocking methods.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use disruptor_engine::{Options, Scrub, Sequence, lock};
-use tokio::runtime::Handle;
+use tokio::net::TcpListener;
+use tokio::runtime::{Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -49,6 +51,38 @@ struct Thread {
     has_ended: mpsc::Receiver<()>,
 }
 
+impl Thread {
+    /// Starts a thread that runs the node's tasks until it is stopped, and then closes the node.
+    fn spawn(runtime: Runtime, node: Arc<Node>) -> Result<Self, Error> {
+        let (stop, stopped) = oneshot::channel();
+        let (running, has_ended) = mpsc::channel();
+        let run = move || {
+            runtime.block_on(async {
+                // The node's tasks run during this wait, which ends when `stop` is dropped.
+                let _ = stopped.await;
+                node.close(CLOSE_TIMEOUT).await;
+            });
+            runtime.shutdown_timeout(Duration::from_secs(1));
+            drop(node);
+            // This tells `has_ended` that the thread is done.
+            drop(running);
+        };
+        std::thread::Builder::new().name("raft".to_owned()).spawn(run).map_err(Error::Thread)?;
+        Ok(Self { stop, has_ended })
+    }
+
+    /// Stops the thread, and waits for it to end, so that the node's address and directory are free again.
+    fn stop_and_wait(self) {
+        let Self { stop, has_ended } = self;
+        drop(stop);
+        // One of the node's own jobs can't wait, because the thread waits for those jobs.
+        let is_called_by_job = std::thread::current().name() == Some(JOB_THREAD_NAME);
+        if !is_called_by_job {
+            let _ = has_ended.recv_timeout(2 * CLOSE_TIMEOUT);
+        }
+    }
+}
+
 impl std::fmt::Debug for Embedded {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Raft").field(&self.settings.node).finish()
@@ -59,21 +93,35 @@ fn unavailable(action: &'static str) -> impl Fn(io::Error) -> Error {
     move |error| Error::Unavailable { action, reason: error.to_string() }
 }
 
+/// Returns a runtime with one thread for the node's tasks, and a pool for the jobs that wait for the disk.
+fn build_runtime() -> Result<Runtime, Error> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .thread_name(JOB_THREAD_NAME)
+        .max_blocking_threads(MAX_JOB_THREADS)
+        .thread_keep_alive(JOB_THREAD_TIMEOUT)
+        .build()
+        .map_err(Error::Thread)
+}
+
+/// Opens the socket to which the other servers connect.
+fn listen(runtime: &Runtime, address: SocketAddr) -> Result<TcpListener, Error> {
+    runtime.block_on(TcpListener::bind(address)).map_err(|error| Error::Unavailable {
+        action: "listen for the other servers",
+        reason: format!("{address}: {error}; check this server's address in `peers`"),
+    })
+}
+
 impl Embedded {
+    /// Listens for the other servers, opens the cluster's directory, and runs the node on a new thread.
     pub(crate) fn start(settings: RaftSettings) -> Result<Self, Error> {
         settings.check()?;
         let address = match settings.bind {
             Some(address) => address,
             None => settings.address()?,
         };
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_all().thread_name(JOB_THREAD_NAME).max_blocking_threads(MAX_JOB_THREADS);
-        let runtime = builder.thread_keep_alive(JOB_THREAD_TIMEOUT).build().map_err(Error::Thread)?;
-        let listener =
-            runtime.block_on(tokio::net::TcpListener::bind(address)).map_err(|error| Error::Unavailable {
-                action: "listen for the other servers",
-                reason: format!("{address}: {error}; check this server's address in `peers`"),
-            })?;
+        let runtime = build_runtime()?;
+        let listener = listen(&runtime, address)?;
         let handle = runtime.handle().clone();
         let common = settings.common();
         let directory = settings.directory.clone();
@@ -83,24 +131,14 @@ impl Embedded {
                 action: "open the cluster's directory",
                 reason: format!("{}: {error}", directory.display()),
             })?;
-        let (stop, stopped) = oneshot::channel();
-        let (running, has_ended) = mpsc::channel();
-        let node_to_close = Arc::clone(&node);
-        let run = move || {
-            runtime.block_on(async {
-                // The node's tasks run during this wait, which ends when `stop` is dropped.
-                let _ = stopped.await;
-                node_to_close.close(CLOSE_TIMEOUT).await;
-            });
-            runtime.shutdown_timeout(Duration::from_secs(1));
-            drop(node_to_close);
-            // This tells `has_ended` that the thread is done.
-            drop(running);
-        };
-        std::thread::Builder::new().name("raft".to_owned()).spawn(run).map_err(Error::Thread)?;
-        let list = Mutex::new(Some(list));
-        let thread = Mutex::new(Some(Thread { stop, has_ended }));
-        Ok(Self { settings: common, runtime: handle, node: Some(node), list, thread })
+        let thread = Thread::spawn(runtime, Arc::clone(&node))?;
+        Ok(Self {
+            settings: common,
+            runtime: handle,
+            node: Some(node),
+            list: Mutex::new(Some(list)),
+            thread: Mutex::new(Some(thread)),
+        })
     }
 
     fn node(&self) -> &Arc<Node> {
@@ -256,13 +294,8 @@ impl Drop for Embedded {
         let list = lock(&self.list).take();
         drop(list);
         self.node = None;
-        // Wait for the node's thread to end, so that the address and the directory are free afterwards. One
-        // of the node's own jobs can't wait for that, because the thread waits for its jobs.
-        if let Some(Thread { stop, has_ended }) = thread
-            && std::thread::current().name() != Some(JOB_THREAD_NAME)
-        {
-            drop(stop);
-            let _ = has_ended.recv_timeout(2 * CLOSE_TIMEOUT);
+        if let Some(thread) = thread {
+            thread.stop_and_wait();
         }
     }
 }

@@ -88,6 +88,13 @@ struct Unfinished {
     before: Applied,
 }
 
+impl Unfinished {
+    /// Returns the offset at which the next chunk must begin.
+    fn next_offset(&self) -> usize {
+        self.parts.last().map_or(0, |last| last.offset + last.bytes.len())
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) applied: Applied,
@@ -119,8 +126,7 @@ impl State {
         self.unfinished.as_ref().map_or(&self.applied, |value| &value.before)
     }
 
-    /// Collects the chunks of a value, and returns them all once `part` is the last one. A value whose first
-    /// chunks a snapshot has replaced is ignored, because the snapshot has brought that value.
+    /// Collects the chunks of a saved state or a dead letter. Returns them all once `part` is the last.
     fn assemble(&mut self, part: &Part) -> Option<Vec<Part>> {
         let is_first = part.offset == 0;
         if is_first && part.is_last() {
@@ -129,38 +135,71 @@ impl State {
         if is_first {
             self.unfinished = Some(Unfinished { parts: Vec::new(), before: self.applied.clone() });
         }
-        let parts = &mut self.unfinished.as_mut()?.parts;
-        let expected_offset = parts.last().map_or(0, |last| last.offset + last.bytes.len());
-        if part.offset != expected_offset {
+        // Ignore a chunk whose predecessors are missing. A snapshot has replaced them, and brought the value.
+        let value = self.unfinished.as_mut().filter(|value| value.next_offset() == part.offset)?;
+        value.parts.push(part.clone());
+        if !part.is_last() {
             return None;
         }
-        parts.push(part.clone());
-        if part.is_last() { self.unfinished.take().map(|value| value.parts) } else { None }
+        self.unfinished.take().map(|value| value.parts)
+    }
+
+    /// Fails if the stream can't take the entry with this id, because it is closed or its lead has ended.
+    fn check_entry(&self, id: Id) -> io::Result<()> {
+        assert!(Some(id.index) > self.applied.last.map(|last| last.index), "entries are applied in order");
+        // The stream of a former leader has uncommitted events, so it must be opened again first.
+        let has_lost_lead = self.leading.is_some_and(|own| !id.is_from(own));
+        if self.is_closed || has_lost_lead {
+            return Err(deposed());
+        }
+        Ok(())
+    }
+
+    /// Records that an entry is applied, and that the events now end before `next`. `is_own` says that this
+    /// replica has proposed the entry.
+    fn note_entry(&mut self, id: Id, content: Content, next: Sequence, is_own: bool) {
+        match content {
+            // A new leader begins, so the rest of an earlier leader's value will never come.
+            Content::Blank => self.unfinished = None,
+            Content::Change(change) => self.applied.note(&change, is_own),
+            Content::Members(members) => self.applied.members = (Some(id), members),
+        }
+        self.applied.last = Some(id);
+        self.applied.next = next;
     }
 }
 
 impl Applied {
-    /// Records a change to the consumers. `is_own` says that this replica has proposed it. A follower counts
-    /// its dead letters when it writes them, because its numbers may differ from the leader's.
+    /// Records a change to the consumers. `is_own` says that this replica has proposed it.
     fn note(&mut self, change: &Change, is_own: bool) {
         match change {
+            Change::Events(_) | Change::Begin(_) => {}
             Change::Progress(all) => {
                 self.positions.extend(all.iter().map(|it| (it.consumer.clone(), it.position)))
             }
-            Change::State(part) if part.is_last() => {
-                self.large_states.remove(&part.consumer);
-                if part.total >= LARGE_STATE_BYTES && !is_awaited(&part.consumer) {
-                    self.large_states.insert(part.consumer.clone(), part.next);
-                }
-            }
-            Change::DeadLetter(part) if is_own && part.is_last() => {
-                self.dead_letters = self.dead_letters.max(part.next + 1);
+            // A value in chunks counts only with its last chunk.
+            Change::State(part) | Change::DeadLetter(part) if !part.is_last() => {}
+            Change::State(part) => self.note_saved_state(part),
+            // A follower counts a dead letter when it writes it, because its numbers may differ from the
+            // leader's.
+            Change::DeadLetter(_) if !is_own => {}
+            Change::DeadLetter(Part { next: number, .. }) => {
+                self.dead_letters = self.dead_letters.max(*number + 1);
             }
             Change::Removed(consumer) => {
                 self.positions.remove(consumer);
                 self.large_states.remove(consumer);
             }
-            Change::Events(_) | Change::Begin(_) | Change::State(_) | Change::DeadLetter(_) => {}
+        }
+    }
+
+    /// Remembers the sequence of a consumer's large saved state, so that a new leader needn't send that state
+    /// again. `part` is the state's last chunk.
+    fn note_saved_state(&mut self, part: &Part) {
+        self.large_states.remove(&part.consumer);
+        // Groups and notes are left out, apart from a service's snapshot.
+        if part.total >= LARGE_STATE_BYTES && !is_awaited(&part.consumer) {
+            self.large_states.insert(part.consumer.clone(), part.next);
         }
     }
 
@@ -202,21 +241,25 @@ impl Shared {
     /// Removes the consumer groups and notes that aren't among the leader's `names`. As a former leader, this
     /// replica may have created them without a commit.
     pub(crate) fn keep_only(&self, names: &[String]) -> io::Result<()> {
-        let own = self.read(|source| Ok::<_, io::Error>(source.consumers()))?;
-        for name in own.iter().filter(|name| is_awaited(name) && !names.contains(name)) {
-            self.consumers.remove_consumer(name).map_err(io::Error::other)?;
+        let own_names = self.read(|source| io::Result::Ok(source.consumers()))?;
+        for name in &own_names {
+            let is_group_or_note = is_awaited(name);
+            if is_group_or_note && !names.contains(name) {
+                self.consumers.remove_consumer(name).map_err(io::Error::other)?;
+            }
         }
         Ok(())
     }
 
-    /// Stores a dead letter that the leader has sent.
+    /// Stores a dead letter that the leader has sent, and counts it as replicated if all earlier ones are.
     pub(crate) fn add_dead_letter(&self, stored: &[u8]) -> io::Result<()> {
         let number = self.consumers.add_dead_letter(stored).map_err(io::Error::other)?;
-        // The count covers the oldest dead letters that are known to be replicated, so it must not skip a
-        // number. If this replica becomes the leader, it sends all dead letters beyond the count.
-        let count = &mut self.state().applied.dead_letters;
-        if number == *count {
-            *count += 1;
+        let mut state = self.state();
+        // The count must not skip a number. If this replica becomes the leader, it sends only the dead
+        // letters beyond the count.
+        let are_earlier_ones_replicated = number == state.applied.dead_letters;
+        if are_earlier_ones_replicated {
+            state.applied.dead_letters += 1;
         }
         Ok(())
     }
@@ -254,33 +297,59 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes the applied entries durable in the stream's files, so that the log can drop them. Then stores
-    /// the checkpoint, and lets the log on the disk remove the records that a restart no longer needs.
+    /// Makes the applied entries durable in the stream's files, and stores a checkpoint that says so. The log
+    /// can then drop these entries.
     pub(crate) fn checkpoint(&self) -> io::Result<()> {
         let mut file = lock(&self.stored);
         let stored = file.as_mut().ok_or_else(closed)?;
         let applied = self.state().settled().clone();
-        self.world.check_disk()?;
-        // The positions come first, because they may let retention make room for the events.
-        self.stream.store_positions().map_err(io::Error::other)?;
-        if !self.stream.flush(applied.next) {
-            return Err(io::Error::other("the journal doesn't take the events"));
-        }
-        let mut log = self.log.state();
-        // A founder's history and vote must not be stored without its first entry, which has the members.
-        let has_begun = log.end > 0 || applied.last.is_some();
-        let (history, vote) = if has_begun { (log.history, log.vote) } else { (stored.history, stored.vote) };
-        let first_needed = log.first_needed_record(applied.last);
-        let log_end = log.end;
-        drop(log);
-        let past = history.map_or(stored.past, Past::Raft);
-        let new = Checkpoint { history, past, vote, applied, log: (first_needed, log_end), ..*stored };
+        self.sync_stream(applied.next)?;
+        let new = self.next_checkpoint(stored, applied);
+        let (first_needed_record, _) = new.log;
         write_file(&self.checkpoint_path, &new)?;
         self.state().checkpointed = new.applied.last;
         *stored = new;
         // Only the stored checkpoint lets a restart do without the earlier records.
+        self.release_records_before(first_needed_record)
+    }
+
+    /// Makes the consumers' positions and the events below `end` durable.
+    fn sync_stream(&self, end: Sequence) -> io::Result<()> {
+        self.world.check_disk()?;
+        // The positions come first, because they may let retention make room for the events.
+        self.stream.store_positions().map_err(io::Error::other)?;
+        self.sync_events(end)
+    }
+
+    /// Waits until the journal has synced the events below `end`.
+    fn sync_events(&self, end: Sequence) -> io::Result<()> {
+        if !self.stream.flush(end) {
+            return Err(io::Error::other("the journal doesn't take the events"));
+        }
+        Ok(())
+    }
+
+    /// Returns the checkpoint that follows the `stored` one. It covers the `applied` entries, and describes
+    /// the log as it is now.
+    fn next_checkpoint(&self, stored: &Checkpoint, applied: Applied) -> Checkpoint {
+        let mut log = self.log.state();
+        // The replica that founds a group must not store its history and vote without the first entry, which
+        // has the members.
+        let has_begun = log.end > 0 || applied.last.is_some();
+        let history = if has_begun { log.history } else { stored.history };
+        let vote = if has_begun { log.vote } else { stored.vote };
+        let first_needed_record = log.first_needed_record(applied.last);
+        let needed_records = (first_needed_record, log.end);
+        drop(log);
+        let past = history.map_or(stored.past, Past::Raft);
+        Checkpoint { history, past, vote, applied, log: needed_records, ..*stored }
+    }
+
+    /// Lets the log on the disk remove its records before `first_needed`.
+    fn release_records_before(&self, first_needed: Sequence) -> io::Result<()> {
         let mut wal = self.log.wal();
         wal.release(first_needed);
+        // A quiet log must not keep events long after retention by age has removed them from the stream.
         if let Some(age) = self.stream.retention_age() {
             wal.erase(first_needed, age)?;
         }
@@ -301,21 +370,33 @@ impl Shared {
 
     /// Makes what a catch-up has copied durable, and then removes the mark that the stream is partial.
     pub(crate) fn end_catch_up(&self) -> io::Result<()> {
-        if !self.stream.flush(self.stream.committed()) {
-            return Err(io::Error::other("the journal doesn't take the events"));
-        }
+        self.sync_events(self.stream.committed())?;
         self.checkpoint()?;
-        let is_marked = self.partial_path.exists();
-        if is_marked {
+        self.remove_partial_mark()
+    }
+
+    /// Durably removes the file that marks the stream as partial.
+    fn remove_partial_mark(&self) -> io::Result<()> {
+        if self.partial_path.exists() {
             fs::remove_file(&self.partial_path)?;
-        }
-        // An earlier attempt may have removed the mark, and failed to sync that.
-        let is_partial = self.state().is_partial;
-        if is_marked || is_partial {
+            files::sync_parent(&self.partial_path)?;
+        } else if self.state().is_partial {
+            // An earlier attempt may have removed the file, and failed to sync that.
             files::sync_parent(&self.partial_path)?;
         }
         self.state().is_partial = false;
         Ok(())
+    }
+
+    /// Replaces the record of what is applied with that of a snapshot.
+    fn replace_applied(&self, applied: Applied) {
+        let mut state = self.state();
+        // The count of dead letters stays this replica's own, because the leader's numbers may differ.
+        let applied = Applied { dead_letters: state.applied.dead_letters, ..applied };
+        self.next.send_replace(applied.next);
+        state.unfinished = None;
+        state.snapshot = Some(applied.clone());
+        state.applied = applied;
     }
 }
 
@@ -345,34 +426,30 @@ impl Machine {
     /// Applies a committed entry to the stream. Fails once the run has ended, or if the stream has led and
     /// the entry is another leader's.
     pub(crate) async fn apply_entry(&self, StoredEntry { id, content }: StoredEntry) -> io::Result<()> {
-        let (is_own, mut next) = {
+        let (is_own, old_next) = {
             let state = self.state();
-            assert!(
-                Some(id.index) > state.applied.last.map(|last| last.index),
-                "entries are applied in order"
-            );
-            // The stream of a former leader has uncommitted events, so it must be opened again first.
-            if state.is_closed || state.leading.is_some_and(|own| !id.is_from(own)) {
-                return Err(deposed());
-            }
+            state.check_entry(id)?;
+            // A stream that leads passes that check only for its own entries.
             (state.leading.is_some(), state.applied.next)
         };
-        match &content {
-            Content::Change(Change::Events(events)) => next = self.apply_events(events, next, is_own).await?,
-            Content::Change(change) if !is_own => self.apply_to_consumers(change).await?,
-            Content::Change(_) | Content::Blank | Content::Members(_) => {}
-        }
-        let mut state = self.state();
-        match content {
-            Content::Blank => state.unfinished = None,
-            Content::Change(change) => state.applied.note(&change, is_own),
-            Content::Members(members) => state.applied.members = (Some(id), members),
-        }
-        state.applied.last = Some(id);
-        state.applied.next = next;
-        drop(state);
+        let next = self.apply_to_stream(&content, old_next, is_own).await?;
+        self.state().note_entry(id, content, next, is_own);
         self.next.send_replace(next);
         Ok(())
+    }
+
+    /// Applies an entry to the stream's events or consumers. Takes and returns the sequence after the last
+    /// event. `is_own` says that this replica has proposed the entry.
+    async fn apply_to_stream(&self, content: &Content, next: Sequence, is_own: bool) -> io::Result<Sequence> {
+        let Content::Change(change) = content else { return Ok(next) };
+        if let Change::Events(events) = change {
+            return self.apply_events(events, next, is_own).await;
+        }
+        // The leader's consumers have written their files before the commit.
+        if !is_own {
+            self.apply_to_consumers(change).await?;
+        }
+        Ok(next)
     }
 
     /// Commits a batch that should begin at `next`, and returns where the following batch should begin.
@@ -460,15 +537,7 @@ impl RaftStateMachine<Types> for Machine {
         if let Some(copy_stream) = copy_stream {
             copy_stream(self.clone()).await?;
         }
-        {
-            let mut state = self.state();
-            // The count of dead letters stays this replica's own, because the leader's numbers may differ.
-            let applied = Applied { dead_letters: state.applied.dead_letters, ..applied };
-            self.next.send_replace(applied.next);
-            state.unfinished = None;
-            state.snapshot = Some(applied.clone());
-            state.applied = applied;
-        }
+        self.replace_applied(applied);
         // The log has a gap before its next entry, which only a checkpoint closes.
         self.unblock(Shared::end_catch_up).await?;
         self.state().installing = None;

@@ -35,6 +35,9 @@ const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// waiting for their ack.
 const LINGER: Duration = Duration::from_millis(250);
 
+/// Says that no events follow, because the request has ended.
+const END_OF_REQUEST: Option<Next> = None;
+
 /// A request's progress, and its result once it has ended.
 #[derive(Clone, Default)]
 struct State {
@@ -54,7 +57,7 @@ pub(super) async fn publish_lines(
     acknowledges: bool,
 ) -> Result<Response, ApiError> {
     let turn = take_turn(&hosted)?;
-    let (sender, mut state) = watch::channel(State::default());
+    let (sender, state) = watch::channel(State::default());
     let linger = if acknowledges { Duration::ZERO } else { LINGER };
     let app = Arc::clone(app);
     let work = async move {
@@ -63,17 +66,25 @@ pub(super) async fn publish_lines(
         drop(turn);
         sender.send_modify(|state| state.end = Some(end));
     };
-    if !acknowledges {
-        work.await;
-        return result(&state.borrow()).map(|progress| acknowledge(&progress.to_published()));
+    if acknowledges {
+        tokio::spawn(work);
+        return respond_with_acks(state).await;
     }
-    tokio::spawn(work);
-    // Delay the response until the first events are acknowledged or the request fails, so that an early
-    // failure gets an error status. If only duplicates were acknowledged before the failure, as can happen
-    // when the idempotency key is rejected, that also counts as an early failure.
+    work.await;
+    let progress = result(&state.borrow())?;
+    Ok(acknowledge(&progress.to_published()))
+}
+
+/// Returns a response that streams the request's progress, or the error of a request that has failed early.
+async fn respond_with_acks(mut state: watch::Receiver<State>) -> Result<Response, ApiError> {
+    // Delay the response until the first events are acknowledged or the request ends, so that an early
+    // failure gets an error status.
     let _ = state.wait_for(|state| state.progress.events > 0 || state.end.is_some()).await;
     let first = state.borrow().clone();
-    if !first.progress.has_new {
+    // A failure is early as long as the request has stored nothing itself. Duplicates may have been
+    // acknowledged before it, as can happen when the idempotency key is rejected.
+    let is_early = !first.progress.has_new;
+    if is_early {
         result(&first)?;
     }
     let headers = [(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson")), UNBUFFERED];
@@ -81,20 +92,27 @@ pub(super) async fn publish_lines(
 }
 
 /// Returns a body with a line for the current state, and one for each change until the request has ended.
-fn ack_lines(mut state: watch::Receiver<State>) -> Body {
-    state.mark_changed();
-    let lines = futures_util::stream::unfold(Some(state), async |state| {
-        let mut state = state?;
-        state.changed().await.ok()?;
-        let now = state.borrow_and_update().clone();
-        let line = match result(&now) {
-            Ok(progress) => serde_json::to_string(&progress.to_published()).unwrap_or_default() + "\n",
-            Err(failure) => failure.to_line(),
-        };
-        let rest = if now.end.is_none() { Some(state) } else { None };
-        Some((Ok::<_, std::convert::Infallible>(Bytes::from(line)), rest))
+fn ack_lines(mut changes: watch::Receiver<State>) -> Body {
+    // Treat the current state as a change, so that it gets the first line.
+    changes.mark_changed();
+    let lines = futures_util::stream::unfold(Some(changes), async |changes| {
+        // This is `None` after the last line.
+        let mut changes = changes?;
+        changes.changed().await.ok()?;
+        let state = changes.borrow_and_update().clone();
+        let line = Bytes::from(ack_line(&state));
+        let later_changes = if state.end.is_none() { Some(changes) } else { None };
+        Some((Ok::<_, std::convert::Infallible>(line), later_changes))
     });
     Body::from_stream(lines)
+}
+
+/// Returns the line that reports the request's progress or its failure.
+fn ack_line(state: &State) -> String {
+    match result(state) {
+        Ok(progress) => serde_json::to_string(&progress.to_published()).unwrap_or_default() + "\n",
+        Err(failure) => failure.to_line(),
+    }
 }
 
 /// Returns the progress so far, or the request's failure. A request without events counts as failed.
@@ -119,23 +137,45 @@ async fn publish_and_commit(
     state: &watch::Sender<State>,
 ) -> Result<(), ApiError> {
     let (receipts, mut waiting) = mpsc::channel::<Sent>(MAX_WAITING_PARTS);
-    let publish =
-        Intake { hosted, envelope, memory, receipts, published: 0, last: None, held: None, unclosed: None }
-            .run(body, linger, stops);
-    let acknowledge = async {
-        while let Some(sent) = waiting.recv().await {
-            let sequence = committed(hosted, &sent.receipt, envelope.is_idempotent()).await?;
-            state.send_modify(|state| state.progress.add(sequence, &sent));
+    let intake =
+        Intake { hosted, envelope, memory, receipts, published: 0, last: None, held: None, to_recheck: None };
+    let publishing = intake.run(body, linger, stops);
+    let committing = count_commits(hosted, envelope, &mut waiting, state);
+    match select(pin!(publishing), pin!(committing)).await {
+        Either::Left((publish_result, committing)) => {
+            // A failed commit takes precedence, because it concerns earlier events.
+            committing.await?;
+            publish_result
         }
-        Ok::<_, ApiError>(())
-    };
-    match select(pin!(publish), pin!(acknowledge)).await {
-        // A failed commit takes precedence, because it concerns earlier events.
-        Either::Left((published, acknowledge)) => acknowledge.await.and(published),
-        Either::Right((Ok(()), publish)) => publish.await,
-        // The journal has failed, so stop reading the request.
-        Either::Right((failed, _)) => failed,
+        Either::Right((commit_result, publishing)) => {
+            // If the journal has failed, stop reading the request.
+            commit_result?;
+            publishing.await
+        }
     }
+}
+
+/// Waits for the commit of each chunk of events in turn, and counts its events in `state`. Returns when no
+/// more chunks can come, or when a commit fails.
+async fn count_commits(
+    hosted: &Hosted,
+    envelope: &Envelope,
+    waiting: &mut mpsc::Receiver<Sent>,
+    state: &watch::Sender<State>,
+) -> Result<(), ApiError> {
+    while let Some(sent) = waiting.recv().await {
+        let sequence = committed(hosted, &sent.receipt, envelope.is_idempotent()).await?;
+        state.send_modify(|state| state.progress.add(sequence, &sent));
+    }
+    Ok(())
+}
+
+/// How a wait for more of the request's body has ended.
+enum Arrival {
+    Part(Bytes),
+    End,
+    /// Events are held back, and the client has sent nothing more in time.
+    Silence,
 }
 
 /// Publishes the lines of a request.
@@ -150,7 +190,7 @@ struct Intake<'a> {
     /// Events with an idempotency key that are held back until the server knows whether more events follow.
     held: Option<Events>,
     /// The most recent events, if they were published before the server knew whether more events follow.
-    unclosed: Option<Events>,
+    to_recheck: Option<Events>,
 }
 
 impl Intake<'_> {
@@ -162,14 +202,19 @@ impl Intake<'_> {
         stops: watch::Receiver<bool>,
     ) -> Result<(), ApiError> {
         if let Err(failure) = self.read(&mut body, linger, stops).await {
-            self.flush(Some(Next::Unknown)).await?;
+            self.publish_held(Some(Next::Unknown)).await?;
             return Err(failure);
         }
-        self.flush(None).await?;
-        let Some(events) = self.unclosed.take() else { return Ok(()) };
-        // The last events were published before the request's end was known. Check them again, because an
-        // earlier request with the same key may have had more events.
-        self.envelope.check(self.hosted, &events, self.published - events.len() as u64)
+        self.publish_held(END_OF_REQUEST).await?;
+        self.recheck_last_events()
+    }
+
+    /// If the last events were published before the request's end was known, checks them against the
+    /// idempotency key again. An earlier request with the same key may have had more events.
+    fn recheck_last_events(&mut self) -> Result<(), ApiError> {
+        let Some(events) = self.to_recheck.take() else { return Ok(()) };
+        let earlier_events = self.published - events.len() as u64;
+        self.envelope.check(self.hosted, &events, earlier_events)
     }
 
     /// Decodes the body as it arrives, and passes its events to [`add`](Self::add). Held events are published
@@ -182,32 +227,43 @@ impl Intake<'_> {
     ) -> Result<(), ApiError> {
         let mut decoder = Decoder::new(Options::new(Format::Ndjson));
         loop {
-            let is_holding = self.held.is_some();
-            let lingered = async {
-                if !linger.is_zero() {
-                    tokio::time::sleep(linger).await;
+            let arrival = self.wait_for_body(body, linger, &mut stops).await?;
+            match arrival {
+                Arrival::Part(part) => {
+                    self.decode(&mut decoder, Some(part)).await?;
+                    // During the next wait, count only the memory that is still in use.
+                    self.memory.charge(COPIES * decoder.buffered_bytes() + self.kept_bytes());
                 }
-            };
-            let arrived = tokio::select! {
-                biased;
-                part = self.memory.next_part(body, STREAM_READ_TIMEOUT) => Some(part?),
-                _ = stops.wait_for(|stops| *stops) => {
-                    let help = "resend the lines that weren't stored";
-                    return Err(ApiError::later("the server is stopping").help(help));
-                }
-                () = lingered, if is_holding => None,
-            };
-            let Some(part) = arrived else {
-                // Nothing has arrived for `linger`.
-                self.flush(Some(Next::Unknown)).await?;
-                continue;
-            };
-            let has_ended = part.is_none();
-            self.decode(&mut decoder, part).await?;
-            if has_ended {
-                return Ok(());
+                Arrival::End => return self.decode(&mut decoder, None).await,
+                Arrival::Silence => self.publish_held(Some(Next::Unknown)).await?,
             }
-            self.memory.charge(COPIES * decoder.buffered_bytes() + self.kept_bytes());
+        }
+    }
+
+    /// Waits for the next part of the body, but only for `linger` while events are held back. Fails if the
+    /// server is stopping.
+    async fn wait_for_body(
+        &mut self,
+        body: &mut Body,
+        linger: Duration,
+        stops: &mut watch::Receiver<bool>,
+    ) -> Result<Arrival, ApiError> {
+        let is_holding = self.held.is_some();
+        let timeout = async {
+            if !linger.is_zero() {
+                tokio::time::sleep(linger).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            part = self.memory.next_part(body, STREAM_READ_TIMEOUT) => match part? {
+                Some(part) => Ok(Arrival::Part(part)),
+                None => Ok(Arrival::End),
+            },
+            _ = stops.wait_for(|stops| *stops) => {
+                Err(ApiError::later("the server is stopping").help("resend the lines that weren't stored"))
+            }
+            () = timeout, if is_holding => Ok(Arrival::Silence),
         }
     }
 
@@ -227,24 +283,31 @@ impl Intake<'_> {
         Ok(())
     }
 
-    /// Publishes any events that were held back, and then these. With an idempotency key, these are held back
-    /// in turn, because the request's last event is stored with an end marker, and it isn't known yet whether
-    /// more follow.
+    /// Publishes the events that were held back. Then publishes these too, or holds them back in turn.
     async fn add(&mut self, events: Events) -> Result<(), ApiError> {
         if events.is_empty() {
             return Ok(());
         }
-        self.flush(Some(Next::Event)).await?;
-        // The events are already allocated, so only the memory for their fields is waited for.
-        self.memory.charge(self.memory.bytes().max(events.held_bytes()));
-        let field_bytes = self.envelope.field_bytes(events.len().min(self.max_events()));
-        self.reserve(self.memory.bytes() + field_bytes).await?;
+        self.publish_held(Some(Next::Event)).await?;
+        self.reserve_for(&events).await?;
         self.held = Some(events);
-        self.unclosed = None;
-        if !self.envelope.has_key() {
-            self.flush(None).await?;
+        self.to_recheck = None;
+        if self.envelope.has_key() {
+            // With an idempotency key, each event is stored with whether more follow, which isn't known yet.
+            return Ok(());
         }
-        Ok(())
+        // Without a key, it doesn't matter what follows.
+        self.publish_held(None).await
+    }
+
+    /// Grows the request's memory to cover these events, and the fields that the request adds to one chunk of
+    /// them.
+    async fn reserve_for(&mut self, events: &Events) -> Result<(), ApiError> {
+        // The events are already allocated, so count them without waiting.
+        self.memory.charge(self.memory.bytes().max(events.held_bytes()));
+        let chunk_events = events.len().min(self.max_events());
+        let field_bytes = self.envelope.field_bytes(chunk_events);
+        self.reserve(self.memory.bytes() + field_bytes).await
     }
 
     /// Returns the maximum number of events that are published at a time.
@@ -254,7 +317,7 @@ impl Intake<'_> {
 
     /// Returns the size of the events that are kept while the request waits for more data.
     fn kept_bytes(&self) -> usize {
-        self.held.iter().chain(&self.unclosed).map(Events::held_bytes).sum()
+        self.held.iter().chain(&self.to_recheck).map(Events::held_bytes).sum()
     }
 
     /// Grows the request's memory to at least this size.
@@ -262,24 +325,29 @@ impl Intake<'_> {
         self.memory.reserve(bytes.max(self.memory.bytes())).await
     }
 
-    /// Publishes the held events, and passes on the receipts of those that were queued, even after a failure.
-    /// `next` describes what follows the events, and is `None` at the end of the request. If it is `Unknown`,
-    /// they are kept in `unclosed`.
-    async fn flush(&mut self, next: Option<Next>) -> Result<(), ApiError> {
+    /// Publishes the events that are held back, if there are any. `next` says what follows them.
+    async fn publish_held(&mut self, next: Option<Next>) -> Result<(), ApiError> {
         let Some(events) = self.held.take() else { return Ok(()) };
         let max_events = self.max_events();
-        let mut chunks = Vec::new();
-        let claim = self.envelope.claim(self.hosted).await;
+        let mut queued = Vec::new();
+        let key_claim = self.envelope.claim(self.hosted).await;
         let place = Place { before: self.published, previous: self.last.as_ref(), next };
-        let result = self.envelope.publish(self.hosted, &events, max_events, place, &mut chunks).await;
-        drop(claim);
-        for sent in chunks {
+        let result = self.envelope.publish(self.hosted, &events, max_events, place, &mut queued).await;
+        drop(key_claim);
+        // Even after a failure, some chunks may have been queued.
+        self.pass_on_receipts(queued).await;
+        // These events may turn out to be the last ones, and must then be checked again.
+        self.to_recheck = if next == Some(Next::Unknown) { Some(events) } else { None };
+        result
+    }
+
+    /// Counts the queued chunks as published, and sends their receipts to `count_commits`.
+    async fn pass_on_receipts(&mut self, queued: Vec<Sent>) {
+        for sent in queued {
             self.published += sent.events;
             self.last = Some(sent.receipt.clone());
             // If the receiver is gone, the request has already failed.
             let _ = self.receipts.send(sent).await;
         }
-        self.unclosed = if next == Some(Next::Unknown) { Some(events) } else { None };
-        result
     }
 }

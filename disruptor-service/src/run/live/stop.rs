@@ -9,6 +9,7 @@ use super::{FollowUps, Run, STOP_POLL_INTERVAL};
 use crate::base::declaration::Declaration;
 use crate::base::failure::RunError;
 use crate::base::sync::lock;
+use crate::calls::gate::Gate;
 use crate::ring::ports::Ports;
 use crate::ring::side_run::STUCK_HALT_TIMEOUT;
 use crate::run::effects::EffectWatchdog;
@@ -22,6 +23,15 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a run that has ended waits for its last follow-up calls. A leader that was replaced waits in
 /// vain.
 const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How a wait for the effects has ended.
+#[derive(PartialEq, Eq)]
+enum EffectsWait {
+    /// The effects have finished, the deadline has passed, or the run has failed.
+    Over,
+    /// An effect has work, but none makes progress.
+    Stuck,
+}
 
 impl<D: Declaration> Run<D> {
     /// Ends the run. `stop` is the kind of stop that was requested, or `None` if the run has failed.
@@ -38,73 +48,112 @@ impl<D: Declaration> Run<D> {
     /// Answers the calls in flight before the leader stops. A graceful stop also writes a snapshot, so that
     /// the next start has nothing to replay.
     pub(super) fn finish_calls(&mut self, stop: Stop) {
+        match stop {
+            Stop::Detach => self.finish_committed_calls(),
+            Stop::Graceful => self.finish_gracefully(),
+        }
+    }
+
+    /// Waits only for the calls that are already committed. If this leader was replaced, its other calls will
+    /// never be committed.
+    fn finish_committed_calls(&mut self) {
         let shared = Arc::clone(&self.shared);
-        if stop == Stop::Detach {
-            // Wait only for the calls that are already committed. If this leader was replaced, its other
-            // calls will never be committed.
-            let end = self.log.committed();
-            let deadline = Instant::now().checked_add(DRAIN_TIMEOUT);
-            return self.wait(deadline, FollowUps::Leave, &|| shared.gate.processed() >= end);
-        }
+        let end = self.log.committed();
+        let deadline = Instant::now().checked_add(DRAIN_TIMEOUT);
+        self.wait(deadline, FollowUps::Leave, &|| shared.gate.processed() >= end);
+    }
+
+    /// Waits for all calls in flight and for their effects, and then saves what the next start needs.
+    fn finish_gracefully(&mut self) {
         let end = self.log.next_sequence();
-        let deadline = Instant::now().checked_add(shared.config.timeout);
-        let has_stuck_effect = !self.finish_effects(end, deadline);
-        // A stuck effect would block the snapshot too, so write none. The next start runs that effect again.
-        if !has_stuck_effect {
-            self.write_last_entries(deadline);
-        }
-    }
-
-    /// Waits until the stages and the effects have handled the entries below `end`. Then waits briefly for
-    /// the follow-up calls that the effects have made. Returns false if an effect is stuck.
-    fn finish_effects(&mut self, end: Sequence, deadline: Option<Instant>) -> bool {
+        let deadline = Instant::now().checked_add(self.shared.config.timeout);
         let gate = Arc::clone(&self.shared.gate);
         let ports = Arc::clone(&self.handle.ports);
-        let is_idle_at = |end| gate.processed() >= end && ports.effects.iter().all(|it| it.next() >= end);
-        let watchdog = EffectWatchdog::new(&ports, &gate);
-        self.wait(deadline, FollowUps::Write, &|| gate.processed() >= end || watchdog.is_stuck());
-        // The marker moves the effects past the entries that aren't calls.
+        if self.wait_for_effects(&gate, &ports, end, deadline) == EffectsWait::Stuck {
+            // The effect would block the snapshot too, so write none. The next start runs that effect again.
+            return;
+        }
+        self.wait_for_follow_ups(&gate, &ports, deadline);
+        self.write_deliveries(&gate, &ports, deadline);
+        self.write_snapshot_and_hashes(&ports, deadline);
+    }
+
+    /// Waits until the stages, and then the effects, have handled the entries below `end`. Gives up if an
+    /// effect is stuck.
+    fn wait_for_effects(
+        &mut self,
+        gate: &Gate<D::Reply>,
+        ports: &Ports,
+        end: Sequence,
+        deadline: Option<Instant>,
+    ) -> EffectsWait {
+        let watchdog = EffectWatchdog::new(ports, gate);
+        let are_stages_done = || gate.processed() >= end;
+        self.wait(deadline, FollowUps::Write, &|| are_stages_done() || watchdog.is_stuck());
+
+        // A marker is a slot without an entry. It moves the effects past the entries that aren't calls.
         self.handle.send_marker();
-        self.wait(deadline, FollowUps::Write, &|| is_idle_at(end) || watchdog.is_stuck());
-        if !is_idle_at(end) && watchdog.is_stuck() {
-            return false;
-        }
-        // The snapshot should include the follow-up calls too, but a chain of them may never end.
-        let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
-        let deadline = deadline.map_or(drain_deadline, |deadline| deadline.min(drain_deadline));
-        self.wait(Some(deadline), FollowUps::Write, &|| is_idle_at(gate.changes_end()));
-        true
+        let are_effects_done = || is_all_handled(gate, ports, end);
+        self.wait(deadline, FollowUps::Write, &|| are_effects_done() || watchdog.is_stuck());
+
+        if !are_effects_done() && watchdog.is_stuck() { EffectsWait::Stuck } else { EffectsWait::Over }
     }
 
-    /// The last step of a graceful stop: logs the deliveries that receivers have confirmed, takes a snapshot
-    /// if the run has done any work, and logs the remaining hashes.
-    fn write_last_entries(&mut self, deadline: Option<Instant>) {
-        let gate = Arc::clone(&self.shared.gate);
-        let ports = Arc::clone(&self.handle.ports);
+    /// Waits until the calls that the effects have made are handled, so that the snapshot includes them too.
+    fn wait_for_follow_ups(&mut self, gate: &Gate<D::Reply>, ports: &Ports, deadline: Option<Instant>) {
+        // Wait only briefly, because a chain of such calls may never end.
+        let soon = Instant::now() + DRAIN_TIMEOUT;
+        let earlier_deadline = deadline.map_or(soon, |deadline| deadline.min(soon));
+        let is_done = || is_all_handled(gate, ports, gate.changes_end());
+        self.wait(Some(earlier_deadline), FollowUps::Write, &is_done);
+    }
+
+    /// Logs the deliveries that receivers have confirmed, and waits until those entries are handled.
+    fn write_deliveries(&mut self, gate: &Gate<D::Reply>, ports: &Ports, deadline: Option<Instant>) {
         // Delivered messages stay in the outbox until their delivery is logged. The next build must not find
         // them there, because it may lack their target, or give the service another name.
-        let deliveries_end = self.deliveries.write_now(&gate, &ports);
-        self.wait(deadline, FollowUps::Write, &|| deliveries_end.is_none_or(|end| gate.processed() >= end));
-        let has_work_since_checkpoint = ports.work.get() > self.checkpoint.work;
-        ports.wants_hashes.set(has_work_since_checkpoint || ports.wants_hashes.get());
-        let deadline = self.wait_for_earlier_snapshot(&ports, deadline);
-        if ports.work.get() > 0 {
-            self.write_snapshot(deadline);
-        }
-        // The marker makes the collector run, which logs the hashes and then clears `wants_hashes`.
-        self.handle.send_marker();
-        self.wait(deadline, FollowUps::Write, &|| !ports.wants_hashes.get());
+        let Some(end) = self.deliveries.write_now(gate, ports) else { return };
+        self.wait(deadline, FollowUps::Write, &|| gate.processed() >= end);
     }
 
-    /// Waits for any snapshot in progress. That snapshot may be replaying the log to compute its states. The
-    /// wait for the replay doesn't count, so this returns `deadline` extended by that wait.
-    fn wait_for_earlier_snapshot(&mut self, ports: &Ports, deadline: Option<Instant>) -> Option<Instant> {
+    /// Takes the run's last snapshot, and has the collector log its remaining hashes.
+    fn write_snapshot_and_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
+        self.ask_for_new_hashes(ports);
+        // The time that an earlier snapshot's replay takes doesn't count against the deadline.
+        let replay_time = self.wait_for_snapshot_replay(ports);
+        let deadline = deadline.and_then(|deadline| deadline.checked_add(replay_time));
+        self.write_last_snapshot(ports, deadline);
+        self.wait_for_hashes(ports, deadline);
+    }
+
+    /// Asks the collector to log its hashes if the run has done work since the last checkpoint. An earlier
+    /// request stays in force.
+    fn ask_for_new_hashes(&self, ports: &Ports) {
+        let has_new_work = ports.work.get() > self.checkpoint.work;
+        ports.wants_hashes.set(has_new_work || ports.wants_hashes.get());
+    }
+
+    /// Waits while a snapshot in progress replays the log to compute its states. Returns how long that took.
+    fn wait_for_snapshot_replay(&mut self, ports: &Ports) -> Duration {
         let wait_began = Instant::now();
         // No deadline: a replay gives up at its next entry, but can't be interrupted while it loads states.
         self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
-        let deadline = deadline.and_then(|deadline| deadline.checked_add(wait_began.elapsed()));
+        wait_began.elapsed()
+    }
+
+    /// Waits for any snapshot in progress, and then takes a new one if the run has done any work.
+    fn write_last_snapshot(&mut self, ports: &Ports, deadline: Option<Instant>) {
         self.wait(deadline, FollowUps::Write, &|| !ports.is_snapshotting.get());
-        deadline
+        if ports.work.get() > 0 {
+            self.write_snapshot(deadline);
+        }
+    }
+
+    /// Waits until the collector has logged the hashes that it was asked for.
+    fn wait_for_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
+        // A slot without an entry makes the collector run. It logs the hashes, and clears `wants_hashes`.
+        self.handle.send_marker();
+        self.wait(deadline, FollowUps::Write, &|| !ports.wants_hashes.get());
     }
 
     /// Stops the run's threads, saves what its effects have done, and keeps its last status. Returns the
@@ -113,17 +162,15 @@ impl<D: Declaration> Run<D> {
         let side_run_timeout = if self.has_stuck_effect() { STUCK_HALT_TIMEOUT } else { DRAIN_TIMEOUT };
         let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
         let ports = &handle.ports;
+        // A recovery that got past a stuck effect runs its effects in a second run, on the side.
         if let Some(side_run) = side_run {
             side_run.threads.stop(&side_run.handle, side_run_timeout);
         }
         threads.stop(&handle, DRAIN_TIMEOUT);
+
         write_last_follow_ups(&mut own_calls, &Leading::new(&shared, &handle, &log), ports);
-        if ports.signals.leads.get() {
-            // If a position can't be stored, the next run repeats the effect for the last calls.
-            for position in ports.effects.iter().filter_map(|it| it.position.as_ref()) {
-                drop(position.store());
-            }
-        }
+        store_effect_positions(ports);
+
         let error = ports.error();
         let status = shared.status();
         shared.update(|current| {
@@ -135,11 +182,31 @@ impl<D: Declaration> Run<D> {
     }
 }
 
+/// Whether the stages and all effects have handled the entries below `end`.
+fn is_all_handled<R>(gate: &Gate<R>, ports: &Ports, end: Sequence) -> bool {
+    gate.processed() >= end && ports.effects.iter().all(|effect| effect.next() >= end)
+}
+
+/// On the leader, stores how far each effect has got.
+fn store_effect_positions(ports: &Ports) {
+    if !ports.signals.leads.get() {
+        return;
+    }
+    for position in ports.effects.iter().filter_map(|effect| effect.position.as_ref()) {
+        // If a position can't be stored, the next run repeats the effect for the last calls.
+        drop(position.store());
+    }
+}
+
 /// Logs the last calls that the effects have made, and waits up to `FOLLOW_UP_TIMEOUT` for their commit. If
 /// such a follow-up call isn't in the log, the next run repeats its effect.
 fn write_last_follow_ups<D: Declaration>(own_calls: &mut OwnCalls, leading: &Leading<'_, D>, ports: &Ports) {
     let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;
-    while ports.is_live.get() && own_calls.write_follow_ups(leading).is_ok() {
+    while ports.is_live.get() {
+        if own_calls.write_follow_ups(leading).is_err() {
+            return;
+        }
+        // A call stays in its effect's outbox until it is committed.
         let are_all_committed = ports.effects.iter().all(|effect| lock(&effect.outbox).calls.is_empty());
         if are_all_committed || Instant::now() >= deadline {
             return;
