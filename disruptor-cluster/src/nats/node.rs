@@ -15,6 +15,7 @@ use super::room::Room;
 use super::rpc::{RETRY_DELAY, Rpc};
 use crate::Error;
 use crate::replication::checkpoint::NatsCheckpoint;
+use crate::replication::checkpoint::roster::Roster;
 use crate::replication::checkpoint::term::History;
 use crate::replication::{Command, Consistency, Host, Readiness, Status, StatusPublisher};
 
@@ -170,18 +171,8 @@ impl Node {
 
     /// Publishes the voters and the warnings to operators. A leader also logs a change of the voters.
     fn publish_voters(&mut self, checkpoint: &NatsCheckpoint) {
-        let mut voters = checkpoint.term.as_ref().map(|term| term.voters.clone()).unwrap_or_default();
-        // The vote of this node's name may still belong to a disk that it has lost.
-        if !voters.has(self.own_name(), Some(checkpoint.instance)) {
-            voters = voters.without(self.own_name());
-        }
-        let few_replicas_warning = (checkpoint.has_shrunk() && self.is_quorum()).then_some(
-            "fewer than three replicas are left, so a power failure can lose acknowledged events; add a \
-             server",
-        );
-        let warnings: Vec<_> =
-            few_replicas_warning.into_iter().chain(self.warnings.iter().map(String::as_str)).collect();
-        let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
+        let voters = self.voters_to_show(checkpoint);
+        let warning = self.warning_to_show(checkpoint);
         if checkpoint.is_leader()
             && voters.len() > 0
             && self.status_publisher.details.borrow().voters != voters.names
@@ -192,6 +183,27 @@ impl Node {
             details.voters = voters.names;
             details.warning = warning;
         });
+    }
+
+    /// Returns the voters of the current term. This node is left out if the vote of its name still belongs to
+    /// a disk that it has lost.
+    fn voters_to_show(&self, checkpoint: &NatsCheckpoint) -> Roster {
+        let voters = checkpoint.term.as_ref().map(|term| term.voters.clone()).unwrap_or_default();
+        let this_disk_votes = voters.has(self.own_name(), Some(checkpoint.instance));
+        if this_disk_votes { voters } else { voters.without(self.own_name()) }
+    }
+
+    /// Returns all warnings as one text, or `None` if there are none.
+    fn warning_to_show(&self, checkpoint: &NatsCheckpoint) -> Option<String> {
+        let mut warnings: Vec<&str> = Vec::new();
+        if checkpoint.has_shrunk() && self.is_quorum() {
+            warnings.push(
+                "fewer than three replicas are left, so a power failure can lose acknowledged events; add a \
+                 server",
+            );
+        }
+        warnings.extend(self.warnings.iter().map(String::as_str));
+        if warnings.is_empty() { None } else { Some(warnings.join("; ")) }
     }
 
     /// Returns the host's readiness. A damaged replica is never ready.

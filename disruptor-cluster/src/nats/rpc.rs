@@ -223,16 +223,21 @@ impl Rpc {
     /// such leader was heard in time. `Ok(None)` means that NATS has failed, so it is unknown whether there
     /// is one.
     pub(super) async fn serving_term(&self, lease: Duration) -> Result<Option<TermBeat>, Elapsed> {
-        let serving = async {
-            let mut beats = self.subscribe_beats().await.ok()?;
-            loop {
-                let term = self.read_beat(&beats.next().await?).and_then(|heartbeat| heartbeat.term);
-                if let Some(term) = term.filter(|it| it.is_serving) {
-                    return Some(term);
-                }
+        tokio::time::timeout(lease / 2, self.next_serving_term()).await
+    }
+
+    /// Listens to heartbeats until one comes from a leader that accepts events. Returns `None` if NATS fails.
+    async fn next_serving_term(&self) -> Option<TermBeat> {
+        let mut beats = self.subscribe_beats().await.ok()?;
+        while let Some(message) = beats.next().await {
+            if let Some(heartbeat) = self.read_beat(&message)
+                && let Some(term) = heartbeat.term
+                && term.is_serving
+            {
+                return Some(term);
             }
-        };
-        tokio::time::timeout(lease / 2, serving).await
+        }
+        None
     }
 
     /// Sends an ack to the leader. The fields that earlier versions don't know follow as a second value.

@@ -167,16 +167,26 @@ impl<M: MessageType> Engine<M> {
     pub fn is_idle(&self) -> bool {
         match &self.backend {
             Backend::Memory(ring) => ring.is_idle(&self.agents),
-            Backend::Durable(stream, _) => {
-                // An agent may publish while the others are checked, so the end must be the same afterwards.
-                let next = stream.next_sequence();
-                let is_done = |agent: Status| agent.lag == 0 && agent.message.is_none() && agent.outbox == 0;
-                stream.committed() == next
-                    && !self.agents.iter().any(|agent| agent.progress.is_starting())
-                    && self.agents().into_iter().all(is_done)
-                    && stream.next_sequence() == next
-            }
+            Backend::Durable(stream, _) => self.is_idle_on_stream(stream),
         }
+    }
+
+    /// Whether all messages of a durable engine are committed, and its agents are done with them.
+    fn is_idle_on_stream(&self, stream: &Stream) -> bool {
+        let end = stream.next_sequence();
+        if stream.committed() != end || !self.are_agents_done() {
+            return false;
+        }
+        // An agent may have published while the others were checked.
+        stream.next_sequence() == end
+    }
+
+    /// Whether all agents have started, and have nothing left to handle or to publish.
+    fn are_agents_done(&self) -> bool {
+        if self.agents.iter().any(|agent| agent.progress.is_starting()) {
+            return false;
+        }
+        self.agents().into_iter().all(|agent| agent.lag == 0 && agent.message.is_none() && agent.outbox == 0)
     }
 
     /// Tells an agent, with all its workers, to pause, resume, drain or reload. The command is ordered with
@@ -193,8 +203,7 @@ impl<M: MessageType> Engine<M> {
             let known = self.order.iter().map(|(name, _)| name.clone()).collect();
             return Err(ControlError::Unknown { agent: agent.to_owned(), known });
         }
-        let is_drained = |it: &Arc<Shared>| it.progress.state() == AgentState::Stopped && !it.stops();
-        if control == Control::Reload && self.agents.iter().filter(|it| it.agent == agent).all(is_drained) {
+        if control == Control::Reload && self.is_agent_drained(agent) {
             return Err(ControlError::Drained { agent: agent.to_owned() });
         }
         match &self.backend {
@@ -206,6 +215,14 @@ impl<M: MessageType> Engine<M> {
         }
     }
 
+    /// Whether all workers of this agent have stopped, although the engine hasn't told them to stop.
+    fn is_agent_drained(&self, agent: &str) -> bool {
+        let mut workers = self.agents.iter().filter(|worker| worker.agent == agent);
+        workers.all(|worker| worker.progress.state() == AgentState::Stopped && !worker.stops())
+    }
+
+    /// Passes a command to an agent of an in-memory engine. Fails for a drain of an agent that has downstream
+    /// agents.
     fn control_in_memory(
         &self,
         ring: &ring::Ring<M>,
@@ -221,13 +238,18 @@ impl<M: MessageType> Engine<M> {
             return Ok(Receipt::in_memory(next - 1));
         }
         // Downstream agents would receive the messages that a drained agent hasn't handled.
-        let downstream = self.order.iter().find(|(_, upstream)| upstream.iter().any(|name| name == agent));
         if control == Control::Drain
-            && let Some((later, _)) = downstream
+            && let Some(later) = self.first_agent_after(agent)
         {
-            return Err(ControlError::HasLater { agent: agent.to_owned(), later: later.clone() });
+            return Err(ControlError::HasLater { agent: agent.to_owned(), later: later.to_owned() });
         }
         Ok(ring.control(agent, control)?)
+    }
+
+    /// Returns the name of the first agent that is directly downstream of this one, if there is one.
+    fn first_agent_after(&self, agent: &str) -> Option<&str> {
+        let (later, _) = self.order.iter().find(|(_, upstream)| upstream.iter().any(|name| name == agent))?;
+        Some(later.as_str())
     }
 
     /// Stops all agents, and waits up to `limit` for them. Publishers get

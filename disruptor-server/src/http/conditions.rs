@@ -31,12 +31,27 @@ fn joined(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     if values.is_empty() { None } else { Some(values.join(",")) }
 }
 
-/// Whether a list of tags has `*` or the current tag. Quotes are optional, as they are in a publish request.
+/// Whether a list of tags has `*` or the current tag.
 fn has_tag(list: &str, current: Option<&str>, comparison: Comparison) -> bool {
-    list.split(',').map(str::trim).any(|tag| {
-        let listed = if comparison == Comparison::Weak { tag.strip_prefix("W/").unwrap_or(tag) } else { tag };
-        tag == "*" || current.is_some_and(|current| current.trim_matches('"') == listed.trim_matches('"'))
-    })
+    let is_current = |listed: &str| current.is_some_and(|current| is_same_tag(listed, current, comparison));
+    list.split(',').map(str::trim).any(|listed| listed == "*" || is_current(listed))
+}
+
+/// Whether a tag in a request names the current tag. Quotes are optional, as they are in a publish request.
+fn is_same_tag(listed: &str, current: &str, comparison: Comparison) -> bool {
+    let listed = match comparison {
+        Comparison::Strong => listed,
+        Comparison::Weak => listed.strip_prefix("W/").unwrap_or(listed),
+    };
+    listed.trim_matches('"') == current.trim_matches('"')
+}
+
+/// Returns the response to a request whose `If-Match` doesn't have the current tag.
+fn precondition_failed(current: Option<&str>) -> Response {
+    let found = current.map_or("the response has no ETag".to_owned(), |tag| format!("the ETag is {tag}"));
+    let detail = format!("If-Match doesn't hold, because {found}");
+    let failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
+    failure.help("read again without the header").into_response()
 }
 
 impl Conditions {
@@ -61,12 +76,9 @@ impl Conditions {
         }
         let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
         if self.if_match.as_ref().is_some_and(|list| !has_tag(list, tag, Comparison::Strong)) {
-            let found = tag.map_or("the response has no ETag".to_owned(), |tag| format!("the ETag is {tag}"));
-            let detail = format!("If-Match doesn't hold, because {found}");
-            let failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
-            return failure.help("read again without the header").into_response();
+            return precondition_failed(tag);
         }
-        // A volatile response can change while its tag stays the same.
+        // A volatile response can change while its tag stays the same, so only `*` matches it.
         let reliable_tag = if response.extensions().get::<Volatile>().is_some() { None } else { tag };
         if self.if_none_match.as_ref().is_some_and(|list| has_tag(list, reliable_tag, Comparison::Weak)) {
             response.headers_mut().remove(CONTENT_TYPE);

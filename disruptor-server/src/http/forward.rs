@@ -20,6 +20,7 @@ use futures_util::future::BoxFuture;
 use http_body_util::{BodyDataStream, BodyExt};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
+use hyper_util::client::legacy::ResponseFuture;
 
 use super::access::{Caller, ServedBy};
 use super::body::refuse;
@@ -107,18 +108,14 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let cluster = app.cluster.as_ref()?;
     let (rule, name) = RULES.find(method, uri.path()).ok()?;
     let name = &*name?;
-    let service = match rule.served_by {
-        ServedBy::Any => return None,
-        ServedBy::LeaderIfAny if !cluster.is_available(name) => return None,
-        ServedBy::Leader | ServedBy::LeaderIfAny | ServedBy::Connection => None,
-        // The outputs of a service are served by the service's leader.
-        ServedBy::Stages | ServedBy::StagesWithoutRedirect => {
-            app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone())
-        }
-    };
+    if !needs_leader(rule.served_by, cluster, name) {
+        return None;
+    }
+    let service = service_in_charge(rule.served_by, app, name);
+    let led_pipeline = service.as_deref().unwrap_or(name);
     // A connection is opened with GET, but can carry calls.
     let is_read = method.is_safe() && rule.served_by != ServedBy::Connection;
-    let leader = match Leader::find(app, service.as_deref().unwrap_or(name), headers).await {
+    let leader = match Leader::find(app, led_pipeline, headers).await {
         Ok(Some(leader)) => leader,
         Ok(None) => return None,
         // If the request can't be sent to a leader, this server answers a read itself.
@@ -129,6 +126,26 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
         return Some(Detour::Respond(leader.redirect(uri).unwrap_or_else(IntoResponse::into_response)));
     }
     Some(Detour::Forward(leader))
+}
+
+/// Whether a route of this pipeline is for a leader now, and not for any server.
+fn needs_leader(served_by: ServedBy, cluster: &Cluster, pipeline: &str) -> bool {
+    match served_by {
+        ServedBy::Any => false,
+        ServedBy::LeaderIfAny => cluster.is_available(pipeline),
+        ServedBy::Leader | ServedBy::Connection | ServedBy::Stages | ServedBy::StagesWithoutRedirect => true,
+    }
+}
+
+/// Returns the service whose leader serves a route of this pipeline, or `None` if the pipeline's own leader
+/// does. The stages of a service's outputs run on the service's leader.
+fn service_in_charge(served_by: ServedBy, app: &App, pipeline: &str) -> Option<String> {
+    match served_by {
+        ServedBy::Stages | ServedBy::StagesWithoutRedirect => {
+            app.pipelines.get(pipeline).and_then(|it| it.pipeline.spec().service.clone())
+        }
+        ServedBy::Any | ServedBy::Leader | ServedBy::LeaderIfAny | ServedBy::Connection => None,
+    }
 }
 
 /// Whether a request may be redirected to the leader, instead of being forwarded. `ServedBy` has the reasons.
@@ -162,15 +179,18 @@ async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option
 
 /// Waits for at most [`LEADER_TIMEOUT`] until `check` returns true. Returns its last result.
 async fn wait_briefly(mut check: impl FnMut() -> bool) -> bool {
-    let mut deadline = None;
-    while !check() {
-        // The clock is read only after a failed check, because the first check usually succeeds.
-        if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + LEADER_TIMEOUT) {
-            return false;
-        }
-        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+    // The first check usually succeeds, so the clock is read only after it.
+    if check() {
+        return true;
     }
-    true
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    while Instant::now() < deadline {
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        if check() {
+            return true;
+        }
+    }
+    false
 }
 
 impl Leader {
@@ -182,21 +202,17 @@ impl Leader {
         headers: &HeaderMap,
     ) -> Result<Option<Self>, ApiError> {
         let Some(cluster) = app.cluster.clone() else { return Ok(None) };
-        let status = match wait_for_status(app, &cluster, pipeline).await {
-            Some(status) if status.role != Role::Leader => status,
-            _ => return Ok(None),
-        };
+        let Some(status) = wait_for_status(app, &cluster, pipeline).await else { return Ok(None) };
+        if status.role == Role::Leader {
+            return Ok(None);
+        }
         let other_leader = status.leader.filter(|node| node != cluster.node());
         let (Some(node), Some(url)) = (other_leader, status.url) else {
-            let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
-            return Err(ApiError::later(format!("no server leads the pipeline `{pipeline}` now{reason}")));
+            return Err(leaderless(pipeline, status.problem));
         };
         // Never forward a request twice. It could loop between servers that disagree about the leader.
         if headers.contains_key(FORWARDED_FOR) {
-            let here = cluster.node();
-            let detail = format!("the request was forwarded to `{here}`, but `{node}` leads `{pipeline}`");
-            let help = "retry; if this persists, give each server its own URL in `server.cluster.url`";
-            return Err(ApiError::later(detail).help(help));
+            return Err(misdirected(&cluster, &node, pipeline));
         }
         let url = reachable(&url, || {
             let members = cluster.membership.members();
@@ -232,18 +248,8 @@ impl Leader {
     ) -> Result<Response, ApiError> {
         let node = self.node.clone();
         let address = self.address(request.uri())?;
-        let connection = request.extensions_mut().remove::<Connection>();
-        if let Some(connection) = &connection
-            && is_waiting_pull(request.uri())
-        {
-            // Closing the connection to the leader cancels the pull, so a worker that has gone gets no
-            // events.
-            connection.end_when_closed();
-        }
-        let upgrade = match request.extensions_mut().remove::<OnUpgrade>() {
-            Some(upgrade) if request.uri().path().ends_with("/connect") => Some(upgrade),
-            _ => None,
-        };
+        let connection = take_connection(&mut request);
+        let upgrade = take_upgrade(&mut request);
         self.readdress(app, caller, &mut request, address, upgrade.is_some())?;
 
         let pool = app
@@ -252,20 +258,14 @@ impl Leader {
             .map_err(|detail| ApiError::later(detail).help("set `server.cluster.ca_file` to a PEM file"))?;
         let sent = pool.request(request);
         let leader = Arc::new(self);
-        let mut abandoned = Box::pin(Arc::clone(&leader).abandoned(Arc::clone(app)));
-        let outcome: Result<Response<Incoming>, ApiError> = tokio::select! {
-            biased;
-            result = sent => match result {
-                Ok(response) => Ok(response),
-                Err(error) if error.is_connect() => Err(unreachable(&node, &error)),
-                Err(error) => Err(unanswered(&node, &cause(&error))),
-            },
-            reason = &mut abandoned => Err(unanswered(&node, reason)),
-        };
+        let mut abandoned: BoxFuture<'static, &'static str> =
+            Box::pin(Arc::clone(&leader).abandoned(Arc::clone(app)));
+        let outcome = wait_for_response(sent, &node, &mut abandoned).await;
         let response = match outcome {
             Ok(response) => response,
             Err(failure) => return Err(leader.after_failover(failure).await),
         };
+
         if response.status() == StatusCode::TEMPORARY_REDIRECT {
             // A redirect means that the other server has just handed over the leadership, and runs an older
             // version that redirects instead of forwarding.
@@ -274,19 +274,7 @@ impl Leader {
         if let Some(upgrade) = upgrade
             && response.status() == StatusCode::SWITCHING_PROTOCOLS
         {
-            let memory =
-                app.memory.client(caller.address).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
-            let memory =
-                memory.ok_or_else(|| refuse(app, "the server has no memory to relay a connection now"))?;
-            let headers = select_headers(response.headers(), &upgrade::HEADERS);
-            tokio::spawn(async move {
-                let _held = (connection, memory);
-                tokio::select! {
-                    () = upgrade::relay(upgrade, hyper::upgrade::on(response)) => {}
-                    _ = abandoned => {}
-                }
-            });
-            return Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response());
+            return start_relay(app, caller, connection, upgrade, response, abandoned);
         }
         pass_back(response, node, abandoned).await
     }
@@ -342,24 +330,94 @@ impl Leader {
         let sent_at = Instant::now();
         let reason = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if app.is_stopping() {
-                break "this server stops";
-            }
-            let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
-            if leader.as_ref() != Some(&self.node) {
-                break "it no longer leads the pipeline";
-            }
-            if sent_at.elapsed() >= SILENCE_TIMEOUT && self.is_silent() {
-                break "this server no longer hears from it";
+            if let Some(reason) = self.reason_to_give_up(&app, sent_at) {
+                break reason;
             }
         };
+        self.wait_for_last_responses().await;
+        reason
+    }
+
+    /// Returns why this server should stop waiting for a request that it has sent at `sent_at`, if it should.
+    fn reason_to_give_up(&self, app: &App, sent_at: Instant) -> Option<&'static str> {
+        if app.is_stopping() {
+            return Some("this server stops");
+        }
+        let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
+        if leader.as_ref() != Some(&self.node) {
+            return Some("it no longer leads the pipeline");
+        }
+        if sent_at.elapsed() >= SILENCE_TIMEOUT && self.is_silent() {
+            return Some("this server no longer hears from it");
+        }
+        None
+    }
+
+    /// Gives the leader up to `DRAIN_TIMEOUT` to respond to the requests that it has accepted.
+    async fn wait_for_last_responses(&self) {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         // A leader that is gone won't respond, unlike one that has handed over.
         while Instant::now() < deadline && !self.cluster.has_lost(&self.node) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        reason
     }
+}
+
+/// Takes the client's connection out of a request. A pull that may wait is made to end when that connection
+/// closes.
+fn take_connection(request: &mut Request<Body>) -> Option<Connection> {
+    let connection = request.extensions_mut().remove::<Connection>()?;
+    if is_waiting_pull(request.uri()) {
+        // Closing the connection to the leader cancels the pull, so a worker that has gone gets no events.
+        connection.end_when_closed();
+    }
+    Some(connection)
+}
+
+/// Takes the upgrade out of a request, and returns it if the request opens a WebSocket to a service.
+fn take_upgrade(request: &mut Request<Body>) -> Option<OnUpgrade> {
+    let upgrade = request.extensions_mut().remove::<OnUpgrade>()?;
+    if request.uri().path().ends_with("/connect") { Some(upgrade) } else { None }
+}
+
+/// Waits for the head of the response from the leader `node`. Fails if `abandoned` completes first.
+async fn wait_for_response(
+    sent: ResponseFuture,
+    node: &str,
+    abandoned: &mut BoxFuture<'static, &'static str>,
+) -> Result<Response<Incoming>, ApiError> {
+    tokio::select! {
+        biased;
+        result = sent => match result {
+            Ok(response) => Ok(response),
+            Err(error) if error.is_connect() => Err(unreachable(node, &error)),
+            Err(error) => Err(unanswered(node, &cause(&error))),
+        },
+        reason = abandoned => Err(unanswered(node, reason)),
+    }
+}
+
+/// Spawns a task that relays a WebSocket between the client and the leader, until it closes or `abandoned`
+/// completes. Returns the response that accepts the client's upgrade.
+fn start_relay(
+    app: &Shared,
+    caller: Caller,
+    connection: Option<Connection>,
+    client: OnUpgrade,
+    accepted: Response<Incoming>,
+    abandoned: BoxFuture<'static, &'static str>,
+) -> Result<Response, ApiError> {
+    let memory = app.memory.client(caller.address).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
+    let memory = memory.ok_or_else(|| refuse(app, "the server has no memory to relay a connection now"))?;
+    let headers = select_headers(accepted.headers(), &upgrade::HEADERS);
+    tokio::spawn(async move {
+        let _held = (connection, memory);
+        tokio::select! {
+            () = upgrade::relay(client, hyper::upgrade::on(accepted)) => {}
+            _ = abandoned => {}
+        }
+    });
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
 /// Returns the response of the leader `node` as the client gets it. Its body ends when `abandoned` completes.
@@ -400,16 +458,23 @@ impl Streamed {
         // The state becomes `None` after an error, so that the body ends.
         Body::from_stream(futures_util::stream::unfold(Some(self), async |streamed| {
             let mut streamed = streamed?;
-            let next = tokio::select! {
-                biased;
-                reason = &mut streamed.abandoned => Err(reason.to_owned()),
-                next = streamed.lines.next() => next?.map_err(|error| cause(&error)),
+            let next = streamed.next_line().await?;
+            let (line, rest) = match next {
+                Ok(line) => (line, Some(streamed)),
+                Err(reason) => (Bytes::from(unanswered(&streamed.node, &reason).to_line()), None),
             };
-            Some(match next {
-                Ok(line) => (Ok::<_, Infallible>(line), Some(streamed)),
-                Err(reason) => (Ok(Bytes::from(unanswered(&streamed.node, &reason).to_line())), None),
-            })
+            Some((Ok::<_, Infallible>(line), rest))
         }))
+    }
+
+    /// Waits for the leader's next line, or for the reason why none will come. Returns `None` at the regular
+    /// end of the response.
+    async fn next_line(&mut self) -> Option<Result<Bytes, String>> {
+        tokio::select! {
+            biased;
+            reason = &mut self.abandoned => Some(Err(reason.to_owned())),
+            next = self.lines.next() => next.map(|line| line.map_err(|error| cause(&error))),
+        }
     }
 }
 
@@ -453,6 +518,20 @@ fn is_certificate_error(error: &(dyn Error + 'static)) -> bool {
         return is_certificate_error(wrapped);
     }
     error.source().is_some_and(is_certificate_error)
+}
+
+/// Returns the error for a pipeline that has no leader, with the replica's problem if it has one.
+fn leaderless(pipeline: &str, problem: Option<String>) -> ApiError {
+    let reason = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
+    ApiError::later(format!("no server leads the pipeline `{pipeline}` now{reason}"))
+}
+
+/// Returns the error for a request that was forwarded to this server, although `node` leads the pipeline.
+fn misdirected(cluster: &Cluster, node: &str, pipeline: &str) -> ApiError {
+    let here = cluster.node();
+    let detail = format!("the request was forwarded to `{here}`, but `{node}` leads `{pipeline}`");
+    let help = "retry; if this persists, give each server its own URL in `server.cluster.url`";
+    ApiError::later(detail).help(help)
 }
 
 /// Returns the error for a leader that this server can't connect to. The request wasn't sent, so the client

@@ -197,24 +197,34 @@ impl View {
     /// the memory, and tries the same event again.
     pub(crate) fn try_pass(&mut self, event: &Event<'_>) -> Option<Passage> {
         self.allowance.event_bytes = self.published_bytes.unwrap_or(event.payload().len());
-        // The grant is the memory that a filter may use. A retry continues with the grant that it waited for.
-        // A first try scales the grant with the event, because a large event usually needs more memory.
-        let mut grant = self.wanted_bytes.take().unwrap_or(event.payload().len() * GRANT_FACTOR);
+        // A retry continues with the memory that it waited for. A first try scales the memory with the event,
+        // because a large event usually needs more.
+        let mut wanted = self.wanted_bytes.take().unwrap_or(event.payload().len() * GRANT_FACTOR);
         loop {
-            if grant > UNRESERVED_BYTES {
-                grant = grant.min(self.max_grant());
-                if !self.memory.try_resize(grant) {
-                    self.wanted_bytes = Some(grant);
-                    return None;
+            let grant = self.try_grant(wanted)?;
+            match self.apply_with_grant(event, grant) {
+                Passage::TooLarge(..) if grant < self.max_grant() => {
+                    wanted = self.allowance.granted_bytes * GRANT_FACTOR;
                 }
+                passage => return Some(passage),
             }
-            let passage = self.apply_with_grant(event, grant);
-            let may_fit_larger_grant = matches!(passage, Passage::TooLarge(..)) && grant < self.max_grant();
-            if !may_fit_larger_grant {
-                return Some(passage);
-            }
-            grant = self.allowance.granted_bytes * GRANT_FACTOR;
         }
+    }
+
+    /// Returns the grant, which is the memory that a filter may use: `wanted`, up to a limit. A large grant
+    /// is reserved first. If the budget has no room, this notes the grant in `wanted_bytes`, and returns
+    /// `None`.
+    #[inline]
+    fn try_grant(&mut self, wanted: usize) -> Option<usize> {
+        if wanted <= UNRESERVED_BYTES {
+            return Some(wanted);
+        }
+        let grant = wanted.min(self.max_grant());
+        if !self.memory.try_resize(grant) {
+            self.wanted_bytes = Some(grant);
+            return None;
+        }
+        Some(grant)
     }
 
     /// Runs an event through all stages once with a grant of this many bytes, and then gives the reserved
@@ -260,29 +270,39 @@ impl View {
     /// Runs the consumer's current event through all stages without blocking the task's thread for long.
     /// Dropping the future stops the evaluation. Returns `None` if the event can't be read.
     pub(crate) async fn pass_async(mut self, mut consumer: Consumer) -> Option<(Self, Passage)> {
-        // First try the filters on this thread, and abort at the first stop check. Most filters finish before
-        // that check. If they don't, or must wait for memory, `passage` is `None`, and the loop reruns them
-        // on a blocking thread.
+        // Most filters finish before their first stop check. So try them on this thread, up to that check.
         self.stop_when(Arc::new(|| true));
-        let mut passage = self.try_pass(&consumer.current().ok()?).filter(|it| *it != Passage::Interrupted);
-        let stop = StopOnDrop(Arc::default());
-        let is_dropped = Arc::clone(&stop.0);
-        // Relaxed: the flag guards no other data.
-        self.stop_when(Arc::new(move || is_dropped.load(Ordering::Relaxed)));
+        let first_try = self.try_pass(&consumer.current().ok()?);
+        let _stop = self.stop_on_drop();
+        if let Some(passage) = first_try.filter(|it| *it != Passage::Interrupted) {
+            return Some((self, passage));
+        }
+        // The filters take long, or must wait for memory. Rerun them on a blocking thread.
         loop {
-            if let Some(passage) = passage {
-                return Some((self, passage));
-            }
-            // Reserve memory before starting a blocking thread, so that the budget also limits the number of
-            // these threads.
+            // Reserve memory before starting the thread, so that the budget also limits the number of these
+            // threads.
             self.wanted_bytes.get_or_insert(UNRESERVED_BYTES * GRANT_FACTOR);
             self.reserve_async().await;
-            (passage, self, consumer) = unblock(move || {
+            let (passage, returned_view, returned_consumer) = unblock(move || {
                 let passage = self.try_pass(&consumer.current().expect("it was decoded before"));
                 (passage, self, consumer)
             })
             .await;
+            self = returned_view;
+            consumer = returned_consumer;
+            if let Some(passage) = passage {
+                return Some((self, passage));
+            }
         }
+    }
+
+    /// Replaces the stop check with one that stops the view once the result is dropped.
+    fn stop_on_drop(&mut self) -> StopOnDrop {
+        let stop = StopOnDrop(Arc::default());
+        let is_dropped = Arc::clone(&stop.0);
+        // Relaxed: the flag guards no other data.
+        self.stop_when(Arc::new(move || is_dropped.load(Ordering::Relaxed)));
+        stop
     }
 
     /// Runs an event through all stages once, within the memory that is granted now.

@@ -18,6 +18,22 @@ fn as_json<T: JsonSchema>(direction: Direction) -> StoredType {
     StoredType::of::<T>(None, direction)
 }
 
+/// Reads the types that a contract's file records. A missing file records none.
+fn read_history(file: &Path) -> Result<History, String> {
+    let text = match fs::read_to_string(file) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(History::default()),
+        Err(error) if error.kind() == ErrorKind::InvalidData => return Err(damaged(&error)),
+        Err(error) => return Err(format!("the file can't be read: {error}")),
+    };
+    // An editor may have added a byte order mark.
+    serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| damaged(&error))
+}
+
+fn damaged(error: &dyn std::fmt::Display) -> String {
+    format!("this isn't a contract in UTF-8 ({error}): restore the file from version control")
+}
+
 /// The contract. A server publishes these schemas as OpenAPI. They are also stored with the data, and a later
 /// build doesn't start unless its types can read what all earlier ones have written.
 impl<D: Declaration> Builder<D> {
@@ -103,24 +119,14 @@ impl<D: Declaration> Builder<D> {
         if self.config.contract.parts.is_empty() {
             return Err("the service has no contract: call `schemas` on its builder".to_owned());
         }
-        let damaged = |error: &dyn std::fmt::Display| {
-            format!("this isn't a contract in UTF-8 ({error}): restore the file from version control")
-        };
-        let stored = match fs::read_to_string(file) {
-            Ok(text) => {
-                // An editor may have added a byte order mark.
-                serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| damaged(&error))?
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => History::default(),
-            Err(error) if error.kind() == ErrorKind::InvalidData => return Err(damaged(&error)),
-            Err(error) => return Err(format!("the file can't be read: {error}")),
-        };
+        let stored = read_history(file)?;
         let mut history = stored.clone();
         let name_as_key = str::to_owned;
         history.admit(&self.config.contract, name_as_key, Rollback::JudgedByTypes)?;
         if history == stored {
             return Ok(());
-        } else if !may_write {
+        }
+        if !may_write {
             return Err(
                 "the file lacks this build's types: run this test without `CI`, and commit the file".into()
             );

@@ -19,12 +19,9 @@ pub(crate) const NOTES: [&str; 2] = ["snapshot-0", "snapshot-1"];
 /// # Errors
 /// Returns a [`Failure`] if the log or its snapshots can't be read.
 pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
-    let moved_at = match Manifest::load(log) {
-        Ok(manifest) => manifest.map_or(0, |manifest| manifest.moved_at()),
-        // If the manifest is damaged, the snapshots have its copy.
-        Err(_) => candidates(log)?.first().map_or(0, |newest| newest.moved_at),
-    };
-    if log.first_sequence().map_err(Failure::storage)? == 0 && moved_at == 0 {
+    let moved_at = last_move_of_states(log)?;
+    let has_whole_log = log.first_sequence().map_err(Failure::storage)? == 0;
+    if has_whole_log && moved_at == 0 {
         return Ok(0);
     }
     // Start at the older snapshot, unless that is from before the states were moved to other workers.
@@ -36,14 +33,28 @@ pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
     Ok(produced.count as Sequence)
 }
 
+/// Returns the sequence at which a reshard has last moved states to other workers, or 0 if none has.
+fn last_move_of_states(log: &Stream) -> Result<Sequence, Failure> {
+    match Manifest::load(log) {
+        Ok(manifest) => Ok(manifest.map_or(0, |manifest| manifest.moved_at())),
+        // If the manifest is damaged, the snapshots have its copy.
+        Err(_) => Ok(candidates(log)?.first().map_or(0, |newest| newest.moved_at)),
+    }
+}
+
 /// Like [`first_output`], for a new replica that only needs the outputs from the sequence `needed` on. The
 /// replica can then start from the newest snapshot before that output, instead of replaying the whole log.
 ///
 /// # Errors
 /// Fails like [`first_output`].
 pub fn first_output_for(log: &Stream, needed: Sequence) -> Result<Sequence, Failure> {
-    let mut counts = candidates(log)?.into_iter().map(|it| it.produced.count as Sequence);
-    counts.find(|count| *count <= needed).map_or_else(|| first_output(log), Ok)
+    for snapshot in candidates(log)? {
+        let next_output = snapshot.produced.count as Sequence;
+        if next_output <= needed {
+            return Ok(next_output);
+        }
+    }
+    first_output(log)
 }
 
 /// Returns the sequence at which the newest snapshot ends, even if the log doesn't reach that far.
@@ -119,17 +130,19 @@ impl Store {
         self.log.save_note(NOTES[note], bytes).map_err(Failure::storage)?;
         self.newest = Some(Stored { note, next });
         if let Some(previous) = previous {
-            // Keep the calls in the id window too, because after a restart the log rebuilds its ids by
-            // reading those calls. A retention by age takes precedence, because it limits how long a call may
-            // be stored.
-            let ids_from =
-                if self.log.retention_age().is_some() { next } else { next - self.log.id_window() };
-            let kept_from = previous.next.min(ids_from);
+            let kept_from = previous.next.min(self.first_kept_for_ids(next));
             assert!(kept_from <= next, "retention keeps the entries that follow the new snapshot");
             self.hold.advance(kept_from);
             self.hold.store().map_err(Failure::storage)?;
         }
         Ok(())
+    }
+
+    /// Returns the first entry that must stay for its id, given a new snapshot that ends at `next`. After a
+    /// restart, the log rebuilds its ids by reading the calls in the id window.
+    fn first_kept_for_ids(&self, next: Sequence) -> Sequence {
+        // A retention by age takes precedence, because it limits how long a call may be stored.
+        if self.log.retention_age().is_some() { next } else { next - self.log.id_window() }
     }
 
     /// Finds the newest usable snapshot in the notes. Returns `None` if there is none, if the notes can't be

@@ -13,17 +13,23 @@ use crate::raft::formats::types::Key;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Returns the rival of the list of pipelines, if that rival prevails. This node must then take no events.
+fn prevailing_rival_of_list(node: &Node) -> Option<Rival> {
+    let list = node.replica(&Key::REGISTRY).ok()?;
+    lock(&list.rival).clone().filter(|it| it.prevails)
+}
+
 impl Replica {
-    /// Returns a conflicting history, if one concerns this replica. A pipeline's leader returns the rival
-    /// that its own surveys have found, if any. Otherwise this returns the rival of the list of pipelines, if
-    /// that rival prevails. This node must then take no events.
+    /// Returns a conflicting history, if one concerns this replica.
     pub(crate) fn rival(&self, node: &Node) -> Option<Rival> {
-        let own = lock(&self.rival).clone();
-        if own.is_some() && self.key != Key::REGISTRY && self.leading().is_some() {
-            return own;
-        }
-        let list = node.replica(&Key::REGISTRY).ok()?;
-        lock(&list.rival).clone().filter(|it| it.prevails)
+        self.rival_of_led_pipeline().or_else(|| prevailing_rival_of_list(node))
+    }
+
+    /// Returns the rival that this replica's own surveys have found, if it leads a pipeline.
+    fn rival_of_led_pipeline(&self) -> Option<Rival> {
+        let found = lock(&self.rival).clone()?;
+        let leads_pipeline = self.key != Key::REGISTRY && self.leading().is_some();
+        leads_pipeline.then_some(found)
     }
 
     /// Keeps `self.rival` up to date. While some connected node doesn't follow this replica, it surveys the
@@ -35,11 +41,9 @@ impl Replica {
         let mut watchers = self.watchers.subscribe();
         loop {
             peers.mark_unchanged();
-            let follows =
-                |disk| watchers.borrow().values().any(|it| it.member.disk == disk && it.left.is_none());
-            let is_followed_by_all = self.endpoint.peers.all().iter().all(|peer| follows(peer.member.disk));
-            if is_followed_by_all {
+            if self.is_followed_by_all_peers() {
                 *lock(&self.rival) = None;
+                // No survey is needed until the connected nodes or the followers change.
                 tokio::select! {
                     biased;
                     _ = peers.changed() => {}
@@ -48,12 +52,23 @@ impl Replica {
             } else {
                 self.survey_rivals().await;
             }
-            let interval = if self.key == Key::REGISTRY {
-                SURVEY_INTERVAL
-            } else {
-                self.turns.idle_interval().max(SURVEY_INTERVAL)
-            };
-            sleep_until(self.turns.next(interval)).await;
+            sleep_until(self.turns.next(self.survey_interval())).await;
+        }
+    }
+
+    /// Whether every connected node has a replica that follows this one now.
+    fn is_followed_by_all_peers(&self) -> bool {
+        let follows =
+            |disk| self.watchers.borrow().values().any(|it| it.member.disk == disk && it.left.is_none());
+        self.endpoint.peers.all().iter().all(|peer| follows(peer.member.disk))
+    }
+
+    /// Returns the time between two surveys. A pipeline's grows with the node's number of groups.
+    fn survey_interval(&self) -> Duration {
+        if self.key == Key::REGISTRY {
+            SURVEY_INTERVAL
+        } else {
+            self.turns.idle_interval().max(SURVEY_INTERVAL)
         }
     }
 

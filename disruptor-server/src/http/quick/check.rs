@@ -52,13 +52,18 @@ fn with_fast_path(input: &[u8], chunk_bytes: usize) -> (Vec<Parsed>, Vec<u8>) {
     let mut requests = Vec::new();
     let mut read = BytesMut::new();
     let mut chunks = input.chunks(chunk_bytes);
-    loop {
-        match take_request(&mut read) {
-            Ok(Some(request)) => requests.push(parsed(request.map(Some))),
-            Ok(None) if chunks.len() > 0 => read.extend_from_slice(chunks.next().expect("one is left")),
-            Ok(None) | Err(_) => return (requests, read.iter().chain(chunks.flatten()).copied().collect()),
+    // An error means that the fast path leaves the next request to hyper.
+    while let Ok(complete) = take_request(&mut read) {
+        if let Some(request) = complete {
+            requests.push(parsed(request.map(Some)));
+        } else if let Some(chunk) = chunks.next() {
+            read.extend_from_slice(chunk);
+        } else {
+            break;
         }
     }
+    let rest = read.iter().chain(chunks.flatten()).copied().collect();
+    (requests, rest)
 }
 
 /// Checks that a connection yields the same requests with and without the fast path, however the bytes are
@@ -68,8 +73,12 @@ fn with_fast_path(input: &[u8], chunk_bytes: usize) -> (Vec<Parsed>, Vec<u8>) {
 /// If the requests differ.
 #[cfg_attr(not(feature = "_fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
 pub fn check_fast_path(input: &[u8]) {
-    let (mut requests, rest) = with_fast_path(input, input.len().max(1));
-    assert_eq!(with_fast_path(input, 1 + input.len() % 23), (requests.clone(), rest.clone()));
+    let in_one_packet = with_fast_path(input, input.len().max(1));
+    let in_small_packets = with_fast_path(input, 1 + input.len() % 23);
+    assert_eq!(in_small_packets, in_one_packet);
+
+    let (mut requests, rest) = in_one_packet;
+    // If the fast path has taken no request, hyper gets the whole input either way.
     if !requests.is_empty() {
         requests.extend(with_hyper(&rest));
         assert_eq!(requests, with_hyper(input));

@@ -29,7 +29,7 @@ use super::problem::{ApiError, OtherResponses};
 use super::target::{Route, Target};
 use super::{OnLogged, Shared};
 use crate::app::App;
-use crate::services::QueryLimits;
+use crate::services::{QueryLimits, Replied, RequestError, Responding, ServiceHost};
 use failure::failure;
 use input::{DEFAULT_TIMEOUT_SECONDS, SIZE_HELP, check_size, check_timeout, decode, no_input};
 use wait::{read_index, run_query, send_patiently, wait_for_reply};
@@ -215,34 +215,23 @@ pub(super) async fn respond(
     let max_bytes = hosted.pipeline.stream().max_event_bytes();
     // A request that waits must not keep the pipeline open.
     drop(hosted);
+
     let timeout = check_timeout(options.timeout.unwrap_or(DEFAULT_TIMEOUT_SECONDS))?;
     let id = if route == Route::Call { idempotency_key(headers)? } else { None };
-    let (body, _memory) = read_all(app, name, caller, headers, body).await.map_err(|failure| {
-        if failure.has_code(Code::TooLarge) { failure.help(SIZE_HELP) } else { failure }
-    })?;
+    let (body, _memory) = read_all(app, name, caller, headers, body).await.map_err(with_size_help)?;
     check_size(&body, max_bytes)?;
     let body = decode(body, headers)?;
+
     let arrived = Instant::now();
     let identity = access.caller();
     let replied = match route {
         Route::Call if body.is_empty() => return Err(no_input()),
         Route::Call => {
             let call = || service.backend.call(&body, id, identity.as_ref(), arrived);
-            match send_patiently(app, &service, arrived, timeout, call).await {
-                Ok(responding) => {
-                    on_logged();
-                    wait_for_reply(responding, arrived + timeout).await
-                }
-                Err(error) => Err(error),
-            }
+            call_and_wait(app, &service, arrived, timeout, call, on_logged).await
         }
         Route::Query(query) => {
-            // The sequence -1 is before the first call, so by default a query waits for no call.
-            let mut limits = QueryLimits { after: options.after.unwrap_or(-1), timeout, arrived };
-            if options.linearizable {
-                let confirmed = read_index(app, &service, limits).await?;
-                limits.after = limits.after.max(confirmed);
-            }
+            let limits = limits_of_query(app, &service, options, arrived, timeout).await?;
             run_query(app, &service, query, identity.as_ref(), &body, limits).await
         }
     };
@@ -250,6 +239,42 @@ pub(super) async fn respond(
     let mut response = Response::new(replied.text.into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
+}
+
+/// Adds the help for services to the error for a body that is too large. Other errors stay as they are.
+fn with_size_help(failure: ApiError) -> ApiError {
+    if failure.has_code(Code::TooLarge) { failure.help(SIZE_HELP) } else { failure }
+}
+
+/// Appends a call to the log with `append`, runs `on_logged`, and waits for the reply.
+async fn call_and_wait(
+    app: &App,
+    service: &ServiceHost,
+    arrived: Instant,
+    timeout: Duration,
+    append: impl Fn() -> Result<Responding, RequestError>,
+    on_logged: OnLogged<'_>,
+) -> Result<Replied, RequestError> {
+    let responding = send_patiently(app, service, arrived, timeout, append).await?;
+    on_logged();
+    wait_for_reply(responding, arrived + timeout).await
+}
+
+/// Returns which call a query must wait for, and for how long. A linearizable query asks the cluster.
+async fn limits_of_query(
+    app: &App,
+    service: &ServiceHost,
+    options: QueryOptions,
+    arrived: Instant,
+    timeout: Duration,
+) -> Result<QueryLimits, ApiError> {
+    // The sequence -1 is before the first call, so by default a query waits for no call.
+    let mut limits = QueryLimits { after: options.after.unwrap_or(-1), timeout, arrived };
+    if options.linearizable {
+        let confirmed = read_index(app, service, limits).await?;
+        limits.after = limits.after.max(confirmed);
+    }
+    Ok(limits)
 }
 
 /// Tries once to append a call to the service's log, for a request whose head has passed all checks. Returns

@@ -1,7 +1,7 @@
 //! Passes a connection's calls and queries to the service, and their outcomes to the socket.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use disruptor_api::wire::{Frame, LINEARIZABLE, MAX_QUERIES, OK, Outcome};
@@ -161,8 +161,12 @@ impl<'a> Exchange<'a> {
     /// Whether any request will still be answered.
     fn is_waiting(&self) -> bool {
         let has_outcomes = self.calls.as_ref().is_ok_and(|calls| calls.has_outcomes());
+        if has_outcomes || self.refused.is_some() {
+            return true;
+        }
+        // Requests that are still running count only until the service ends the connection.
         let has_running_requests = self.unanswered > 0 || !self.queries.is_empty();
-        has_outcomes || self.refused.is_some() || (self.expects_outcomes && has_running_requests)
+        has_running_requests && self.expects_outcomes
     }
 
     /// Receives and sends until neither can continue, and then runs the checks that are due. An error ends
@@ -199,23 +203,21 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Reads the requests that have arrived, up to one batch, starts the queries, appends the calls to the
-    /// log, and passes on a request to leave. Returns whether it has read any requests. Fails only if the
-    /// client is gone: any other error goes to `finish`.
+    /// Reads up to one batch of requests, and passes them to the service. Returns whether it has read any.
+    /// Fails only if the client is gone.
     fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
         let requests_before = self.requests;
         self.is_drained = false;
+        // The previous batch must be in the log before the next one is read.
         if self.end.is_some() || !self.admit(context) {
             return Ok(false);
         }
+        // The calls that came before an error are admitted too, so the error is handled last.
         let read = self.read(context);
-        // The session closes only after the calls that came before the request to leave.
         let has_admitted_all = self.admit(context);
-        if has_admitted_all
-            && std::mem::take(&mut self.is_leaving)
-            && let Ok(calls) = &self.calls
-        {
-            calls.leave();
+        // The session closes only after the calls that came before the request to leave.
+        if has_admitted_all {
+            self.leave_if_asked();
         }
         match read {
             Err(End::Gone) => return Err(End::Gone),
@@ -223,6 +225,18 @@ impl<'a> Exchange<'a> {
             Ok(()) => {}
         }
         Ok(self.requests != requests_before)
+    }
+
+    /// Passes on the client's request to close its session, if there is a new one.
+    #[inline]
+    fn leave_if_asked(&mut self) {
+        if !self.is_leaving {
+            return;
+        }
+        self.is_leaving = false;
+        if let Ok(calls) = &self.calls {
+            calls.leave();
+        }
     }
 
     /// Handles the frames that have arrived, as far as there is room.
@@ -277,16 +291,27 @@ impl<'a> Exchange<'a> {
     }
 
     /// Whether there is room for another frame. `window` is the number of calls that may be unanswered. The
-    /// credit alone doesn't bound them, because a client can acknowledge replies that it hasn't read.
+    /// client's credit alone doesn't bound them, because a client can acknowledge replies that it hasn't
+    /// read.
     #[inline]
     fn may_read(&mut self, window: usize) -> bool {
-        // A client with a session must show that it is alive, so its frames are read even while the window is
-        // full. That stops at a message with calls or queries, which have to wait for room.
-        let awaits_sign_of_life = self.silence.of_client.is_some() && !self.inbox.has_requests();
-        (self.unanswered < window || awaits_sign_of_life)
-            && self.queries.len() <= MAX_QUERIES
-            && self.refused.is_none()
-            && self.socket.may_grow(self.calls.as_ref().map_or(0, |calls| calls.staged_bytes()))
+        if self.unanswered >= window && !self.awaits_sign_of_life() {
+            return false;
+        }
+        if self.queries.len() > MAX_QUERIES || self.refused.is_some() {
+            return false;
+        }
+        let staged_bytes = self.calls.as_ref().map_or(0, |calls| calls.staged_bytes());
+        self.socket.may_grow(staged_bytes)
+    }
+
+    /// Whether frames are read even while too many calls are unanswered. They are for a client with a
+    /// session, which must show that it is alive. That stops at a message with calls or queries, which have
+    /// to wait for room.
+    #[inline]
+    fn awaits_sign_of_life(&self) -> bool {
+        let has_session = self.silence.of_client.is_some();
+        has_session && !self.inbox.has_requests()
     }
 
     /// Drops a running query, so that queries that nobody waits for can't keep the server from reading calls.
@@ -299,103 +324,146 @@ impl<'a> Exchange<'a> {
 
     /// Appends the staged calls to the log. Returns false if some remain, or the connection ends.
     fn admit(&mut self, context: &mut Context<'_>) -> bool {
-        let Ok(calls) = &mut self.calls else { return true };
+        match self.poll_admit(context) {
+            Poll::Ready(Ok(())) => true,
+            Poll::Ready(Err(error)) => {
+                self.finish(self.peer.interruption(error));
+                false
+            }
+            Poll::Pending => false,
+        }
+    }
+
+    /// Tries to append the staged calls to the log. While the service is busy, this is pending, and tries
+    /// again whenever the service has made progress.
+    #[inline]
+    fn poll_admit(&mut self, context: &mut Context<'_>) -> Poll<Result<(), CallError>> {
+        let Ok(calls) = &mut self.calls else { return Poll::Ready(Ok(())) };
         if calls.staged_bytes() == 0 {
-            return true;
+            return Poll::Ready(Ok(()));
+        }
+        let arrived = self.busy.as_ref().map_or(self.inbox.arrived, |busy| busy.arrived);
+        if self.busy.is_none() {
+            // Most batches are admitted at once, so the first attempt doesn't listen for progress. It may
+            // therefore miss some, and is repeated without waiting.
+            match calls.admit(self.inbox.acknowledged, arrived) {
+                Err(CallError::Busy) => {}
+                result => return Poll::Ready(result),
+            }
         }
         loop {
-            if let Some(busy) = &mut self.busy
-                && busy.changed.poll_unpin(context).is_pending()
-            {
-                return false;
+            if let Some(busy) = &mut self.busy {
+                ready!(busy.changed.poll_unpin(context));
             }
-            // Most batches are admitted at once, so only a second attempt listens for changes.
-            let (arrived, changed) = match self.busy.take() {
-                Some(busy) => (busy.arrived, Some(self.peer.service.backend.changed())),
-                None => (self.inbox.arrived, None),
-            };
+            let changed = self.peer.service.backend.changed();
+            self.busy = None;
             match calls.admit(self.inbox.acknowledged, arrived) {
-                Ok(()) => return true,
-                Err(CallError::Busy) => {
-                    // After the first refusal, a future that is ready makes the loop try again at once.
-                    let changed = changed.unwrap_or_else(|| Box::pin(async {}));
-                    self.busy = Some(Busy { arrived, changed });
-                }
-                Err(error) => {
-                    self.finish(self.peer.interruption(error));
-                    return false;
-                }
+                Err(CallError::Busy) => self.busy = Some(Busy { arrived, changed }),
+                result => return Poll::Ready(result),
             }
         }
     }
 
     /// Sends the outcomes that have arrived, as far as the socket takes them. Returns whether there were any.
     fn send(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
-        if self.expects_outcomes
-            && let Ok(calls) = &mut self.calls
-            && let Err(error) = calls.poll_outcomes(self.inbox.acknowledged, context)
-        {
-            self.expects_outcomes = false;
-            self.finish(self.peer.interruption(error));
-        }
+        self.collect_outcomes(context);
         let mut has_written = false;
         loop {
             while self.socket.has_room() && self.write_outcomes(context) {
                 has_written = true;
             }
-            let has_run_out_of_outcomes = self.socket.has_room();
-            let is_blocked = self.socket.poll_send(context)?.is_pending() && !self.socket.has_room();
-            if has_run_out_of_outcomes || is_blocked {
+            // Only a full message can have left outcomes behind.
+            let has_written_all = self.socket.has_room();
+            let takes_more = self.flush(context)?;
+            if has_written_all || !takes_more {
                 return Ok(has_written);
             }
         }
     }
 
+    /// Takes the calls' new outcomes from the service. After an error, no more are expected, and the
+    /// connection begins to end.
+    #[inline]
+    fn collect_outcomes(&mut self, context: &mut Context<'_>) {
+        if !self.expects_outcomes {
+            return;
+        }
+        let Ok(calls) = &mut self.calls else { return };
+        if let Err(error) = calls.poll_outcomes(self.inbox.acknowledged, context) {
+            self.expects_outcomes = false;
+            self.finish(self.peer.interruption(error));
+        }
+    }
+
+    /// Sends as much of the outgoing message as the socket takes. Returns whether more frames fit now.
+    #[inline]
+    fn flush(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
+        let has_sent_all = self.socket.poll_send(context)?.is_ready();
+        Ok(has_sent_all || self.socket.has_room())
+    }
+
     /// Appends the first of these that is ready to the outgoing message: the error of a refused call, a batch
     /// of replies to calls, or the answer to one query. Returns false if nothing is ready.
     fn write_outcomes(&mut self, context: &mut Context<'_>) -> bool {
+        self.write_refusal() || self.write_replies() || self.write_answer(context)
+    }
+
+    /// Appends the error of a refused call. Returns false if there is none.
+    #[inline]
+    fn write_refusal(&mut self) -> bool {
+        let Some((number, failure)) = self.refused.take() else { return false };
+        self.write_failure(RequestKind::Call, number, &failure);
+        true
+    }
+
+    /// Appends a batch of replies to calls, which ends at a failed call. Returns false if nothing is ready.
+    #[inline]
+    fn write_replies(&mut self) -> bool {
+        let Ok(calls) = &mut self.calls else { return false };
+        if !calls.has_outcomes() {
+            return false;
+        }
         let max_bytes = self.socket.outgoing_bytes();
-        let counters = &self.peer.app.counters;
-        let message = self.socket.outgoing();
-        let write_failure = |kind: RequestKind, number, failure: ApiError, into: &mut _| {
-            let problem = failure.to_line();
-            let outcome = Outcome::problem(number, failure.status(), problem.as_bytes());
-            let frame = match kind {
-                RequestKind::Call => Frame::Reply(outcome),
-                RequestKind::Query => Frame::Answer(outcome),
-            };
-            frame.encode(into);
-            counters.count_answers(failure.status(), 1);
-        };
-        if let Some((number, failure)) = self.refused.take() {
-            write_failure(RequestKind::Call, number, failure, message);
-            return true;
+        let (replies, failed) = calls.write_replies(self.socket.outgoing(), max_bytes);
+        self.peer.app.counters.count_answers(OK, replies as u64);
+        let outcomes = replies + usize::from(failed.is_some());
+        self.unanswered -= outcomes;
+        self.outcomes += outcomes as u64;
+        if let Some((number, error)) = failed {
+            let failure = self.peer.failure(error);
+            self.write_failure(RequestKind::Call, number, &failure);
         }
-        if let Ok(calls) = &mut self.calls
-            && calls.has_outcomes()
-        {
-            let (replies, failed) = calls.write_replies(message, max_bytes);
-            counters.count_answers(OK, replies as u64);
-            let outcomes = replies + usize::from(failed.is_some());
-            self.unanswered -= outcomes;
-            self.outcomes += outcomes as u64;
-            if let Some((number, error)) = failed {
-                write_failure(RequestKind::Call, number, self.peer.failure(error), message);
-            }
-            return true;
-        }
+        true
+    }
+
+    /// Appends the answer to one query. Returns false if no query has finished.
+    #[inline]
+    fn write_answer(&mut self, context: &mut Context<'_>) -> bool {
         if self.queries.is_empty() {
             return false;
         }
         let Poll::Ready(Some((number, answer))) = self.queries.poll_next_unpin(context) else { return false };
         match answer {
             Ok(replied) => {
-                Frame::Answer(Outcome::reply(number, replied.sequence, replied.value())).encode(message);
-                counters.count_answers(OK, 1);
+                let outcome = Outcome::reply(number, replied.sequence, replied.value());
+                Frame::Answer(outcome).encode(self.socket.outgoing());
+                self.peer.app.counters.count_answers(OK, 1);
             }
-            Err(failure) => write_failure(RequestKind::Query, number, failure, message),
+            Err(failure) => self.write_failure(RequestKind::Query, number, &failure),
         }
         true
+    }
+
+    /// Appends the error of the call or query with this number, and counts it.
+    fn write_failure(&mut self, kind: RequestKind, number: u64, failure: &ApiError) {
+        let problem = failure.to_line();
+        let outcome = Outcome::problem(number, failure.status(), problem.as_bytes());
+        let frame = match kind {
+            RequestKind::Call => Frame::Reply(outcome),
+            RequestKind::Query => Frame::Answer(outcome),
+        };
+        frame.encode(self.socket.outgoing());
+        self.peer.app.counters.count_answers(failure.status(), 1);
     }
 
     /// Sends a heartbeat if one is due. It is the server's sign of life, and a client with a session responds
@@ -414,47 +482,65 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Checks the timeouts, once for each tick. Fails if no majority confirms this leader, if the client
-    /// doesn't read, if the service doesn't reply, or if the client has been silent or idle for too long. It
-    /// also begins to end a connection whose large buffer other requests need.
+    /// Runs the checks that are due at each tick. An error ends the connection at once.
     fn check_progress(&mut self, tick: Duration) -> Result<(), End> {
-        let mut limit = self.silence.of_client.unwrap_or(self.peer.app.settings().limits.pause.0);
-        if self.peer.app.is_stopping() || self.socket.is_in_the_way() {
-            limit = limit.min(SHORT_TIMEOUT);
-        }
+        let limit = self.client_timeout();
         if self.end.is_none() && self.socket.hoards_memory() {
             self.finish(refuse(&self.peer.app, "other requests need the memory of this connection").into());
         }
+        // A majority must still confirm this leader.
         if let Some(silence) = self.silence.for_leadership() {
             leadership::confirm(self.peer, silence)?;
         }
-        let backlog = self.socket.backlog();
-        if self.for_socket.stuck(backlog, tick) >= limit {
-            return Err(End::Gone);
-        }
-        let awaits_service = self.unanswered > 0 && backlog.is_none();
-        let service_progress = if awaits_service { Some(self.outcomes) } else { None };
-        if self.for_service.stuck(service_progress, tick) >= SERVICE_TIMEOUT {
-            let error = if self.busy.is_some() { CallError::Busy } else { CallError::Timeout };
-            return Err(self.peer.failure(error).into());
-        }
-        let client_progress = self.client_progress();
-        if self.for_requests.stuck(client_progress, tick) >= limit {
-            return Err(End::Idle);
-        }
-        Ok(())
+        self.check_client_reads(tick, limit)?;
+        self.check_service_replies(tick)?;
+        self.check_client_sends(tick, limit)
     }
 
-    /// Returns the counter that the client must advance, or `None` if the client owes nothing now. Outgoing
-    /// messages prove nothing, because the kernel takes them for a client that is long gone.
-    fn client_progress(&self) -> Option<u64> {
-        // A client with a session must keep sending bytes, unless the server is behind with reading them.
-        if self.silence.of_client.is_some() {
-            return if self.is_drained { Some(self.socket.received_bytes()) } else { None };
+    /// Returns for how long the client may fail to read, or to send.
+    fn client_timeout(&self) -> Duration {
+        let usual = self.silence.of_client.unwrap_or(self.peer.app.settings().limits.pause.0);
+        let is_urgent = self.peer.app.is_stopping() || self.socket.is_in_the_way();
+        if is_urgent { usual.min(SHORT_TIMEOUT) } else { usual }
+    }
+
+    /// Fails if the client has taken none of the waiting bytes for `limit`.
+    fn check_client_reads(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
+        let stuck = self.for_socket.stuck(self.socket.backlog(), tick);
+        if stuck >= limit { Err(End::Gone) } else { Ok(()) }
+    }
+
+    /// Fails if calls have waited for `SERVICE_TIMEOUT` without any outcome.
+    fn check_service_replies(&mut self, tick: Duration) -> Result<(), End> {
+        // While bytes wait for the client, the delay may not be the service's fault.
+        let awaits_service = self.unanswered > 0 && self.socket.backlog().is_none();
+        let progress = if awaits_service { Some(self.outcomes) } else { None };
+        if self.for_service.stuck(progress, tick) < SERVICE_TIMEOUT {
+            return Ok(());
         }
-        // Any other client must send requests while it awaits nothing.
-        let is_idle = !self.is_waiting() && self.socket.backlog().is_none() && !self.inbox.is_throttled();
-        if is_idle { Some(self.requests) } else { None }
+        let error = if self.busy.is_some() { CallError::Busy } else { CallError::Timeout };
+        Err(self.peer.failure(error).into())
+    }
+
+    /// Fails if the client has been silent or idle for `limit`. Outgoing messages prove nothing, because the
+    /// kernel takes them for a client that is long gone.
+    fn check_client_sends(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
+        let has_session = self.silence.of_client.is_some();
+        let progress = if has_session { self.progress_in_bytes() } else { self.progress_in_requests() };
+        if self.for_requests.stuck(progress, tick) >= limit { Err(End::Idle) } else { Ok(()) }
+    }
+
+    /// Returns the number of received bytes, which a client with a session must keep raising. Returns `None`
+    /// while the server is behind with reading them.
+    fn progress_in_bytes(&self) -> Option<u64> {
+        if self.is_drained { Some(self.socket.received_bytes()) } else { None }
+    }
+
+    /// Returns the number of requests, which a client without a session must keep raising. Returns `None`
+    /// while the client has something to wait for.
+    fn progress_in_requests(&self) -> Option<u64> {
+        let may_wait = self.is_waiting() || self.socket.backlog().is_some() || self.inbox.is_throttled();
+        if may_wait { None } else { Some(self.requests) }
     }
 }
 
@@ -464,8 +550,7 @@ pub(super) fn closed(ending: Ending) -> Frame<'static> {
     Frame::Closed { missed: ending.missed, reason: reason.as_bytes() }
 }
 
-/// Checks a call, and keeps it for the next batch. A retry isn't refused for its size, because the service
-/// may already have applied it.
+/// Checks a call, and keeps it for the next batch.
 #[inline]
 fn stage(
     peer: &Peer,
@@ -477,10 +562,12 @@ fn stage(
     let calls = calls.as_mut().map_err(|forbidden| forbidden.clone())?;
     // Postcard writes nothing for a type without fields.
     let lacks_input = input.is_empty() && encoding != Encoding::Binary;
-    if lacks_input && !calls.is_retry(number) {
-        return Err(no_input());
-    }
-    if input.len() > peer.max_body_bytes && !calls.is_retry(number) {
+    let has_wrong_size = lacks_input || input.len() > peer.max_body_bytes;
+    // A retry isn't refused for its size, because the service may already have applied it.
+    if has_wrong_size && !calls.is_retry(number) {
+        if lacks_input {
+            return Err(no_input());
+        }
         check_size(input, peer.max_body_bytes)?;
     }
     calls.stage(number, encoding, input).map_err(|error| peer.failure(error))
