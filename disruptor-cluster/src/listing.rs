@@ -30,7 +30,15 @@ impl Listing {
     /// Returns the listing of a new pipeline.
     #[must_use]
     pub fn new(definition: &str) -> Self {
-        Self { has_events: false, ..Self::of_replica(fastrand::u64(1..), "") }.changed_to(definition)
+        let blank = Self {
+            id: fastrand::u64(1..),
+            definition: String::new(),
+            changed_micros: 0,
+            has_events: false,
+            fingerprints: BTreeSet::new(),
+        };
+        // This also sets the time of the change.
+        blank.changed_to(definition)
     }
 
     /// Returns a listing for a replica that has no stored listing. The definition ranks as the oldest, and

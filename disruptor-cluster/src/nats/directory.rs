@@ -57,21 +57,29 @@ impl Node {
     }
 
     /// Creates an empty replica that starts at `first`, because the leader can't bring the existing replica
-    /// up to date. The existing replica is moved aside, unless it is blank and has no `.cut` files with
-    /// truncated events.
+    /// up to date.
     pub(super) fn reset(&mut self, first: Sequence) -> Result<(), Error> {
         let old = NatsCheckpoint::read(&self.directory, self.id)?;
-        let journal = self.directory.join("journal");
-        let is_cut = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "cut");
-        let has_cut_events = std::fs::read_dir(&journal).into_iter().flatten().flatten().any(is_cut);
-        let has_nothing_to_keep = !has_cut_events && self.open().is_ok_and(|stream| is_blank(&stream));
-        if has_nothing_to_keep {
-            self.clear().map_err(|error| self.failed(&error))?;
-        } else {
-            self.set_aside("the leader's events don't follow on from this replica's events")?;
-        }
+        self.remove_replica()?;
         old.emptied(first).write(&self.directory)?;
         let stream = self.options.clone().first_sequence(first).open(&self.directory)?;
         Ok(Source::new(&stream, REPLICATE)?.confirm(first)?)
+    }
+
+    /// Makes way for a new replica. The existing one is cleared if it has nothing to keep, and otherwise is
+    /// moved aside.
+    fn remove_replica(&mut self) -> Result<(), Error> {
+        let has_nothing_to_keep = !self.has_cut_files() && self.open().is_ok_and(|stream| is_blank(&stream));
+        if has_nothing_to_keep {
+            self.clear().map_err(|error| self.failed(&error))
+        } else {
+            self.set_aside("the leader's events don't follow on from this replica's events")
+        }
+    }
+
+    /// Whether the journal's directory has `.cut` files, which keep the events that `cut` has removed.
+    fn has_cut_files(&self) -> bool {
+        let Ok(entries) = std::fs::read_dir(self.directory.join("journal")) else { return false };
+        entries.flatten().any(|entry| entry.path().extension().is_some_and(|it| it == "cut"))
     }
 }

@@ -53,7 +53,10 @@ impl State {
         let mut states = core.consumers.all();
         // The confirmer's position and the retention note belong to this stream's replication, not to a copy.
         states.retain(|named| !core.is_confirmer(named) && named.name != RETENTION_NOTE);
-        let positions = upstream_first(states.clone());
+        // Downstream positions are read first, so that no copied position is ahead of an upstream one. The
+        // list is reversed, because it is read from its end.
+        let mut positions = downstream_first(states.clone());
+        positions.reverse();
         Ok(Self { timers: core.timers.before(first), core, first, states, positions, groups: HashMap::new() })
     }
 
@@ -78,48 +81,65 @@ impl State {
     /// Reads the next snapshot or note. For a group, this also records the first event that it needs.
     fn next_state(&mut self) -> Result<Option<SavedState>, Error> {
         while let Some(named) = self.states.pop() {
-            let Some((next, bytes)) = group::saved::load(&self.core.consumers, &named)? else { continue };
-            let committed = self.core.signal.committed();
+            let Some(state) = self.load_state(&named)? else { continue };
             if named.is_group() {
-                let first_needed = group::stored_position(next.min(committed), &bytes).unwrap_or(self.first);
+                let first_needed = group::stored_position(state.next, &state.bytes).unwrap_or(self.first);
                 self.groups.insert(named.name.clone(), first_needed);
-            } else if next > committed && named.position().is_some() {
-                // A note never gets here, because it has no position. Its `next` is just capped below.
-                let reason = "it includes events that the stream hasn't committed";
-                return Err(Error::Damaged { path: named.snapshot_path(), reason });
             }
-            let consumer = named.name.clone();
-            let next = next.min(committed);
-            return Ok(Some(SavedState { consumer, next, bytes }));
+            return Ok(Some(state));
         }
         Ok(None)
+    }
+
+    /// Loads a consumer's snapshot or a note, if there is one. Its `next` is capped at the committed
+    /// sequence.
+    fn load_state(&self, named: &Named) -> Result<Option<SavedState>, Error> {
+        let Some((next, bytes)) = group::saved::load(&self.core.consumers, named)? else { return Ok(None) };
+        let committed = self.core.signal.committed();
+        // Only a group or a note may be ahead of the committed events. A note has no position.
+        if next > committed && !named.is_group() && named.position().is_some() {
+            let reason = "it includes events that the stream hasn't committed";
+            return Err(Error::Damaged { path: named.snapshot_path(), reason });
+        }
+        Ok(Some(SavedState { consumer: named.name.clone(), next: next.min(committed), bytes }))
     }
 
     /// Reads the next position. All states must have been read before.
     fn next_progress(&mut self) -> Option<Progress> {
         while let Some(named) = self.positions.pop() {
-            // A consumer that was removed meanwhile would block retention in the copy.
-            if !self.core.consumers.has(&named) {
-                continue;
+            if let Some(progress) = self.progress_of(&named) {
+                return Some(progress);
             }
-            // The position of a group or a hold (see `HOLD_PREFIX`) only protects events from retention. It
-            // may have advanced since the states were read, so cap it: the copied states still need their
-            // events.
-            let max_position = match self.groups.get(&named.name) {
-                Some(first_needed) => *first_needed,
-                // The copy has no state for this group.
-                None if named.is_group() => continue,
-                None if named.name.starts_with(HOLD_PREFIX) => self.first,
-                None => Sequence::MAX,
-            };
-            let Some((outcomes, position)) = named.export(self.first, max_position, usize::MAX) else {
-                continue;
-            };
-            let consumer = named.name.clone();
-            let position = position.min(self.core.signal.committed());
-            return Some(Progress { consumer, from: self.first, position, outcomes });
         }
         None
+    }
+
+    /// Reads a consumer's position and outcomes. Returns `None` if the copy gets no position for it.
+    fn progress_of(&self, named: &Arc<Named>) -> Option<Progress> {
+        // A consumer that was removed meanwhile would block retention in the copy.
+        if !self.core.consumers.has(named) {
+            return None;
+        }
+        let max_position = self.max_position(named)?;
+        let max_bytes = usize::MAX;
+        let (outcomes, position) = named.export(self.first, max_position, max_bytes)?;
+        let consumer = named.name.clone();
+        let position = position.min(self.core.signal.committed());
+        Some(Progress { consumer, from: self.first, position, outcomes })
+    }
+
+    /// Returns the highest position that a consumer may have in the copy, or `None` for a group whose state
+    /// the copy lacks.
+    fn max_position(&self, named: &Named) -> Option<Sequence> {
+        // A group's position, or one named with `HOLD_PREFIX`, only protects events from retention. It may
+        // have advanced since the states were read, but the copied states still need their events.
+        if named.is_group() {
+            self.groups.get(&named.name).copied()
+        } else if named.name.starts_with(HOLD_PREFIX) {
+            Some(self.first)
+        } else {
+            Some(Sequence::MAX)
+        }
     }
 }
 
@@ -131,21 +151,22 @@ impl Iterator for State {
     }
 }
 
-/// Sorts consumers so that each comes after its upstream consumers. `State` reads the positions from the end
-/// of this list, so that no copied position is ahead of an upstream one.
-fn upstream_first(mut remaining: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
-    // A consumer that isn't running may be downstream of any running one, so it goes to the front of
-    // `downstream_first`.
+/// Sorts consumers so that each comes before its upstream consumers.
+fn downstream_first(mut remaining: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
+    // Consumers that aren't running come first, because they may be downstream of any running one.
     remaining.sort_by_cached_key(|named| named.is_read());
-    let mut downstream_first = Vec::new();
+    let mut sorted = Vec::new();
+    // Each round takes the consumers that aren't upstream of any remaining one.
     while !remaining.is_empty() {
-        let upstream: HashSet<_> =
-            remaining.iter().flat_map(|named| &named.before).map(Arc::as_ptr).collect();
-        // Each round takes the consumers that aren't upstream of any remaining one.
-        downstream_first.extend(remaining.extract_if(.., |named| !upstream.contains(&Arc::as_ptr(named))));
+        let upstream = direct_upstream(&remaining);
+        sorted.extend(remaining.extract_if(.., |named| !upstream.contains(&Arc::as_ptr(named))));
     }
-    downstream_first.reverse();
-    downstream_first
+    sorted
+}
+
+/// Returns the addresses of the consumers that are directly upstream of any of these.
+fn direct_upstream(consumers: &[Arc<Named>]) -> HashSet<*const Named> {
+    consumers.iter().flat_map(|named| &named.before).map(Arc::as_ptr).collect()
 }
 
 /// Reads a range of committed events in their stored format, including timers.

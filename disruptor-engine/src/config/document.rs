@@ -127,19 +127,21 @@ impl Document {
     /// Returns every problem.
     pub fn read<T: DeserializeOwned>(&self) -> Result<T, Vec<api::Problem>> {
         let source = read::Source { text: &self.text, is_yaml: self.format == Format::Yaml };
-        read::read(&self.root, source).map_err(|faults| {
-            let problem = |mut fault: read::Fault| {
-                let range = fault.take_range();
-                let mut problem = self.place(fault.into_problem(self.absent));
-                if let Some(range) = range {
-                    let (line, column) = place(&self.text, range.start);
-                    problem.line = Some(line);
-                    problem.column = Some(column);
-                }
-                problem
-            };
-            faults.into_iter().map(problem).collect()
-        })
+        read::read(&self.root, source)
+            .map_err(|faults| faults.into_iter().map(|fault| self.problem_of(fault)).collect())
+    }
+
+    /// Converts a deserialization error into a problem with its file, line and column.
+    fn problem_of(&self, mut fault: read::Fault) -> api::Problem {
+        let own_range = fault.take_range();
+        let mut problem = self.place(fault.into_problem(self.absent));
+        // An error with a range of its own is shown there, and not at the value that its pointer names.
+        if let Some(range) = own_range {
+            let (line, column) = place(&self.text, range.start);
+            problem.line = Some(line);
+            problem.column = Some(column);
+        }
+        problem
     }
 
     /// Adds the file, line and column to a problem that has a JSON pointer. Use this for errors that
@@ -155,25 +157,31 @@ impl Document {
         problems.into_iter().map(|problem| self.place(problem)).collect()
     }
 
-    /// Adds the file, line and column of the value at the problem's pointer. A table or a list is located at
-    /// its key, and a missing value at its closest ancestor.
+    /// Adds the file, line and column of the value at the problem's pointer.
     fn place(&self, problem: api::Problem) -> api::Problem {
-        let found = self.root.find(problem.pointer.as_deref().unwrap_or_default());
-        let node = found.node;
-        let at = match (&node.value, problem.offset) {
-            (Value::Text(value), Some(offset)) if found.is_exact => {
-                node.range.start + find_byte(&self.text[node.range.clone()], value, offset as usize)
-            }
-            (Value::Table(_) | Value::List(_), _) => found.key_range.unwrap_or(&node.range).start,
-            _ => node.range.start,
-        };
-        let (line, column) = place(&self.text, at);
+        let (line, column) = place(&self.text, self.offset_in_text(&problem));
         api::build!(api::Problem {
             file: file(&self.name).map(Box::from),
             line: Some(line),
             column: Some(column),
             ..problem
         })
+    }
+
+    /// Returns the byte of the text at which a problem is shown.
+    fn offset_in_text(&self, problem: &api::Problem) -> usize {
+        // For a missing value, this finds its closest ancestor, and `is_exact` is false.
+        let found = self.root.find(problem.pointer.as_deref().unwrap_or_default());
+        let range = &found.node.range;
+        match (&found.node.value, problem.offset) {
+            // The problem names a byte within a string, which may be quoted or escaped in the text.
+            (Value::Text(value), Some(offset)) if found.is_exact => {
+                range.start + find_byte(&self.text[range.clone()], value, offset as usize)
+            }
+            // A table or a list is shown at its key, if it has one.
+            (Value::Table(_) | Value::List(_), _) => found.key_range.unwrap_or(range).start,
+            _ => range.start,
+        }
     }
 
     /// Like [`locate`](Self::locate), for several problems.

@@ -100,27 +100,34 @@ impl Replica {
         Ok(())
     }
 
-    /// Appends events, and remembers their ids at once, because they may be stored although a later part
-    /// fails.
+    /// Appends a part of a batch, and remembers the ids of its events. That can't wait for the whole batch,
+    /// because this part may be stored although a later one fails.
     fn write_part(&self, queue: &Queue, part: Encoded<'_>, is_atomic: bool) -> Result<(), PublishError> {
-        // The lock comes first, so that recovery forgets the ids of lost events only after they were added.
         let may_have_ids = part.iter().any(Event::is_timer_or_has_id);
-        let ids = if may_have_ids { Some(lock(&self.core.ids)) } else { None };
-        let Ok(first) = self.core.append_copy(queue, part, is_atomic) else {
+        if !may_have_ids {
+            self.enqueue(queue, part, is_atomic)?;
+            return Ok(());
+        }
+        // The lock comes first, so that recovery forgets the ids of lost events only after they were added.
+        let mut ids = lock(&self.core.ids);
+        let first = self.enqueue(queue, part, is_atomic)?;
+        for (sequence, stored) in (first..).zip(part.iter()) {
+            if let Some(event) = Event::decode(sequence, stored).filter(Event::has_fields) {
+                ids.add_stored(&event);
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies events into the queue, and returns the sequence of the first.
+    fn enqueue(&self, queue: &Queue, part: Encoded<'_>, is_atomic: bool) -> Result<Sequence, PublishError> {
+        self.core.append_copy(queue, part, is_atomic).map_err(|_| {
             let reason = match &*self.core.state() {
                 State::Unavailable(reason) => reason.clone(),
                 _ => "the stream is closed, or its journal has failed".to_owned(),
             };
-            return Err(PublishError::Unavailable { reason });
-        };
-        if let Some(mut ids) = ids {
-            for (sequence, stored) in (first..).zip(part.iter()) {
-                if let Some(event) = Event::decode(sequence, stored).filter(Event::has_fields) {
-                    ids.add_stored(&event);
-                }
-            }
-        }
-        Ok(())
+            PublishError::Unavailable { reason }
+        })
     }
 
     /// Waits until every event below this sequence is on the disk.
@@ -129,14 +136,10 @@ impl Replica {
     /// Returns [`CommitError::Lost`] if the journal has failed, and [`CommitError::Closed`] if the stream was
     /// closed. In either case, create a new replica.
     pub fn wait(&self, next: Sequence) -> Result<(), CommitError> {
-        // Treat events that are in doubt as lost. A journal that is too damaged to open never records which
-        // events it has lost, so the wait wouldn't end.
-        let may_be_lost =
-            |queue: &Queue| self.core.signal.is_lost(queue.epoch, next - 1) || self.core.signal.is_in_doubt();
         let check = || {
             if self.core.synced() >= next {
                 Some(Ok(()))
-            } else if self.queue.as_ref().is_some_and(|queue| may_be_lost(queue)) {
+            } else if self.may_have_lost_events_before(next) {
                 Some(Err(CommitError::Lost))
             } else if self.core.signal.has_ended() {
                 Some(Err(CommitError::Closed))
@@ -145,6 +148,15 @@ impl Replica {
             }
         };
         self.core.signal.wait_for(check)
+    }
+
+    /// Whether a failure of the journal may have lost events below `next` that this replica has appended.
+    fn may_have_lost_events_before(&self, next: Sequence) -> bool {
+        // With a write-ahead log, such a failure loses no event.
+        let Some(queue) = &self.queue else { return false };
+        // Events whose fate is still unknown count as lost. A journal that is too damaged to open never
+        // records which events it has lost, so `wait` wouldn't end.
+        self.core.signal.is_lost(queue.epoch, next - 1) || self.core.signal.is_in_doubt()
     }
 
     /// Returns the sequence below which every event is on the disk.
@@ -189,14 +201,17 @@ impl Replica {
     /// Returns an [`Error`] if its files can't be removed.
     pub fn remove_consumer(&self, name: &str) -> Result<(), Error> {
         match group::replace(&self.core, name, || self.core.consumers.remove(name)) {
-            Err(Error::Taken { .. }) => Ok(()),
-            Ok(()) if name == RETENTION_NOTE => {
-                let is_decided = true;
-                self.core.load_retention(is_decided);
-                Ok(())
-            }
-            removed => removed,
+            Ok(()) => {}
+            // The consumer is reading this stream, so it stays.
+            Err(Error::Taken { .. }) => return Ok(()),
+            Err(error) => return Err(error),
         }
+        // Retention's note is stored like a consumer. Its removal is a decision of the leader too.
+        if name == RETENTION_NOTE {
+            let is_decided = true;
+            self.core.load_retention(is_decided);
+        }
+        Ok(())
     }
 
     /// Adds one of the leader's [dead letters](super::Source::dead_letters), unless it is already present.

@@ -114,6 +114,12 @@ impl Inner {
     fn is_due(&self) -> bool {
         self.wanted > self.written || self.bytes >= FULL_BATCH_BYTES
     }
+
+    /// Whether the log may still commit published events from the sequence `committed` on.
+    fn may_commit_more(&self, committed: Sequence) -> bool {
+        self.is_attached
+            && self.queue.as_ref().is_some_and(|queue| queue.is_open() || queue.next_sequence() > committed)
+    }
 }
 
 impl Unwritten {
@@ -184,20 +190,38 @@ impl Unwritten {
         batches: &mut Vec<Arc<Batch>>,
         deadline: Option<Instant>,
     ) -> Taken {
-        let check = || {
-            let is_closed = core.is_closed();
-            let inner = self.lock();
-            let committed = core.signal.committed();
-            let has_unwritten = committed > inner.written;
-            if has_unwritten && (is_closed || inner.is_due()) {
-                batches.extend(inner.batches.iter().take_while(|it| it.end() <= committed).cloned());
-                return Some(Taken::Events);
-            }
-            let is_drained = |queue: &Arc<Queue>| !queue.is_open() && queue.next_sequence() <= committed;
-            let commits_no_more = !inner.is_attached || inner.queue.as_ref().is_none_or(is_drained);
-            if is_closed && commits_no_more { Some(Taken::End) } else { None }
-        };
-        wait(&self.changed, deadline, check).unwrap_or(Taken::Nothing)
+        wait(&self.changed, deadline, || self.try_take_committed(core, batches)).unwrap_or(Taken::Nothing)
+    }
+
+    /// Like `take_committed`, but returns `None` instead of waiting.
+    fn try_take_committed(&self, core: &StreamCore, batches: &mut Vec<Arc<Batch>>) -> Option<Taken> {
+        let is_closed = core.is_closed();
+        let inner = self.lock();
+        let committed = core.signal.committed();
+        let is_journal_behind = committed > inner.written;
+        // Once the stream is closed, every committed event is due at once.
+        if is_journal_behind && (is_closed || inner.is_due()) {
+            batches.extend(inner.batches.iter().take_while(|it| it.end() <= committed).cloned());
+            return Some(Taken::Events);
+        }
+        let may_commit_more = inner.may_commit_more(committed);
+        if is_closed && !may_commit_more { Some(Taken::End) } else { None }
+    }
+
+    /// Asks the journal's thread to write the committed events below `end` now.
+    fn request_write(&self, end: Sequence) {
+        let mut inner = self.lock();
+        inner.wanted = inner.wanted.max(end);
+        drop(inner);
+        self.changed.notify(usize::MAX);
+    }
+
+    /// Returns the events below `end` that the journal lacks.
+    fn missing_before(&self, end: Sequence) -> MissingEvents {
+        // One lock covers both fields, because the journal may recover and take the batches at any time.
+        let inner = self.lock();
+        let batches = inner.batches.iter().cloned().collect();
+        MissingEvents { sequences: inner.written.min(end)..end, batches }
     }
 
     /// Forgets the events below this sequence, which readers now find in the journal.
@@ -225,69 +249,86 @@ impl StreamCore {
         let end = end.min(self.signal.committed());
         let is_written = || unwritten.lock().written >= end;
         while !is_written() {
-            let mut inner = unwritten.lock();
-            inner.wanted = inner.wanted.max(end);
-            drop(inner);
-            unwritten.changed.notify(usize::MAX);
-            // Joining wakes an idle stream, and shows whether its journal can still be written.
-            match self.join_any() {
-                Ok(_) | Err(PublishError::Full) => {}
-                // The stream is closing, but the journal's thread is still writing its last events.
-                Err(PublishError::Closed) if !self.has_written() => {}
-                Err(_) => return self.written().min(end),
+            unwritten.request_write(end);
+            if self.wake_journal().is_err() {
+                return self.written().min(end);
             }
             wait_until(&unwritten.changed, Some(Instant::now() + FLUSH_POLL_INTERVAL), is_written);
         }
         end
     }
 
+    /// Wakes the stream if it is idle. Fails if its journal can't be written.
+    fn wake_journal(&self) -> Result<(), PublishError> {
+        match self.join_any() {
+            // `Full` only means that the stream isn't awake yet.
+            Ok(_) | Err(PublishError::Full) => Ok(()),
+            // The stream is closing, but the journal's thread is still writing its last events.
+            Err(PublishError::Closed) if !self.has_written() => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Calls [`write_through`](Self::write_through), and returns the events below `end` that the journal
     /// still lacks afterwards, which normally are none. All events below `end` must be committed.
     pub(super) fn missing_after_write_through(&self, end: Sequence) -> MissingEvents {
-        if self.write_through(end) < end
-            && let Some(unwritten) = &self.unwritten
-        {
-            // One lock covers both fields, because the journal may recover and take the batches at any time.
-            let inner = unwritten.lock();
-            let batches = inner.batches.iter().cloned().collect();
-            return MissingEvents { sequences: inner.written.min(end)..end, batches };
+        let written = self.write_through(end);
+        match &self.unwritten {
+            Some(unwritten) if written < end => unwritten.missing_before(end),
+            _ => MissingEvents { sequences: end..end, batches: Vec::new() },
         }
-        MissingEvents { sequences: end..end, batches: Vec::new() }
     }
 
-    /// Marks a batch as committed, so that readers get its events. A standby first adds the events that it
-    /// lacks. The leader already has all of them, because it has passed them to its write-ahead log.
+    /// Marks a batch as committed, so that readers get its events. Does nothing if it is committed already.
     pub(crate) fn append_committed(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let unwritten = self.unwritten.as_ref().expect("the stream has a write-ahead log");
         let mut inner = unwritten.lock();
-        if self.has_written() {
+        let has_stopped_writing = self.has_written();
+        if has_stopped_writing {
             return Err(PublishError::Closed);
         }
-        if batch.end() > inner.end {
+        let end = batch.end();
+        // Only a standby can lack events. The leader has passed all of them to its write-ahead log.
+        if end > inner.end {
             self.add_leaders_events(&mut inner, batch)?;
         }
-        if batch.end() <= self.signal.committed() {
+        if end <= self.signal.committed() {
             return Ok(());
         }
-        self.set_synced(&mut inner, batch.end());
+        self.set_synced(&mut inner, end);
         if let Some(queue) = &inner.queue {
-            queue.release(batch.end());
+            queue.release(end);
         }
         let is_write_due = inner.is_due();
         drop(inner);
-        if let Some(confirmer) = &self.confirmer {
-            confirmer.move_to(batch.end());
-        }
-        self.latencies.commit(batch.end());
-        self.commit(batch.end());
-        if is_write_due && self.is_idle() {
-            // If the stream may not wake now, the next commit or flush tries again.
-            let _ = self.join_any();
-        }
-        if is_write_due || self.is_closed() {
+
+        self.announce_commit(end);
+        if is_write_due {
+            self.start_due_write(unwritten);
+        } else if self.is_closed() {
+            // The journal's thread waits for the last commits of a closed stream.
             unwritten.changed.notify(usize::MAX);
         }
         Ok(())
+    }
+
+    /// Lets the readers and the publishers know that the events below `end` are committed.
+    fn announce_commit(&self, end: Sequence) {
+        if let Some(confirmer) = &self.confirmer {
+            confirmer.move_to(end);
+        }
+        self.latencies.commit(end);
+        self.commit(end);
+    }
+
+    /// Tells the journal's thread that a write is due. An idle stream has no such thread, so it is woken
+    /// first.
+    fn start_due_write(&self, unwritten: &Unwritten) {
+        if self.is_idle() {
+            // If the stream may not wake now, the next commit or flush tries again.
+            let _ = self.join_any();
+        }
+        unwritten.changed.notify(usize::MAX);
     }
 
     /// Adds the events of `batch` that lie beyond the end of a standby's events. Fails on the leader, or if
@@ -372,10 +413,9 @@ impl WriteAhead {
         std::future::poll_fn(|context| self.poll_take(context)).await
     }
 
-    /// Moves the queue's waiting batches to the unwritten ones, registers their timers, and returns them. The
-    /// result is `None` once the stream is closed and has no more events.
+    /// Takes the batches that wait in the queue. The result is `None` once the stream is closed and has no
+    /// more events.
     fn poll_take(&self, context: &Context<'_>) -> Poll<Option<Vec<Arc<Batch>>>> {
-        let core = &self.0;
         let mut inner = self.unwritten().lock();
         inner.taker = Some(context.waker().clone());
         let mut waiting = Waiting::default();
@@ -384,37 +424,55 @@ impl WriteAhead {
             None => Taken::End,
         };
         match taken {
-            Taken::Events => {}
-            Taken::End if core.is_closed() => return Poll::Ready(None),
+            Taken::Events => Poll::Ready(Some(self.add_taken(&mut inner, &mut waiting))),
+            Taken::End if self.0.is_closed() => Poll::Ready(None),
             // A stream that is idle or has failed gets a new queue, which wakes the task.
-            Taken::End | Taken::Nothing => return Poll::Pending,
+            Taken::End | Taken::Nothing => Poll::Pending,
         }
-        waiting.stamp();
+    }
+
+    /// Moves the batches that were taken from the queue to the unwritten ones, and returns them.
+    fn add_taken(&self, inner: &mut Inner, taken: &mut Waiting) -> Vec<Arc<Batch>> {
+        // Events that were published without a time get it now.
+        taken.stamp();
         let first = inner.end;
         let batches: Vec<_> =
-            waiting.batches.drain(..).filter(|it| !it.ends().is_empty()).map(Arc::new).collect();
+            taken.batches.drain(..).filter(|it| !it.ends().is_empty()).map(Arc::new).collect();
         for batch in &batches {
-            for (sequence, event) in (batch.first()..).zip(batch.iter()) {
-                if Event::is_timer(event) {
-                    core.timers.add(sequence, event);
-                }
-            }
+            self.register_timers(batch);
             inner.push(Arc::clone(batch));
         }
         let events = first..inner.end;
-        if let Some(since) = waiting.since {
+        // `set_synced` measures from this how long the events have waited for their sync.
+        if let Some(since) = taken.since {
             inner.unsynced.push_back(Unsynced { events, since });
         }
-        Poll::Ready(Some(batches))
+        batches
+    }
+
+    /// Adds the timers among a batch's events to the stream's timers.
+    fn register_timers(&self, batch: &Batch) {
+        for (sequence, event) in (batch.first()..).zip(batch.iter()) {
+            if Event::is_timer(event) {
+                self.0.timers.add(sequence, event);
+            }
+        }
     }
 
     /// Announces that this machine's log has synced the [taken](Self::take) events below this sequence.
     pub fn synced(&self, end: Sequence) {
+        let core = &self.0;
         let mut inner = self.unwritten().lock();
-        if !self.0.is_standby() && end > self.0.synced() && end <= inner.end {
-            self.0.set_synced(&mut inner, end);
+        // On a standby, events count as synced only once they are committed.
+        if core.is_standby() {
+            return;
+        }
+        let has_advanced = end > core.synced();
+        let were_all_taken = end <= inner.end;
+        if has_advanced && were_all_taken {
+            core.set_synced(&mut inner, end);
             drop(inner);
-            self.0.signal.wake_readers();
+            core.signal.wake_readers();
         }
     }
 
@@ -492,8 +550,8 @@ impl WriteAhead {
     /// crash, until the write-ahead log has committed those events again.
     #[must_use]
     pub fn has_state_ahead(&self) -> bool {
-        let committed = Some(self.0.signal.committed());
-        self.0.consumers.all().iter().any(|named| named.snapshot() > committed)
+        let committed = self.0.signal.committed();
+        self.0.consumers.all().iter().any(|named| named.snapshot().is_some_and(|end| end > committed))
     }
 
     /// Like [`Options::release_before`](crate::Options::release_before), for the open stream.

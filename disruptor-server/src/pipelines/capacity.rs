@@ -52,15 +52,7 @@ pub(super) struct Capacity {
 impl Capacity {
     /// Raises the process's soft limit of open files to its hard limit, and reads the other limits.
     pub(super) fn claim() -> Self {
-        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        // Fall back to smaller values, because macOS reports no hard limit but still rejects large values.
-        for wanted in [maximum, Some(1 << 20), Some(10_240)].into_iter().flatten() {
-            let is_higher = current.is_some_and(|current| current < wanted);
-            // If every attempt fails, the server works within the current limit.
-            if is_higher && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).is_ok() {
-                break;
-            }
-        }
+        raise_file_limit();
         Self {
             threads: Limit::Threads.value(),
             mappings: Limit::Mappings.value(),
@@ -124,10 +116,12 @@ impl Capacity {
     pub(super) fn max_connections(&self) -> usize {
         let Some(files) = max_files() else { return usize::MAX };
         let Some(Allowance { active, .. }) = self.scarcest() else { return usize::MAX };
-        // No more than `2 * reserved` streams can be active, because each pipeline reserves at least one file
-        // and has two streams: its events and its dead letters.
-        let reserved = self.reserved();
-        let used = SERVER_FILES + reserved + active.min(2 * reserved) * FILES_PER_ACTIVE;
+        let reserved_files = self.reserved();
+        // Each pipeline reserves at least one file, so there are no more pipelines than reserved files.
+        let max_pipelines = reserved_files;
+        // A pipeline has two streams that can be active: its events and its dead letters.
+        let max_active_streams = active.min(2 * max_pipelines);
+        let used = SERVER_FILES + reserved_files + max_active_streams * FILES_PER_ACTIVE;
         files.saturating_sub(used).max(MIN_CONNECTIONS)
     }
 }
@@ -142,6 +136,20 @@ fn idle_files(definition: &Definition) -> usize {
     });
     let stream_files = 1;
     stream_files + stages.sum::<usize>()
+}
+
+/// Raises the soft limit of open files to the hard limit, or else to a smaller value. If every attempt fails,
+/// the server works within the current limit.
+fn raise_file_limit() {
+    // A limit of `None` is unlimited.
+    let Rlimit { current: Some(current), maximum } = getrlimit(Resource::Nofile) else { return };
+    // Fall back to smaller values, because macOS reports no hard limit but still rejects large values.
+    let candidates = [maximum, Some(1 << 20), Some(10_240)].into_iter().flatten();
+    for higher in candidates.filter(|candidate| *candidate > current) {
+        if setrlimit(Resource::Nofile, Rlimit { current: Some(higher), maximum }).is_ok() {
+            return;
+        }
+    }
 }
 
 fn max_files() -> Option<usize> {

@@ -23,17 +23,7 @@ impl Builder {
         let mut builder = self.clone();
         builder.kinds.services = Services::new(&self.services)?;
         let (config, _) = read_config(&builder)?;
-        let mut problems = Vec::new();
-        let address = self.address.as_ref().or(config.server.bind.as_ref());
-        problems.extend(address.and_then(|it| check_address(it, &config)).map(|it| it.at("/server/bind")));
-        problems.extend(config.find_unworkable(address.map_or(ADDRESS, String::as_str)));
-        if let Err(error) = tls::acceptor(config.server.tls.as_ref()) {
-            problems.push(Problem::new(error.to_string()).at("/server/tls"));
-        }
-        if let Some(cluster) = &config.server.cluster {
-            let found = cluster.check(&config.cluster_options);
-            problems.extend(found.into_iter().map(|problem| problem.within("/server/cluster")));
-        }
+        let problems = check_server_settings(self, &config);
         if problems.is_empty() {
             return Ok(());
         }
@@ -42,6 +32,27 @@ impl Builder {
             None => Err(problems.into()),
         }
     }
+}
+
+/// Returns the problems of the server's own settings: its addresses, its limits, TLS and the cluster.
+fn check_server_settings(builder: &Builder, config: &Config) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    // The builder's address overrides the file's.
+    let address = builder.address.as_ref().or(config.server.bind.as_ref());
+    if let Some(address) = address
+        && let Some(problem) = check_address(address, config)
+    {
+        problems.push(problem.at("/server/bind"));
+    }
+    problems.extend(config.find_unworkable(address.map_or(ADDRESS, String::as_str)));
+    if let Err(error) = tls::acceptor(config.server.tls.as_ref()) {
+        problems.push(Problem::new(error.to_string()).at("/server/tls"));
+    }
+    if let Some(cluster) = &config.server.cluster {
+        let found = cluster.check(&config.cluster_options);
+        problems.extend(found.into_iter().map(|problem| problem.within("/server/cluster")));
+    }
+    problems
 }
 
 /// Reads the configuration file, if there is one, and merges the builder's settings into it. The builder's
@@ -128,10 +139,13 @@ fn check_address(address: &str, config: &Config) -> Option<Problem> {
 /// run in a different program, or on a machine with different cores.
 pub(super) fn place_services(builder: &Builder, config: &Config) -> Result<(), Error> {
     let problems = builder.kinds.services.place(&config.options.services);
-    match &builder.config {
-        Some(path) if !problems.is_empty() => Err(Document::open(path)?.place_all(problems).into()),
-        _ => Ok(()),
+    if problems.is_empty() {
+        return Ok(());
     }
+    // Only a file can have that table, so there are no problems without one.
+    let Some(path) = &builder.config else { return Ok(()) };
+    // The file is read again, to give each problem its line and column.
+    Err(Document::open(path)?.place_all(problems).into())
 }
 
 /// Refuses to start if a service's pipeline would use a directory that holds other data. Otherwise the

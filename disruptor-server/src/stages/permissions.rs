@@ -59,31 +59,10 @@ impl Permissions {
                 Targets::default()
             }
         };
-        for (key, directories) in [("directories", &allowed.directories), ("read", &allowed.read)] {
-            for (index, directory) in directories.iter().enumerate().filter(|(_, it)| !it.is_absolute()) {
-                let text = format!("`{}` is not an absolute path", directory.display());
-                let help = "use an absolute path, beginning with `/`";
-                problems.push(Problem::new(text).at(format!("/{key}/{index}")).help(help));
-            }
-        }
-        for (name, command) in &allowed.programs {
-            if let Err(reason) = check_program(command) {
-                let help =
-                    "write the path of a program and its arguments, as in `[/usr/local/bin/score, --fast]`";
-                let text = format!("the program `{}` can't run: {reason}", name.escape_debug());
-                problems.push(Problem::new(text).at(format!("/programs/{name}")).help(help));
-            }
-        }
-        let mut authorities = Vec::new();
-        for (index, path) in allowed.authorities.iter().enumerate() {
-            match read_certificates(path) {
-                Ok(certificates) => authorities.extend(certificates),
-                Err(reason) => {
-                    let text = format!("cannot read certificates from {}: {reason}", path.display());
-                    problems.push(Problem::new(text).at(format!("/ca_files/{index}")));
-                }
-            }
-        }
+        report_relative_paths("directories", &allowed.directories, &mut problems);
+        report_relative_paths("read", &allowed.read, &mut problems);
+        report_unusable_programs(&allowed.programs, &mut problems);
+        let authorities = read_authorities(&allowed.authorities, &mut problems);
         let directories = allowed.directories.clone();
         let programs = allowed.programs.clone();
         (Self { targets, directories, authorities, programs }, problems)
@@ -95,24 +74,64 @@ impl Permissions {
     }
 }
 
-/// Whether `path` lies in one of the allowed directories. Symlinks could escape such a directory, so this
-/// also checks the real path of the first of `ancestors` that exists.
+/// Adds a problem for each directory that isn't an absolute path. `key` names the list in the configuration.
+fn report_relative_paths(key: &str, directories: &[PathBuf], problems: &mut Vec<Problem>) {
+    for (index, directory) in directories.iter().enumerate() {
+        if !directory.is_absolute() {
+            let text = format!("`{}` is not an absolute path", directory.display());
+            let help = "use an absolute path, beginning with `/`";
+            problems.push(Problem::new(text).at(format!("/{key}/{index}")).help(help));
+        }
+    }
+}
+
+/// Adds a problem for each program that can't run.
+fn report_unusable_programs(programs: &BTreeMap<String, Vec<String>>, problems: &mut Vec<Problem>) {
+    for (name, command) in programs {
+        if let Err(reason) = check_program(command) {
+            let help =
+                "write the path of a program and its arguments, as in `[/usr/local/bin/score, --fast]`";
+            let text = format!("the program `{}` can't run: {reason}", name.escape_debug());
+            problems.push(Problem::new(text).at(format!("/programs/{name}")).help(help));
+        }
+    }
+}
+
+/// Returns the CA certificates in these files, and adds a problem for each file that can't be read.
+fn read_authorities(paths: &[PathBuf], problems: &mut Vec<Problem>) -> Vec<CertificateDer<'static>> {
+    let mut authorities = Vec::new();
+    for (index, path) in paths.iter().enumerate() {
+        match read_certificates(path) {
+            Ok(certificates) => authorities.extend(certificates),
+            Err(reason) => {
+                let text = format!("cannot read certificates from {}: {reason}", path.display());
+                problems.push(Problem::new(text).at(format!("/ca_files/{index}")));
+            }
+        }
+    }
+    authorities
+}
+
+/// Whether `path` is absolute, has no `..`, and lies in one of the allowed directories. Symlinks could escape
+/// such a directory, so this also checks the real path of the first of `ancestors` that exists.
 pub(crate) fn is_below_any<'a>(
     path: &Path,
     mut ancestors: impl Iterator<Item = &'a Path>,
     directories: &[PathBuf],
 ) -> bool {
     let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
-    let real_ancestor = ancestors.find_map(|part| part.canonicalize().ok());
-    let is_below = |allowed: &PathBuf| {
-        let real_allowed = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
-        let Some(real_ancestor) = &real_ancestor else { return false };
-        let is_ancestor_inside = real_ancestor.starts_with(&real_allowed);
-        // If the allowed directory doesn't exist yet, the existing ancestor lies above it.
-        let is_ancestor_above = real_allowed.starts_with(real_ancestor);
-        path.starts_with(allowed) && (is_ancestor_inside || is_ancestor_above)
-    };
-    is_plain && directories.iter().any(is_below)
+    let Some(real_ancestor) = ancestors.find_map(|part| part.canonicalize().ok()) else { return false };
+    is_plain && directories.iter().any(|allowed| is_below(path, &real_ancestor, allowed))
+}
+
+/// Whether `path` lies in the directory `allowed`. `real_ancestor` is the part of `path` that exists, with
+/// its symlinks resolved.
+fn is_below(path: &Path, real_ancestor: &Path, allowed: &Path) -> bool {
+    let real_allowed = allowed.canonicalize().unwrap_or_else(|_| allowed.to_owned());
+    let is_ancestor_inside = real_ancestor.starts_with(&real_allowed);
+    // If the allowed directory doesn't exist yet, the existing ancestor lies above it.
+    let is_ancestor_above = real_allowed.starts_with(real_ancestor);
+    path.starts_with(allowed) && (is_ancestor_inside || is_ancestor_above)
 }
 
 /// Locates a command's executable in the same way as the OS.

@@ -31,12 +31,14 @@ macro_rules! numbers {
 
         #[diagnostic::do_not_recommend]
         impl ShardKey for $number {
-            /// The number depends only on the value, so a key stays with its worker if you widen its type,
-            /// for example from `u32` to `u64`.
+            /// Widens the key to 128 bits, and combines the two halves. The number therefore depends only on
+            /// the value, so a key stays with its worker if you widen its type, as from `u32` to `u64`.
             #[inline(always)]
             fn number(&self) -> u64 {
                 let wide = *self as i128;
-                wide as u64 ^ (wide >> 64) as u64
+                let low_half = wide as u64;
+                let high_half = (wide >> 64) as u64;
+                low_half ^ high_half
             }
         }
     )*};

@@ -10,25 +10,37 @@ pub(crate) fn is_led(all: &[Standing]) -> bool {
     led.len() == 1
 }
 
-/// Whether a replica's events belong to the latest generation that any of `all` knows.
-///
-/// A replica that has lost its checkpoint has forgotten its generation. It still counts if the latest
-/// generation is 0, because there is no earlier one to which it could belong.
+/// Whether a replica's events belong to the latest generation that any of `all` knows. A new generation
+/// begins whenever an operator makes one replica authoritative.
 fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
     let latest = all.iter().filter_map(Standing::generation).max();
-    replica.generation() == latest || latest == Some(0) && replica.past == Past::Nothing
+    if replica.generation() == latest {
+        return true;
+    }
+    // A replica that has lost its checkpoint has forgotten its generation. It still counts if there has been
+    // only one, because it can't belong to an earlier one.
+    let has_forgotten_generation = replica.past == Past::Nothing;
+    let is_first_generation = latest == Some(0);
+    has_forgotten_generation && is_first_generation
 }
 
 /// Returns the replica that has lost the least, among those of the latest generation.
-///
-/// A replica with every event that any of them has committed comes first, because a replica without a log may
-/// have more committed events than any log. After that, a later log beats a longer one, as in an election.
 pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
-    let of_latest_generation = || all.iter().filter(|it| is_of_latest_generation(it, all));
-    let committed = of_latest_generation().map(|it| it.committed).max()?;
-    of_latest_generation().max_by_key(|it| {
-        let has_all_committed = it.end >= committed;
-        (has_all_committed, it.last, it.past, it.end, it.history.is_some())
+    let candidates = || all.iter().filter(|it| is_of_latest_generation(it, all));
+    let max_committed = candidates().map(|it| it.committed).max()?;
+    candidates().max_by_key(|it| {
+        (
+            // First, it should have every event that any candidate has committed. The logs alone can't
+            // decide, because a replica without a log may have more committed events than any log.
+            it.end >= max_committed,
+            // Then the log with the later last entry wins, even against a longer one, as in an election.
+            it.last,
+            // Ties go to the events whose origin ranks higher, then to more events, and then to a replica
+            // that has joined a group.
+            it.past,
+            it.end,
+            it.history.is_some(),
+        )
     })
 }
 

@@ -34,27 +34,29 @@ impl Replica {
     /// asks a majority to confirm its leadership, and fails if none does. Each commit of events extends the
     /// time, so only an idle or a former leader has to ask.
     pub(crate) async fn confirm_lead(&self) -> io::Result<Instant> {
-        let end = *lock(&self.lease_end);
-        let Some(renewed_end) = self.renew_if_expired(end).await? else { return Ok(end) };
-        // The process may have been paused after the majority had replied, so a late reply is checked once
-        // more.
-        Ok(self.renew_if_expired(renewed_end).await?.unwrap_or(renewed_end))
+        let mut end = *lock(&self.lease_end);
+        // The process may have been paused after the majority had replied, so a second round checks the
+        // renewed time too.
+        for _ in 0..2 {
+            if self.leading().is_none() {
+                return Err(io::Error::other("this server no longer leads the pipeline"));
+            }
+            let now = Instant::now();
+            if now < end {
+                break;
+            }
+            self.ask_majority().await?;
+            end = self.renew_lease(now);
+        }
+        Ok(end)
     }
 
-    /// Asks a majority to confirm this leader if the time `end` has passed, and returns the new end. Returns
-    /// `None` if it hasn't passed. Fails if this replica no longer leads, or no majority confirms it.
-    async fn renew_if_expired(&self, end: Instant) -> io::Result<Option<Instant>> {
-        if self.leading().is_none() {
-            return Err(io::Error::other("this server no longer leads the pipeline"));
-        }
-        let asked_at = Instant::now();
-        if asked_at < end {
-            return Ok(None);
-        }
+    /// Fails unless a majority confirms within `LEADER_TIMEOUT` that this replica leads.
+    async fn ask_majority(&self) -> io::Result<()> {
         let confirming = Box::pin(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
         if !matches!(timeout(LEADER_TIMEOUT, confirming).await, Ok(Ok(_))) {
             return Err(io::Error::other("no majority confirms that this server leads the pipeline"));
         }
-        Ok(Some(self.renew_lease(asked_at)))
+        Ok(())
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::replica::{Replica, not_leader};
 use crate::raft::formats::message::{Reply, Report, View};
-use crate::raft::formats::types::{Member, ReplicaId, next_index};
+use crate::raft::formats::types::{Ballot, Member, ReplicaId, next_index};
 use crate::raft::transport::watchers::Watcher;
 
 /// A follower that lacks a committed entry for this long is told where the leader's events end.
@@ -51,28 +51,42 @@ impl Replica {
         if known.is_none() {
             self.greet(id).await?;
         }
+        let view = self.wait_for_new_view(caller, &leaving, vote, known).await?;
+        let was_unreached = known.is_some_and(|known| !known.is_reached);
+        if was_unreached && view.is_reached {
+            // The first heartbeat couldn't be sent, because this node had no connection to the follower.
+            self.greet(id).await?;
+        }
+        Ok(Reply::View(view, self.machine.stream.committed()))
+    }
+
+    /// Waits until the `View` for a caller differs from `known`, and returns it. Fails once this replica no
+    /// longer leads under `vote`, or once the caller has made a newer call than `this_call`.
+    async fn wait_for_new_view(
+        &self,
+        caller: &Member,
+        this_call: &Leaving<'_>,
+        vote: Ballot,
+        known: Option<View>,
+    ) -> io::Result<View> {
+        let id = this_call.follower;
+        // A change of any of these may end the wait.
         let mut metrics = self.raft.server_metrics();
         let mut serving = self.is_serving.subscribe();
         let mut minority = self.lacks_majority.subscribe();
         let mut watchers = self.watchers.subscribe();
         let mut peers = self.endpoint.peers.connected.subscribe();
-        while self.leading() == Some(vote)
-            && watchers.borrow_and_update().get(&id).is_some_and(|it| it.call == leaving.call)
-        {
+        while self.leading() == Some(vote) {
+            let latest_call = watchers.borrow_and_update().get(&id).map(|it| it.call);
+            if latest_call != Some(this_call.call) {
+                break;
+            }
             let lacks_majority = *minority.borrow_and_update();
             let is_serving = *serving.borrow_and_update() == Some(true) && !lacks_majority;
             let is_reached = self.endpoint.peers.get(caller.disk).is_ok();
-            // A follower that leaves must stay until its removal is committed. If that entry were lost, the
-            // others could need its vote.
-            let is_member =
-                self.members().all.contains_key(&id) || self.committed_members().all.contains_key(&id);
-            let view = View { is_serving, is_member, is_reached };
-            if is_reached && known.is_some_and(|known| !known.is_reached) {
-                // The first heartbeat couldn't be sent, because this node had no connection to the follower.
-                self.greet(id).await?;
-            }
+            let view = View { is_serving, is_member: self.counts_as_member(id), is_reached };
             if Some(view) != known {
-                return Ok(Reply::View(view, self.machine.stream.committed()));
+                return Ok(view);
             }
             tokio::select! {
                 biased;
@@ -84,6 +98,13 @@ impl Replica {
             }
         }
         Err(not_leader())
+    }
+
+    /// Whether a follower is among the latest members, or among the committed ones.
+    fn counts_as_member(&self, id: ReplicaId) -> bool {
+        // A follower that leaves must stay until its removal is committed. If that entry were lost, the
+        // others could need its vote.
+        self.members().all.contains_key(&id) || self.committed_members().all.contains_key(&id)
     }
 
     /// Counts the caller as present until the result is dropped. This replaces any earlier call from its
@@ -118,10 +139,9 @@ impl Replica {
         let mut applied = self.machine.next.subscribe();
         let mut serving = self.is_serving.subscribe();
         while self.leading().is_some() {
+            // Events that were applied before this check must not end the wait below.
             applied.mark_unchanged();
-            let committed = next_index(self.machine.log.state().committed);
-            tokio::time::sleep(LAG_INTERVAL).await;
-            if self.matched().get(&follower).is_none_or(|next| *next < committed) {
+            if self.lags_after_interval(follower).await {
                 return Ok(Reply::Sequence(self.machine.stream.committed()));
             }
             // The follower has kept up, so the next check waits for a new entry or the end of the leadership.
@@ -133,6 +153,14 @@ impl Replica {
             }
         }
         Err(not_leader())
+    }
+
+    /// Waits for `LAG_INTERVAL`, and returns whether the follower may still lack an entry that was committed
+    /// before the wait.
+    async fn lags_after_interval(&self, follower: ReplicaId) -> bool {
+        let committed_end = next_index(self.machine.log.state().committed);
+        tokio::time::sleep(LAG_INTERVAL).await;
+        self.matched().get(&follower).is_none_or(|follower_end| *follower_end < committed_end)
     }
 
     /// Sends a heartbeat, because the follower may have missed or lost entries, or have a higher vote.

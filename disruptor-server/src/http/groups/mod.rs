@@ -85,13 +85,9 @@ pub(super) async fn change<T: Send + 'static>(
     change: impl FnOnce(&Hosted) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
-    let definition = hosted.pipeline.spec();
-    let owning_service = definition.service.as_ref().filter(|service| **service != definition.name);
-    // The groups of a service's outputs are replicated as notes of the service's log.
-    let service_log = match owning_service {
-        Some(service) if app.cluster.is_some() => Some(find(app, service)?),
-        _ => None,
-    };
+    // The groups of a service's outputs need an extra step: they are replicated as notes of the service's
+    // log.
+    let service_log = find_service_log(app, &hosted)?;
     let run = move || {
         let _permit = permit;
         let result = change(&hosted)?;
@@ -103,6 +99,16 @@ pub(super) async fn change<T: Send + 'static>(
         Ok::<_, ApiError>(result)
     };
     blocking(run).await?
+}
+
+/// Returns the log of the service whose outputs are in `hosted`. Returns `None` for any other pipeline, and
+/// on a server without a cluster.
+fn find_service_log(app: &App, hosted: &Hosted) -> Result<Option<Arc<Hosted>>, ApiError> {
+    let definition = hosted.pipeline.spec();
+    let Some(service) = &definition.service else { return Ok(None) };
+    // A service's log has the service's own name.
+    let is_outputs = *service != definition.name;
+    if is_outputs && app.cluster.is_some() { Ok(Some(find(app, service)?)) } else { Ok(None) }
 }
 
 /// Stores the groups of a service's outputs in the service's log, and waits until they are replicated.
@@ -166,31 +172,49 @@ pub(super) async fn put_group(
     if let Some(stage) = &settings.after {
         check_stage(&hosted, stage)?;
     }
+    let start = settings.start.unwrap_or_default();
+    let options = options_of(settings);
+    let admin_check = access.require(crate::Role::Admin);
+    hosted.flush().await;
+    let put = move |hosted: &Hosted| {
+        create_or_update(hosted.pipeline.stream(), &names.group, &options, start, admin_check)
+    };
+    change(&app, hosted, put).await
+}
+
+/// Converts a request's settings into a group's options. Omitted settings get their defaults.
+fn options_of(settings: GroupSettings) -> GroupOptions {
     let mut options = GroupOptions::default();
     options.ack_wait = settings.ack_wait.map_or(options.ack_wait, |span| span.0);
     options.attempts = settings.attempts.unwrap_or(options.attempts);
     options.max_pending = settings.max_pending.unwrap_or(options.max_pending);
     // Every event has passed the journal, so naming it is the same as naming no stage.
     options.after = settings.after.filter(|stage| stage != "journal");
-    let admin_check = access.require(crate::Role::Admin);
-    hosted.flush().await;
-    let put = move |hosted: &Hosted| {
-        let stream = hosted.pipeline.stream();
-        // An existing group keeps its progress, so `start` matters only for a new one.
-        let (status_code, start) = match stream.group(&names.group) {
-            Ok(existing) => {
-                if existing.info().options != options {
-                    let help =
-                        "the group exists with other settings: send its settings, or use an admin token";
-                    admin_check.map_err(|failure| failure.help(help))?;
-                }
-                (StatusCode::OK, Start::First)
+    options
+}
+
+/// Creates a group, or sets the options of an existing one, and responds with its status. `admin_check` is
+/// an error unless the caller is an admin, who alone may change the options.
+fn create_or_update(
+    stream: &Stream,
+    name: &str,
+    options: &GroupOptions,
+    start: GroupStart,
+    admin_check: Result<(), ApiError>,
+) -> Result<Response, ApiError> {
+    let (status_code, start) = match stream.group(name) {
+        Ok(existing) => {
+            if existing.info().options != *options {
+                let help = "the group exists with other settings: send its settings, or use an admin token";
+                admin_check.map_err(|failure| failure.help(help))?;
             }
-            Err(_) => (StatusCode::CREATED, resolve(stream, settings.start.unwrap_or_default())?),
-        };
-        Ok(json(status_code, &status(stream.create_group(&names.group, &options, start)?.info())))
+            // An existing group keeps its progress, so `create_group` ignores this start.
+            (StatusCode::OK, Start::First)
+        }
+        Err(_) => (StatusCode::CREATED, resolve(stream, start)?),
     };
-    change(&app, hosted, put).await
+    let group = stream.create_group(name, options, start)?;
+    Ok(json(status_code, &status(group.info())))
 }
 
 /// List the consumer groups of a pipeline

@@ -67,14 +67,31 @@ impl<R> Client<R> {
         self.calls.push_back(call);
     }
 
+    /// Whether the client's last call is the entry directly before `sequence`.
+    #[inline(always)]
+    fn has_called_just_before(&self, sequence: Sequence) -> bool {
+        self.last.sequence == sequence - 1
+    }
+
+    /// Stores the reply to the client's next call, and returns the bytes that this takes.
+    #[inline(always)]
+    fn push_next(&mut self, stamp: Stamp, reply: Result<R, NoReply>, reply_bytes: usize) -> usize {
+        let bytes = size_of::<Stored<R>>() + reply_bytes;
+        self.push(Stored { number: self.next, sequence: stamp.sequence, bytes, reply });
+        self.next = self.next.saturating_add(1);
+        self.last = stamp;
+        bytes
+    }
+
     /// Drops the calls below this number, and returns the bytes that were freed.
     #[inline]
     fn acknowledge(&mut self, below: u64) -> usize {
+        let recent_calls = self.calls.len();
         let count = self.calls.partition_point(|call| call.number < below);
         let freed_bytes: usize = self.calls.drain(..count).map(|call| call.bytes).sum();
         self.bytes -= freed_bytes;
         // Give back the room of a past burst, but keep what the client's recent calls have needed.
-        if self.calls.capacity() > 64 + 8 * (self.calls.len() + count) {
+        if self.calls.capacity() > 64 + 8 * recent_calls {
             self.calls.shrink_to_fit();
         }
         freed_bytes
@@ -95,6 +112,32 @@ impl<R> Client<R> {
         }
         before - self.bytes
     }
+
+    /// Appends the client and its calls to a snapshot. `buffer` is scratch space for the replies.
+    fn encode(&self, into: &mut Vec<u8>, buffer: &mut EncodeBuffer)
+    where
+        R: disruptor_journal::Encode,
+    {
+        let call_count = self.calls.len() as u64;
+        let head = [self.first, self.next, self.last.sequence.cast_unsigned(), self.last.time, call_count];
+        into.extend(head.into_iter().flat_map(u64::to_le_bytes));
+        for call in &self.calls {
+            call.encode(into, buffer);
+        }
+    }
+
+    /// Reads what `encode` wrote. Returns `None` if the bytes end too early.
+    fn decode(fields: &mut Fields<'_>, decode_reply: &impl Fn(&[u8]) -> Result<R, BoxError>) -> Option<Self> {
+        let first = fields.u64()?;
+        let next = fields.u64()?;
+        let last = Stamp { sequence: fields.i64()?, time: fields.u64()? };
+        let call_count = fields.u64()?;
+        let mut client = Self::new(first, next, last);
+        for _ in 0..call_count {
+            client.push(Stored::decode(fields, decode_reply)?);
+        }
+        Some(client)
+    }
 }
 
 #[derive(Clone)]
@@ -104,6 +147,47 @@ struct Stored<R> {
     /// An estimate of the memory that this takes.
     bytes: usize,
     reply: Result<R, NoReply>,
+}
+
+impl<R> Stored<R> {
+    /// Appends the call to a snapshot. `buffer` is scratch space for the reply.
+    fn encode(&self, into: &mut Vec<u8>, buffer: &mut EncodeBuffer)
+    where
+        R: disruptor_journal::Encode,
+    {
+        let is_checked = true;
+        let (kind, bytes) = match &self.reply {
+            Ok(reply) => match encode_reply(buffer, reply, is_checked) {
+                Ok(bytes) => (REPLIED, bytes),
+                // The reply can't be encoded, or wouldn't read back the same.
+                Err(_) => (UNAVAILABLE, &[][..]),
+            },
+            Err(NoReply::Skipped) => (SKIPPED, &[][..]),
+            Err(NoReply::Unavailable) => (UNAVAILABLE, &[][..]),
+        };
+        into.extend(self.number.to_le_bytes());
+        into.extend(self.sequence.to_le_bytes());
+        into.extend(kind.to_le_bytes());
+        put_bytes(into, bytes);
+    }
+
+    /// Reads what `encode` wrote. Returns `None` if the bytes end too early.
+    fn decode(fields: &mut Fields<'_>, decode_reply: &impl Fn(&[u8]) -> Result<R, BoxError>) -> Option<Self> {
+        let number = fields.u64()?;
+        let sequence = fields.i64()?;
+        let kind = fields.u32()?;
+        let encoded = fields.bytes()?;
+        let reply = match kind {
+            REPLIED => match catch(|| decode_reply(encoded).ok()) {
+                Ok(Some(reply)) => Ok(reply),
+                // The decoder has failed or panicked.
+                Ok(None) | Err(_) => Err(NoReply::Unavailable),
+            },
+            SKIPPED => Err(NoReply::Skipped),
+            _ => Err(NoReply::Unavailable),
+        };
+        Some(Self { number, sequence, bytes: size_of::<Self>() + encoded.len(), reply })
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -144,12 +228,16 @@ pub(crate) struct Resumed<R> {
 }
 
 impl<R: Clone> Resumed<R> {
-    /// Returns true if the log has certainly lost a call for which the client already has a reply. That is so
-    /// if the log ends before the call's sequence. It is also so if the table's calls of this client end
-    /// before the call's number, and the call is too recent to have been forgotten.
+    /// Whether the log has certainly lost a call for which the client already has a reply.
     pub(crate) fn lacks(&self, call: LastReply) -> bool {
-        let would_remember = call.sequence > self.forgotten;
-        call.sequence >= self.end || (call.number >= self.next && would_remember)
+        let is_beyond_log = call.sequence >= self.end;
+        if is_beyond_log {
+            return true;
+        }
+        let is_unknown = call.number >= self.next;
+        // An unknown call proves nothing if it is so old that the table may have forgotten it.
+        let may_be_forgotten = call.sequence <= self.forgotten;
+        is_unknown && !may_be_forgotten
     }
 
     /// Returns the sequence of a stored call.
@@ -206,9 +294,8 @@ impl<R> Clients<R> {
         Self { current: None, others: HashMap::new(), forgotten, stored_bytes: 0, next_expiry: 0 }
     }
 
-    /// Stores the reply to a client's call. `reply` is `None` if the call was skipped, and `reply_bytes` is
-    /// the reply's encoded size. `call` names the client and the call's number. Without `call`, this is
-    /// the next call of the previous entry's client.
+    /// Stores the reply to the call at `stamp`. `reply` is `None` if the call was skipped, and `reply_bytes`
+    /// is its encoded size.
     #[inline(always)]
     pub(crate) fn push(
         &mut self,
@@ -217,78 +304,95 @@ impl<R> Clients<R> {
         reply: Option<R>,
         reply_bytes: usize,
     ) {
+        // An entry that names no client is the next call of the previous entry's client, the current one.
         if let Some(call) = call {
             self.make_current(call, stamp);
         }
-        let sequence = stamp.sequence;
-        let client = match &mut self.current {
-            Some((_, client)) if client.last.sequence == sequence - 1 => client,
-            // The run began at a snapshot in the middle of a client's calls, and that snapshot lacked the
-            // client. So the client counts as forgotten.
-            _ => {
-                self.forgotten = sequence;
-                return;
+        match &mut self.current {
+            Some((_, client)) if client.has_called_just_before(stamp.sequence) => {
+                self.stored_bytes += client.push_next(stamp, reply.ok_or(NoReply::Skipped), reply_bytes);
+                if client.bytes > MAX_CLIENT_BYTES {
+                    self.stored_bytes -= client.shed(MAX_CLIENT_BYTES / 4 * 3);
+                }
             }
-        };
-        let bytes = size_of::<Stored<R>>() + reply_bytes;
-        client.push(Stored { number: client.next, sequence, bytes, reply: reply.ok_or(NoReply::Skipped) });
-        client.next = client.next.saturating_add(1);
-        client.last = stamp;
-        self.stored_bytes += bytes;
-        if client.bytes > MAX_CLIENT_BYTES {
-            self.stored_bytes -= client.shed(MAX_CLIENT_BYTES / 4 * 3);
+            // The service has started from a snapshot in the middle of a client's calls, and that snapshot
+            // lacked the client. So the client counts as forgotten.
+            _ => self.forgotten = stamp.sequence,
         }
     }
 
     /// Makes a client the current one just before its call, and drops the replies that it has acknowledged.
     /// This is also when other clients expire.
     #[inline(never)]
-    fn make_current(
-        &mut self,
-        ClientCall { client: id, number, acknowledged }: ClientCall,
-        Stamp { sequence, time }: Stamp,
-    ) {
-        let known = match self.current.take_if(|(current_id, _)| *current_id == id) {
-            Some((_, client)) => Some(client),
-            None => self.others.remove(&id),
-        };
-        let displaced = self.current.take();
-        self.others.extend(displaced);
+    fn make_current(&mut self, call: ClientCall, stamp: Stamp) {
+        let known = self.take_client(call.client);
+        // If another client is the current one, it joins the others.
+        self.others.extend(self.current.take());
+
         let no_call = Stamp::new(-1, 0);
-        let mut client = known.unwrap_or(Client::new(number, number, no_call));
-        self.stored_bytes -= client.acknowledge(acknowledged);
-        client.next = number;
+        let mut client = known.unwrap_or(Client::new(call.number, call.number, no_call));
+        self.stored_bytes -= client.acknowledge(call.acknowledged);
+        client.next = call.number;
         // `push` takes a call only if it directly follows the current client's last one.
-        client.last.sequence = sequence - 1;
-        self.current = Some((id, client));
-        let is_full = self.others.len() >= MAX_CLIENTS || self.stored_bytes > MAX_STORED_BYTES;
-        if time >= self.next_expiry || is_full {
-            self.forget(time);
+        client.last.sequence = stamp.sequence - 1;
+        self.current = Some((call.client, client));
+
+        if stamp.time >= self.next_expiry || self.is_full() {
+            self.forget(stamp.time);
         }
     }
 
-    /// Forgets the clients that have expired and, while the table is over 90% full, those that have been
-    /// silent for the longest. This visits every client, so it frees enough room for many new ones at once.
+    /// Takes a client out of `current` or `others`. Its bytes still count in `stored_bytes`.
+    #[inline]
+    fn take_client(&mut self, id: u128) -> Option<Client<R>> {
+        match self.current.take_if(|(current_id, _)| *current_id == id) {
+            Some((_, client)) => Some(client),
+            None => self.others.remove(&id),
+        }
+    }
+
+    #[inline]
+    fn is_full(&self) -> bool {
+        self.others.len() >= MAX_CLIENTS || self.stored_bytes > MAX_STORED_BYTES
+    }
+
+    /// Whether the table is over 90% full.
+    fn is_nearly_full(&self) -> bool {
+        self.others.len() > MAX_CLIENTS / 10 * 9 || self.stored_bytes > MAX_STORED_BYTES / 10 * 9
+    }
+
+    /// Forgets the clients that have been silent for the longest, as long as they have expired or the table
+    /// is nearly full.
     #[cold]
     pub(crate) fn forget(&mut self, now: u64) {
+        // Clients with many large replies must not push out the others, so they lose their own first.
         if self.stored_bytes > MAX_STORED_BYTES {
-            // Clients with many large replies must not push out the others.
-            for client in self.others.values_mut() {
-                self.stored_bytes -= client.shed(SMALL_SHARE_BYTES);
-            }
+            self.shed_to_small_shares();
         }
-        let mut by_age: Vec<_> = self.others.iter().map(|(id, client)| (client.last, *id)).collect();
-        by_age.sort_unstable();
-        for (Stamp { sequence, time }, id) in by_age {
-            let is_crowded =
-                self.others.len() > MAX_CLIENTS / 10 * 9 || self.stored_bytes > MAX_STORED_BYTES / 10 * 9;
-            if !is_crowded && now.saturating_sub(time) < CLIENT_TIMEOUT_NANOS {
+        for (last_call, id) in self.others_by_last_call() {
+            let has_expired = now.saturating_sub(last_call.time) >= CLIENT_TIMEOUT_NANOS;
+            // Sorting visits every client, so go on until there is room for many new ones.
+            if !has_expired && !self.is_nearly_full() {
                 break;
             }
             self.stored_bytes -= self.others.remove(&id).map_or(0, |client| client.bytes);
-            self.forgotten = self.forgotten.max(sequence);
+            self.forgotten = self.forgotten.max(last_call.sequence);
         }
         self.next_expiry = now.saturating_add(CLIENT_TIMEOUT_NANOS / 10);
+    }
+
+    /// Drops the oldest replies of each client in `others` that has more than `SMALL_SHARE_BYTES`.
+    fn shed_to_small_shares(&mut self) {
+        for client in self.others.values_mut() {
+            self.stored_bytes -= client.shed(SMALL_SHARE_BYTES);
+        }
+    }
+
+    /// Returns the last call and the id of each client in `others`, with the oldest call first.
+    fn others_by_last_call(&self) -> Vec<(Stamp, u128)> {
+        let mut clients: Vec<_> = self.others.iter().map(|(id, client)| (client.last, *id)).collect();
+        clients.sort_unstable();
+        clients
     }
 
     /// Returns what a new connection needs to answer the calls that the client `id` sends again. Fails if the
@@ -305,30 +409,33 @@ impl<R> Clients<R> {
     where
         R: Clone,
     {
-        let has_forgotten_anyone = self.forgotten > -1;
-        // The table doesn't know whom it has forgotten. If any forgotten client has a call after `since`,
-        // that call may be one of this client's unanswered calls.
-        let is_in_doubt = match since {
-            None => false,
-            Some(since) if since < end => self.forgotten > since,
-            // A sequence beyond the log's end belongs to a history that a restore has replaced.
-            Some(_) => has_forgotten_anyone,
-        };
-        let known = match &self.current {
-            Some((current_id, client)) if *current_id == id => Some(client),
-            _ => self.others.get(&id),
-        };
+        // The table doesn't know whom it has forgotten, so any forgotten call after `since` may be one of
+        // this client's unanswered calls.
+        let is_in_doubt = since.is_some_and(|since| self.may_have_forgotten_call_after(since, end));
         let without_calls =
             Resumed { next: 0, forgotten_below: 0, forgotten: self.forgotten, end, calls: VecDeque::new() };
-        match known {
-            Some(client) => Ok(Resumed {
-                next: client.next,
-                forgotten_below: if is_in_doubt { client.first } else { 0 },
-                calls: client.calls.clone(),
-                ..without_calls
-            }),
-            None if is_in_doubt => Err(forgotten()),
-            None => Ok(without_calls),
+        let Some(client) = self.client(id) else {
+            return if is_in_doubt { Err(forgotten()) } else { Ok(without_calls) };
+        };
+        // The client may have been forgotten, and have become known again with the call `first`.
+        let forgotten_below = if is_in_doubt { client.first } else { 0 };
+        Ok(Resumed { next: client.next, forgotten_below, calls: client.calls.clone(), ..without_calls })
+    }
+
+    /// Whether any forgotten client may have a call after the sequence `since`, in a log that ends at `end`.
+    fn may_have_forgotten_call_after(&self, since: Sequence, end: Sequence) -> bool {
+        if since < end {
+            return self.forgotten > since;
+        }
+        // A sequence beyond the log's end belongs to a history that a restore has replaced. So every
+        // forgotten call counts, and -1 means that there is none.
+        self.forgotten > -1
+    }
+
+    fn client(&self, id: u128) -> Option<&Client<R>> {
+        match &self.current {
+            Some((current_id, client)) if *current_id == id => Some(client),
+            _ => self.others.get(&id),
         }
     }
 
@@ -339,32 +446,11 @@ impl<R> Clients<R> {
     {
         let mut into = self.forgotten.to_le_bytes().to_vec();
         let mut buffer = EncodeBuffer::new();
-        let is_checked = true;
+        let current = self.current.as_ref().map(|(id, client)| (id, client));
         // The current client comes last, which is how `decode` recognises it.
-        for (id, client) in self.others.iter().chain(self.current.iter().map(|(id, client)| (id, client))) {
+        for (id, client) in self.others.iter().chain(current) {
             into.extend(id.to_le_bytes());
-            let head = [
-                client.first,
-                client.next,
-                client.last.sequence.cast_unsigned(),
-                client.last.time,
-                client.calls.len() as u64,
-            ];
-            into.extend(head.into_iter().flat_map(u64::to_le_bytes));
-            for call in &client.calls {
-                let (kind, bytes) = match &call.reply {
-                    Ok(reply) => match encode_reply(&mut buffer, reply, is_checked) {
-                        Ok(bytes) => (REPLIED, bytes),
-                        Err(_) => (UNAVAILABLE, &[][..]),
-                    },
-                    Err(NoReply::Skipped) => (SKIPPED, &[][..]),
-                    Err(NoReply::Unavailable) => (UNAVAILABLE, &[][..]),
-                };
-                into.extend(call.number.to_le_bytes());
-                into.extend(call.sequence.to_le_bytes());
-                into.extend(kind.to_le_bytes());
-                put_bytes(&mut into, bytes);
-            }
+            client.encode(&mut into, &mut buffer);
         }
         into
     }
@@ -372,29 +458,12 @@ impl<R> Clients<R> {
     /// Reverses [`encode`](Self::encode). A reply that this build can't decode becomes unavailable.
     pub(crate) fn decode(bytes: &[u8], decode_reply: impl Fn(&[u8]) -> Result<R, BoxError>) -> Option<Self> {
         let mut fields = Fields(bytes);
-        let mut clients = Self::new(fields.i64()?);
+        let forgotten = fields.i64()?;
+        let mut clients = Self::new(forgotten);
         while !fields.0.is_empty() {
             let id = fields.u128()?;
-            let first = fields.u64()?;
-            let next = fields.u64()?;
-            let mut client = Client::new(first, next, Stamp::new(fields.i64()?, fields.u64()?));
-            for _ in 0..fields.u64()? {
-                let number = fields.u64()?;
-                let sequence = fields.i64()?;
-                let kind = fields.u32()?;
-                let encoded = fields.bytes()?;
-                let bytes = size_of::<Stored<R>>() + encoded.len();
-                let reply = match kind {
-                    REPLIED => match catch(|| decode_reply(encoded).ok()) {
-                        Ok(Some(reply)) => Ok(reply),
-                        Ok(None) | Err(_) => Err(NoReply::Unavailable),
-                    },
-                    SKIPPED => Err(NoReply::Skipped),
-                    _ => Err(NoReply::Unavailable),
-                };
-                client.push(Stored { number, sequence, bytes, reply });
-                clients.stored_bytes += bytes;
-            }
+            let client = Client::<R>::decode(&mut fields, &decode_reply)?;
+            clients.stored_bytes += client.bytes;
             // The last client stays the current one.
             let previous = clients.current.replace((id, client));
             clients.others.extend(previous);

@@ -62,23 +62,25 @@ impl Inbox {
         self.extension = Extension::of_hello(&message);
         self.accept(message)?;
         let mut frames = Frames::new(&self.message);
-        match frames.next() {
-            Some(Ok(Frame::Hello { version: 0, .. })) => {
-                Err(self.violation(0, "there is no version 0", format!("send the version {VERSION}")))
-            }
-            Some(Ok(Frame::Hello { client, since, .. })) => {
-                self.offset = frames.offset();
-                let mut session = None;
-                if let Some(Ok(Frame::Resume { session: id, received, time })) = frames.next() {
-                    self.offset = frames.offset();
-                    session = Some(Resume { session: id.map(Into::into), received, time });
-                }
-                let last_reply = self.extension.and_then(|extension| extension.last_reply);
-                let last_reply = last_reply.map(|it| LastReply::new(it.number, it.sequence));
-                Ok(Hello { client, since, caller: None, session, last_reply })
-            }
-            _ => Err(self.violation(0, "the first frame isn't a hello", "begin with a frame of kind 1")),
+        let Some(Ok(Frame::Hello { version, client, since, .. })) = frames.next() else {
+            return Err(self.violation(0, "the first frame isn't a hello", "begin with a frame of kind 1"));
+        };
+        if version == 0 {
+            return Err(self.violation(0, "there is no version 0", format!("send the version {VERSION}")));
         }
+        self.offset = frames.offset();
+        let session = self.take_resume();
+        let last_reply = self.extension.and_then(|extension| extension.last_reply);
+        let last_reply = last_reply.map(|it| LastReply::new(it.number, it.sequence));
+        Ok(Hello { client, since, caller: None, session, last_reply })
+    }
+
+    /// Takes the next frame if it asks for a session. Any other frame is left for `next_request`.
+    fn take_resume(&mut self) -> Option<Resume> {
+        let mut frames = Frames::at(&self.message, self.offset);
+        let Some(Ok(Frame::Resume { session, received, time })) = frames.next() else { return None };
+        self.offset = frames.offset();
+        Some(Resume { session: session.map(Into::into), received, time })
     }
 
     /// Makes `message` the current one, after checking that it consists of frames. Its calls and queries then
@@ -103,19 +105,27 @@ impl Inbox {
     /// the order of the calls.
     fn poll_allowance(&mut self, peer: &Peer, context: &mut Context<'_>) -> Poll<()> {
         while self.allowed == 0 && self.waiting > 0 {
+            // If the last attempt has used up its second's limit, wait for the next second.
             if let Some(next_second) = &mut self.next_second {
                 ready!(next_second.as_mut().poll(context));
             }
-            self.arrived = Instant::now();
-            self.allowed = guard::admit(&peer.app.settings(), &self.client, self.arrived, self.waiting);
-            self.waiting -= self.allowed;
-            self.next_second = if self.waiting > 0 {
-                Some(Box::pin(sleep_until(self.client.next_second(self.arrived).into())))
-            } else {
-                None
-            };
+            self.admit_waiting(peer);
         }
         Poll::Ready(())
+    }
+
+    /// Allows as many of the waiting requests as the rate limit permits now. If some still wait, this sets a
+    /// timer for the next second.
+    #[inline]
+    fn admit_waiting(&mut self, peer: &Peer) {
+        self.arrived = Instant::now();
+        self.allowed = guard::admit(&peer.app.settings(), &self.client, self.arrived, self.waiting);
+        self.waiting -= self.allowed;
+        self.next_second = if self.waiting > 0 {
+            Some(Box::pin(sleep_until(self.client.next_second(self.arrived).into())))
+        } else {
+            None
+        };
     }
 
     /// Whether the rest of the current message has calls or queries.
@@ -146,38 +156,49 @@ impl Inbox {
         self.poll_allowance(peer, context).map(Ok)
     }
 
-    /// Takes the next frame, once `poll_frame` is ready. An `Ack` is applied here, and returns `None`.
-    ///
-    /// Fails if the frame violates the protocol. For example, a call's number must be below
-    /// `acknowledged + credit`.
+    /// Takes the next frame, once `poll_frame` is ready. An `Ack` is applied here, and returns `None`. Fails
+    /// if the frame violates the protocol.
     #[inline]
     pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, ApiError> {
         let mut frames = Frames::at(&self.message, self.offset);
         let frame_offset = self.offset;
         let frame = frames.next().and_then(Result::ok).expect("`accept` has checked the frames");
         self.offset = frames.offset();
-        let credit_end = self.acknowledged.saturating_add(credit as u64);
+        if !self.keeps_protocol(frame, credit) {
+            return Err(self.misplaced(frame_offset, frame, credit));
+        }
         match frame {
             Frame::Call { number, .. } | Frame::BinaryCall { number, .. } => {
-                let ascends_within_credit = (self.next_call..credit_end).contains(&number);
-                let has_kind_of_first_call = self.call_kind.is_none_or(|kind| kind == frame.kind());
-                if !ascends_within_credit || !has_kind_of_first_call {
-                    return Err(self.misplaced(frame_offset, frame, credit));
-                }
                 self.call_kind = Some(frame.kind());
                 self.next_call = number + 1;
                 self.allowed -= 1;
             }
             Frame::Query { .. } => self.allowed -= 1,
-            Frame::Received { .. } | Frame::Leave | Frame::Cancel { .. } => {}
-            Frame::Ack { below } if below >= self.acknowledged => {
+            Frame::Ack { below } => {
                 self.acknowledged = below;
                 self.next_call = self.next_call.max(below);
                 return Ok(None);
             }
-            _ => return Err(self.misplaced(frame_offset, frame, credit)),
+            _ => {}
         }
         Ok(Some(frame))
+    }
+
+    /// Whether the client may send this frame now. `credit` is how many call numbers it may use from its last
+    /// acknowledgement on.
+    #[inline]
+    fn keeps_protocol(&self, frame: Frame<'_>, credit: usize) -> bool {
+        match frame {
+            Frame::Call { number, .. } | Frame::BinaryCall { number, .. } => {
+                let is_ascending = number >= self.next_call;
+                let is_within_credit = number < self.acknowledged.saturating_add(credit as u64);
+                let has_kind_of_first_call = self.call_kind.is_none_or(|kind| kind == frame.kind());
+                is_ascending && is_within_credit && has_kind_of_first_call
+            }
+            Frame::Ack { below } => below >= self.acknowledged,
+            Frame::Query { .. } | Frame::Received { .. } | Frame::Leave | Frame::Cancel { .. } => true,
+            _ => false,
+        }
     }
 
     /// Explains why a frame isn't allowed at this point.
