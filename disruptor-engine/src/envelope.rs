@@ -97,8 +97,12 @@ impl<'a> Message<'a> {
     /// Ids that begin with a NUL character followed by the word `attributes` are reserved, because the
     /// event's attributes are stored in the same field.
     pub fn correlation(self, correlation: &'a str) -> Self {
-        let (attributes, correlation) = attributes::split(correlation);
-        Self { attributes: attributes.or(self.attributes), correlation, ..self }
+        match attributes::split(correlation) {
+            // An ordinary id.
+            (None, correlation) => Self { correlation, ..self },
+            // A reserved text, as from `Event::stored_correlation`: it restores the attributes too.
+            (attributes @ Some(_), correlation) => Self { attributes, correlation, ..self },
+        }
     }
 
     /// Sets the attributes. Together with the correlation id, they can have up to 64 KiB.
@@ -145,10 +149,10 @@ impl<'a> Message<'a> {
         digest
     }
 
-    /// Returns the `Mark` of an event with an idempotency key, which is stored as a reserved value of
-    /// `version`. Returns `None` for any other version, and for a message without an id.
+    /// Returns the metadata of the event's idempotency key, if it has one. Such an event has an id, and
+    /// stores the metadata as a reserved value of `version`.
     fn mark(&self) -> Option<Mark> {
-        self.id.and(self.version).and_then(Mark::from_version)
+        if self.id.is_some() { Mark::from_version(self.version?) } else { None }
     }
 
     /// Removes a version that has one of the values reserved for a `Mark`, if the message has an id.
@@ -160,23 +164,37 @@ impl<'a> Message<'a> {
     #[inline(always)]
     pub(crate) fn encode(&self, now: u64, into: &mut Vec<u8>) -> Result<(), PublishError> {
         let time = self.time.unwrap_or(now);
-        // The fast path is for a message whose only optional field, if any, is the version.
-        if let Self { key: None, id: None, kind: None, version, correlation: None, .. } = self
-            && let Self { causation: None, attributes: None, due: None, .. } = self
-        {
-            let json_flag = if self.is_json { JSON } else { 0 };
-            let version_flag = if version.is_some() { EVENT_VERSION } else { 0 };
-            let flags = json_flag | version_flag;
-            let mut head = [VERSION, flags, 0, 0, 0, 0, 0, 0, 0, 0];
-            head[2..].copy_from_slice(&time.to_le_bytes());
-            into.extend_from_slice(&head);
-            if let Some(version) = version {
-                into.extend_from_slice(&version.to_le_bytes());
-            }
-            into.extend_from_slice(self.payload);
-            return Ok(());
+        if self.has_texts_or_due() {
+            return self.encode_fields(time, into);
         }
-        self.encode_fields(time, into)
+        self.encode_plain(time, into);
+        Ok(())
+    }
+
+    /// Whether the message has an optional field other than the version.
+    #[inline(always)]
+    fn has_texts_or_due(&self) -> bool {
+        self.key.is_some()
+            || self.id.is_some()
+            || self.kind.is_some()
+            || self.correlation.is_some()
+            || self.causation.is_some()
+            || self.attributes.is_some()
+            || self.due.is_some()
+    }
+
+    /// The fast path of `encode`, for a message whose only optional field, if any, is the version.
+    #[inline(always)]
+    fn encode_plain(&self, time: u64, into: &mut Vec<u8>) {
+        let mut head = [0; PLAIN_BYTES];
+        head[0] = VERSION;
+        head[1] = flag_if(self.is_json, JSON) | flag_if(self.version.is_some(), EVENT_VERSION);
+        head[2..].copy_from_slice(&time.to_le_bytes());
+        into.extend_from_slice(&head);
+        if let Some(version) = self.version {
+            into.extend_from_slice(&version.to_le_bytes());
+        }
+        into.extend_from_slice(self.payload);
     }
 
     /// Appends the envelope with any optional fields, and the payload. Appends nothing if a text is too long.
@@ -185,24 +203,14 @@ impl<'a> Message<'a> {
         // The attributes are stored together with the correlation id, in its field.
         let joined = self.attributes.map(|encoded| attributes::join(encoded, self.correlation));
         let correlation = joined.as_deref().or(self.correlation);
-        let texts = [
-            (KEY, "key", self.key),
-            (ID, "id", self.id),
-            (KIND, "kind", self.kind),
-            (CORRELATION, if joined.is_some() { "list of attributes" } else { "correlation" }, correlation),
-            (CAUSATION, "causation", self.causation),
-        ];
-        let mut flags = if self.is_json { JSON } else { 0 };
-        for (flag, field, text) in texts {
-            let bytes = text.map_or(0, str::len);
-            if bytes > MAX_STRING_BYTES {
-                return Err(PublishError::Field { field, bytes, most: MAX_STRING_BYTES });
-            }
-            flags |= if text.is_some() { flag } else { 0 };
-        }
-        flags |= if self.version.is_some() { EVENT_VERSION } else { 0 };
-        flags |= if self.due.is_some() { DUE } else { 0 };
-        into.extend([VERSION, flags]);
+        let correlation_name = if joined.is_some() { "list of attributes" } else { "correlation" };
+        check_length("key", self.key)?;
+        check_length("id", self.id)?;
+        check_length("kind", self.kind)?;
+        check_length(correlation_name, correlation)?;
+        check_length("causation", self.causation)?;
+
+        into.extend([VERSION, self.flags()]);
         into.extend(time.to_le_bytes());
         put_text(into, self.key);
         put_text(into, self.id);
@@ -217,6 +225,19 @@ impl<'a> Message<'a> {
         }
         into.extend(self.payload);
         Ok(())
+    }
+
+    /// Returns the envelope's byte of flags.
+    #[inline(always)]
+    fn flags(&self) -> u8 {
+        flag_if(self.key.is_some(), KEY)
+            | flag_if(self.id.is_some(), ID)
+            | flag_if(self.kind.is_some(), KIND)
+            | flag_if(self.version.is_some(), EVENT_VERSION)
+            | flag_if(self.correlation.is_some() || self.attributes.is_some(), CORRELATION)
+            | flag_if(self.causation.is_some(), CAUSATION)
+            | flag_if(self.due.is_some(), DUE)
+            | flag_if(self.is_json, JSON)
     }
 }
 
@@ -258,12 +279,15 @@ impl<'a> Event<'a> {
     #[inline]
     #[must_use]
     pub fn decode(sequence: Sequence, stored: &'a [u8]) -> Option<Self> {
-        let payload = match stored.split_at_checked(PLAIN_BYTES)? {
-            ([VERSION, 0 | JSON, ..], payload) => payload,
-            ([VERSION, EVENT_VERSION, ..], rest) => rest.get(size_of::<u32>()..)?,
+        let (head, rest) = stored.split_at_checked(PLAIN_BYTES)?;
+        let (format_version, flags) = (head[0], head[1]);
+        let payload = match (format_version, flags) {
+            // Two shortcuts: for an event without optional fields, and for one with only its own version.
+            (VERSION, 0) | (VERSION, JSON) => rest,
+            (VERSION, EVENT_VERSION) => rest.get(size_of::<u32>()..)?,
             _ => Fields(stored).message()?.payload,
         };
-        Some(Self { sequence, stored, payload, is_json: stored[1] & JSON != 0 })
+        Some(Self { sequence, stored, payload, is_json: flags & JSON != 0 })
     }
 
     /// Returns the user's bytes.
@@ -306,8 +330,7 @@ impl<'a> Event<'a> {
         if self.stored[1] & flag == 0 { None } else { Some(self.message()) }
     }
 
-    /// Returns the text field with this flag. The fields are stored in the order of their flags. The earlier
-    /// ones are skipped without decoding them, because checking UTF-8 is most of the cost.
+    /// Returns the text field with this flag, if the event has it.
     #[inline]
     fn text(&self, flag: u8) -> Option<&'a str> {
         let flags = self.stored[1];
@@ -315,14 +338,11 @@ impl<'a> Event<'a> {
             return None;
         }
         let mut fields = Fields(&self.stored[PLAIN_BYTES..]);
-        for earlier in [KEY, ID, KIND, EVENT_VERSION, CORRELATION] {
-            if earlier >= flag || flags & earlier == 0 {
-                continue;
-            }
-            if earlier == EVENT_VERSION {
-                fields.u32()?;
-            } else {
-                fields.text_bytes()?;
+        // The fields are stored in the order of their flags, so skip those with a lower flag.
+        for other in [KEY, ID, KIND, EVENT_VERSION, CORRELATION] {
+            let is_present = flags & other != 0;
+            if is_present && other < flag {
+                fields.skip_field(other)?;
             }
         }
         fields.text()
@@ -402,7 +422,10 @@ impl<'a> Event<'a> {
     #[must_use]
     pub fn stored_correlation(&self) -> Option<String> {
         let Message { attributes, correlation, .. } = self.message();
-        attributes.map(|it| attributes::join(it, correlation)).or_else(|| correlation.map(str::to_owned))
+        match attributes {
+            Some(encoded) => Some(attributes::join(encoded, correlation)),
+            None => correlation.map(str::to_owned),
+        }
     }
 
     /// Returns the key of a stored event without decoding its other fields. A timer counts as an event
@@ -410,11 +433,11 @@ impl<'a> Event<'a> {
     #[inline]
     pub(crate) fn key_of(stored: &[u8]) -> Option<&[u8]> {
         let flags = *stored.get(1)?;
-        if flags & (KEY | DUE) != KEY {
+        if flags & KEY == 0 || Self::is_timer(stored) {
             return None;
         }
-        let (length, rest) = stored.get(PLAIN_BYTES..)?.split_first_chunk()?;
-        rest.get(..u16::from_le_bytes(*length).into())
+        // The key is the first optional field.
+        Fields(stored.get(PLAIN_BYTES..)?).text_bytes()
     }
 
     /// Returns the time of a stored event in nanoseconds, or `None` for a timer.
@@ -495,6 +518,21 @@ impl<'a> Event<'a> {
 }
 
 #[inline(always)]
+fn flag_if(is_set: bool, flag: u8) -> u8 {
+    if is_set { flag } else { 0 }
+}
+
+/// Fails if the text of this field is too long for an envelope.
+#[inline(always)]
+fn check_length(field: &'static str, text: Option<&str>) -> Result<(), PublishError> {
+    let bytes = text.map_or(0, str::len);
+    if bytes > MAX_STRING_BYTES {
+        return Err(PublishError::Field { field, bytes, most: MAX_STRING_BYTES });
+    }
+    Ok(())
+}
+
+#[inline(always)]
 fn put_text(into: &mut Vec<u8>, text: Option<&str>) {
     if let Some(text) = text {
         into.extend((text.len() as u16).to_le_bytes());
@@ -548,6 +586,18 @@ impl<'a> Fields<'a> {
     /// Reads a length of 2 bytes, and that many bytes of UTF-8.
     pub(crate) fn text(&mut self) -> Option<&'a str> {
         str::from_utf8(self.text_bytes()?).ok()
+    }
+
+    /// Skips the field with this flag, which is the version or a text. A text isn't decoded, because checking
+    /// UTF-8 is most of the cost.
+    #[inline(always)]
+    fn skip_field(&mut self, flag: u8) -> Option<()> {
+        if flag == EVENT_VERSION {
+            self.u32()?;
+        } else {
+            self.text_bytes()?;
+        }
+        Some(())
     }
 
     #[inline]

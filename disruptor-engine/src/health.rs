@@ -58,6 +58,8 @@ impl AlertLimits {
 
     /// Sets how long an agent may spend on one message before a server's alert becomes critical. The default
     /// is a minute.
+    ///
+    /// If the limit `busy_for` is longer, it is lowered to this time too.
     pub fn critical_after(self, critical_after: Duration) -> Self {
         Self { critical_after, busy_for: self.busy_for.min(critical_after), ..self }
     }
@@ -177,6 +179,21 @@ struct Sample {
     reading: Reading,
 }
 
+impl Sample {
+    /// Returns how far the consumer has come: its position, or its current event if that is further.
+    fn reached(&self) -> u64 {
+        self.reading.current.unwrap_or(0).max(self.reading.position)
+    }
+
+    /// Returns how fast the consumer has worked and its backlog has grown since an earlier sample.
+    fn trend_since(&self, earlier: &Self) -> Trend {
+        let seconds = (self.time - earlier.time).as_secs_f64();
+        let handled = self.reached().saturating_sub(earlier.reached());
+        let added_backlog = self.reading.waiting as f64 - earlier.reading.waiting as f64;
+        Trend { speed: handled as f64 / seconds, growth: added_backlog / seconds }
+    }
+}
+
 /// Keeps the last minute of readings for an agent or a stage. The readings don't depend on limits, so callers
 /// with different limits can share a tracker.
 #[derive(Clone, Debug)]
@@ -227,28 +244,43 @@ impl Tracker {
         }
     }
 
-    /// Ends the stall if the consumer has made progress since the last reading. Afterwards, the consumer
-    /// counts as stalled exactly if events are waiting: from `now` on, unless an earlier stall goes on.
+    /// Updates `stalled_since` for a new reading. Progress ends a stall, and waiting events begin one.
     fn track_stall(&mut self, reading: &Reading, now: Instant) {
         if reading.position != self.last.reading.position {
-            if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
-                // The consumer has recovered from a long stall. Its failed retries were already reported as
-                // that stall, so don't count them toward the limit on errors.
-                for sample in &mut self.samples {
-                    sample.reading.errors = reading.errors;
-                }
-            }
+            self.forget_errors_of_long_stall(reading, now);
             self.stalled_since = None;
             self.furthest = None;
             self.errors_before = reading.errors;
         }
-        // During a long batch or a replay, the current event advances but the position doesn't. The current
-        // event also changes during retries, but that isn't progress.
-        if reading.current > self.furthest && reading.errors == self.errors_before {
+        if self.has_advanced_within_position(reading) {
             self.stalled_since = None;
             self.furthest = reading.current;
         }
-        self.stalled_since = if reading.waiting > 0 { self.stalled_since.or(Some(now)) } else { None };
+        if reading.waiting == 0 {
+            self.stalled_since = None;
+        } else if self.stalled_since.is_none() {
+            self.stalled_since = Some(now);
+        }
+    }
+
+    /// If the stall that ends now was long, keeps the errors so far from counting toward their limit. The
+    /// failed retries were already reported as that stall.
+    fn forget_errors_of_long_stall(&mut self, reading: &Reading, now: Instant) {
+        if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
+            // What counts is the increase since the oldest sample, so this restarts the count at zero.
+            for sample in &mut self.samples {
+                sample.reading.errors = reading.errors;
+            }
+        }
+    }
+
+    /// Whether the consumer has gone on to a further event without a failure at this position. During a long
+    /// batch or a replay, that is its only progress.
+    fn has_advanced_within_position(&self, reading: &Reading) -> bool {
+        // The current event also changes during retries, but that isn't progress.
+        let has_failed = reading.errors != self.errors_before;
+        // `None` is less than any event.
+        reading.current > self.furthest && !has_failed
     }
 
     /// Returns the limits that the last reading exceeds, the worst first.
@@ -286,15 +318,18 @@ impl Tracker {
     /// Returns why and for how long the consumer has stood still, if that has lasted at least for `limit`.
     fn standstill(&self, limit: Duration) -> Option<(AlertReason, Duration)> {
         let stalled_for = self.stalled_since.map(|since| self.last.time - since);
-        if let Some(busy_for) = self.last.reading.busy_for
-            && busy_for >= limit
-        {
-            // If every retry hangs until a timeout, each call is short but the consumer stays stuck. Use the
-            // duration of the whole stall, so that the alert can become critical.
-            return Some((AlertReason::Stuck, busy_for.max(stalled_for.unwrap_or_default())));
+        match (self.last.reading.busy_for, stalled_for) {
+            // The current call takes too long.
+            (Some(busy_for), _) if busy_for >= limit => {
+                // If every retry hangs until a timeout, the stall is longer than any one call. Use the longer
+                // time, so that the alert can become critical.
+                let longer = busy_for.max(stalled_for.unwrap_or_default());
+                Some((AlertReason::Stuck, longer))
+            }
+            // No call takes too long, but the consumer makes no progress.
+            (_, Some(stalled_for)) if stalled_for >= limit => Some((AlertReason::Stalled, stalled_for)),
+            _ => None,
         }
-        let stalled_for = stalled_for?;
-        (stalled_for >= limit).then_some((AlertReason::Stalled, stalled_for))
     }
 
     /// Returns how fast the consumer works and its backlog grows, if the backlog has been too large
@@ -303,20 +338,20 @@ impl Tracker {
     /// Returns `None` otherwise, and also if the consumer has made no progress in that time.
     #[must_use]
     pub fn trend(&self) -> Option<Trend> {
-        let Sample { time, reading } = self.last;
-        let start = self.samples.iter().rposition(|sample| time - sample.time >= BACKLOG_WINDOW)?;
-        let first = self.samples[start];
-        let seconds = (time - first.time).as_secs_f64();
-        let reached = |it: &Reading| it.current.unwrap_or(0).max(it.position);
-        let speed = reached(&reading).saturating_sub(reached(&first.reading)) as f64 / seconds;
-        let growth = (reading.waiting as f64 - first.reading.waiting as f64) / seconds;
-
-        let backlogs = self.samples.range(start..).map(|sample| sample.reading.waiting);
-        let least_backlog = backlogs.fold(reading.waiting, u64::min);
-        let backlog_limit = speed * MAX_BACKLOG_TIME.as_secs_f64();
+        // The window begins with the newest sample that is old enough.
+        let start = self.samples.iter().rposition(|sample| self.last.time - sample.time >= BACKLOG_WINDOW)?;
+        let trend = self.last.trend_since(&self.samples[start]);
         // A consumer that makes no progress at all is reported as `Stalled` instead of `Behind`.
-        let is_behind = speed > 0.0 && least_backlog as f64 >= backlog_limit;
-        is_behind.then_some(Trend { speed, growth })
+        let makes_progress = trend.speed > 0.0;
+        let backlog_limit = trend.speed * MAX_BACKLOG_TIME.as_secs_f64();
+        let is_behind = makes_progress && self.least_backlog_since(start) as f64 >= backlog_limit;
+        is_behind.then_some(trend)
+    }
+
+    /// Returns the smallest backlog from the sample with the index `start` up to the last reading.
+    fn least_backlog_since(&self, start: usize) -> u64 {
+        let backlogs = self.samples.range(start..).map(|sample| sample.reading.waiting);
+        backlogs.fold(self.last.reading.waiting, u64::min)
     }
 }
 

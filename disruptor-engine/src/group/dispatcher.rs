@@ -95,6 +95,40 @@ struct Key {
     holder: u64,
 }
 
+impl Key {
+    /// Whether no worker has an event of this key.
+    #[inline(always)]
+    fn is_free(&self) -> bool {
+        self.leased == 0
+    }
+
+    /// Inserts an event into the queue, which stays sorted.
+    #[inline]
+    fn enqueue(&mut self, sequence: Sequence) {
+        let queue = &mut self.queue;
+        // A newly read event goes to the end, so it needs no search.
+        let is_last = queue.back().is_none_or(|last| *last < sequence);
+        let place = if is_last { queue.len() } else { queue.partition_point(|open| *open < sequence) };
+        queue.insert(place, sequence);
+    }
+
+    /// Records that one of the key's events has changed its phase, or is finished if `new` is `None`.
+    #[inline(always)]
+    fn update(&mut self, sequence: Sequence, old: Phase, new: Option<Phase>) {
+        if matches!(old, Phase::Leased { .. }) {
+            self.leased -= 1;
+        }
+        if let Some(Phase::Leased { lease, .. }) = new {
+            self.leased += 1;
+            self.holder = lease;
+        }
+        if new.is_none() {
+            let place = self.queue.partition_point(|open| *open < sequence);
+            self.queue.remove(place);
+        }
+    }
+}
+
 /// An event that was given to a worker.
 pub(super) struct Delivery {
     /// The number of this delivery, which starts at 1.
@@ -150,6 +184,17 @@ pub(super) struct Changes {
     pub(super) sequences: BTreeSet<Sequence>,
 }
 
+impl Changes {
+    /// Records that an event was opened, changed or finished.
+    #[inline(always)]
+    fn record(&mut self, sequence: Sequence) {
+        // The events from the frontier on count as changed anyway.
+        if sequence < self.frontier {
+            self.sequences.insert(sequence);
+        }
+    }
+}
+
 /// The number of open events in some of the phases.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Tally {
@@ -166,6 +211,17 @@ impl Tally {
             Phase::Leased { is_acked: true, .. } => Some(&mut self.acked),
             Phase::Delayed { .. } => Some(&mut self.delayed),
             Phase::Waiting | Phase::Failed => None,
+        }
+    }
+
+    /// Moves an event from the count of its old phase to that of its new one.
+    #[inline(always)]
+    fn update(&mut self, old: Phase, new: Option<Phase>) {
+        if let Some(count) = self.of(old) {
+            *count -= 1;
+        }
+        if let Some(count) = new.and_then(|new| self.of(new)) {
+            *count += 1;
         }
     }
 }
@@ -221,23 +277,29 @@ impl Dispatcher {
         changed.chain(self.open.range(changes.frontier..).map(|(sequence, entry)| (*sequence, entry.state)))
     }
 
-    /// Adds an event to the open events, which the group has read but not finished. `key` is the hash of the
-    /// event's key. A retried event is queued before the later events of its key, and can be delivered once
-    /// no worker has that key.
+    /// Adds an event to the open events. `key` is the hash of the event's key.
     pub(super) fn add(&mut self, sequence: Sequence, key: Option<u64>, state: State) {
         let replaced = self.open.insert(sequence, Entry { key, state });
         assert!(replaced.is_none(), "event {sequence} is open already");
-        if let Some(key) = key {
-            let queue = &mut self.keys.entry(key).or_default().queue;
-            // Only a key's first event may be in `ready`.
-            if let Some(overtaken) = queue.front().filter(|first| sequence < **first) {
-                self.ready.remove(overtaken);
-            }
-            let is_last = queue.back().is_none_or(|last| *last < sequence);
-            let place = if is_last { queue.len() } else { queue.partition_point(|it| *it < sequence) };
-            queue.insert(place, sequence);
+        if let Some(hash) = key {
+            self.add_to_key(sequence, hash);
         }
+        // `Waiting` stands in for the old phase, because it has no count, deadline or lease to undo.
         self.update_indexes(sequence, key, Phase::Waiting, Some(state.phase));
+    }
+
+    /// Queues an event under the key with this hash. A retried event goes before the later events of its key,
+    /// and can be delivered once no worker has that key.
+    #[inline]
+    fn add_to_key(&mut self, sequence: Sequence, hash: u64) {
+        let key = self.keys.entry(hash).or_default();
+        if let Some(&first) = key.queue.front()
+            && sequence < first
+        {
+            // The new event takes the first place, and only a key's first event may be in `ready`.
+            self.ready.remove(&first);
+        }
+        key.enqueue(sequence);
     }
 
     /// Changes the state of an open event, or finishes the event.
@@ -260,22 +322,10 @@ impl Dispatcher {
     /// method.
     #[inline(always)]
     fn update_indexes(&mut self, sequence: Sequence, key: Option<u64>, old: Phase, new: Option<Phase>) {
-        if let Some(count) = self.tally.of(old) {
-            *count -= 1;
-        }
-        if let Some(count) = new.and_then(|new| self.tally.of(new)) {
-            *count += 1;
-        }
-        if old.deadline() != new.and_then(Phase::deadline) {
-            if let Some(until) = old.deadline() {
-                self.deadlines.remove(until, |sequence| deadline_of(&self.open, sequence));
-            }
-            if let Some(until) = new.and_then(Phase::deadline) {
-                self.deadlines.insert(until, sequence);
-            }
-        }
-        if let Some(changes) = self.changes.as_mut().filter(|changes| sequence < changes.frontier) {
-            changes.sequences.insert(sequence);
+        self.tally.update(old, new);
+        self.update_deadline(sequence, old.deadline(), new.and_then(Phase::deadline));
+        if let Some(changes) = &mut self.changes {
+            changes.record(sequence);
         }
         if let Some(hash) = key {
             self.update_key(sequence, hash, old, new);
@@ -286,28 +336,36 @@ impl Dispatcher {
         }
     }
 
-    /// Updates the key with this hash after one of its events has changed its phase, and removes a key
-    /// without open events. Afterwards, the key's first event is in `ready` if it waits and the key is free.
+    /// Moves an event from its old deadline to its new one.
+    #[inline(always)]
+    fn update_deadline(&mut self, sequence: Sequence, old: Option<Millis>, new: Option<Millis>) {
+        if old == new {
+            return;
+        }
+        if let Some(until) = old {
+            self.deadlines.remove(until, |sequence| deadline_of(&self.open, sequence));
+        }
+        if let Some(until) = new {
+            self.deadlines.insert(until, sequence);
+        }
+    }
+
+    /// Updates the key with this hash, and its place in `ready`, after one of its events has changed its
+    /// phase or is finished.
     #[inline(always)]
     fn update_key(&mut self, sequence: Sequence, hash: u64, old: Phase, new: Option<Phase>) {
         let key = self.keys.get_mut(&hash).expect("the key has an open event");
-        if key.leased == 0 {
+        // A free key's first event may be in `ready`. Take it out, and decide anew after the update.
+        if key.is_free() {
             self.ready.remove(&key.queue[0]);
         }
-        key.leased -= usize::from(matches!(old, Phase::Leased { .. }));
-        match new {
-            Some(Phase::Leased { lease, .. }) => {
-                key.leased += 1;
-                key.holder = lease;
-            }
-            Some(_) => {}
-            None => _ = key.queue.remove(key.queue.partition_point(|open| *open < sequence)),
-        }
+        key.update(sequence, old, new);
         let Some(&first) = key.queue.front() else {
+            // The key has no open event left.
             self.keys.remove(&hash);
             return;
         };
-        if key.leased == 0 && self.open[&first].state.phase == Phase::Waiting {
+        if key.is_free() && self.open[&first].state.phase == Phase::Waiting {
             self.ready.insert(first);
         }
     }
@@ -326,34 +384,55 @@ impl Dispatcher {
 
     /// Returns the next event of a key, if it is waiting and this lease holds all earlier events of that key.
     pub(super) fn follower(&self, hash: u64, lease: u64) -> Option<Sequence> {
-        let key = self.keys.get(&hash).filter(|key| key.leased > 0 && key.holder == lease)?;
-        let previous = key.queue[key.leased - 1];
-        let next = *key.queue.get(key.leased)?;
-        let mut entries = self.open.range(previous..);
-        let (_, previous_entry) = entries.next()?;
-        // If the key's first `leased` events aren't the leased ones, an earlier event is still waiting.
-        if !matches!(previous_entry.state.phase, Phase::Leased { .. }) {
+        let key = self.keys.get(&hash)?;
+        if key.is_free() || key.holder != lease {
             return None;
         }
+        // The leased events are normally the first in the queue, so `next` is the one after them.
+        let previous = key.queue[key.leased - 1];
+        let next = *key.queue.get(key.leased)?;
+        match self.phases_of(previous, next)? {
+            (Phase::Leased { .. }, Phase::Waiting) => Some(next),
+            // Either `next` isn't waiting, or the lease lacks an earlier event, which must go first.
+            _ => None,
+        }
+    }
+
+    /// Returns the phases of two open events.
+    #[inline]
+    fn phases_of(&self, earlier: Sequence, later: Sequence) -> Option<(Phase, Phase)> {
+        let mut entries = self.open.range(earlier..);
+        let (_, earlier_entry) = entries.next()?;
         // Most keys' events are neighbours, so one search finds both.
-        let next_entry = match entries.next() {
-            Some((sequence, entry)) if *sequence == next => entry,
-            _ => &self.open[&next],
+        let later_entry = match entries.next() {
+            Some((sequence, entry)) if *sequence == later => entry,
+            _ => &self.open[&later],
         };
-        (next_entry.state.phase == Phase::Waiting).then_some(next)
+        Some((earlier_entry.state.phase, later_entry.state.phase))
     }
 
     /// Undoes [`lease`](Self::lease) for an event that no worker has received, if the event still has the
-    /// lease `own`. The event then waits for another pull. It is finished instead if the pull's filter has
-    /// skipped it (`is_filtered`), or if an earlier worker has acknowledged it meanwhile.
+    /// lease `own`. `is_filtered` means that the pull's filter has skipped the event.
     pub(super) fn take_back(&mut self, sequence: Sequence, own: u64, is_filtered: bool) {
         let Some(state) = self.state(sequence) else { return };
         let Phase::Leased { lease, is_acked, .. } = state.phase else { return };
-        if lease == own {
-            self.counts.redeliveries -= u64::from(state.deliveries > 1);
-            self.counts.filtered += u64::from(is_filtered && !is_acked);
-            let waiting = State { phase: Phase::Waiting, deliveries: state.deliveries - 1, ..state };
-            self.set(sequence, if is_filtered || is_acked { None } else { Some(waiting) });
+        if lease != own {
+            return;
+        }
+        if state.deliveries > 1 {
+            self.counts.redeliveries -= 1;
+        }
+        if is_acked {
+            // An earlier worker has acknowledged the event meanwhile, so it is finished and already counted.
+            self.set(sequence, None);
+        } else if is_filtered {
+            // No worker is to get the event, so it is finished.
+            self.counts.filtered += 1;
+            self.set(sequence, None);
+        } else {
+            // The event waits for another pull.
+            let deliveries = state.deliveries - 1;
+            self.set(sequence, Some(State { phase: Phase::Waiting, deliveries, ..state }));
         }
     }
 
@@ -366,15 +445,15 @@ impl Dispatcher {
 
     /// Moves the events without keys in this range from one lease to another.
     pub(super) fn replace_lease(&mut self, events: Range<Sequence>, old: u64, new: u64) {
-        for (sequence, entry) in self.open.range_mut(events).filter(|(_, entry)| entry.key.is_none()) {
-            // No index has the lease of such an event, so this needn't go through `set`.
-            if let Phase::Leased { lease, .. } = &mut entry.state.phase
-                && *lease == old
-            {
-                *lease = new;
-                if let Some(changes) = self.changes.as_mut().filter(|changes| *sequence < changes.frontier) {
-                    changes.sequences.insert(*sequence);
-                }
+        for (&sequence, entry) in self.open.range_mut(events) {
+            let Phase::Leased { lease, .. } = &mut entry.state.phase else { continue };
+            if entry.key.is_some() || *lease != old {
+                continue;
+            }
+            // Only `keys` has a copy of a lease, so an event without a key needn't go through `set`.
+            *lease = new;
+            if let Some(changes) = &mut self.changes {
+                changes.record(sequence);
             }
         }
     }
@@ -383,40 +462,69 @@ impl Dispatcher {
     /// a lease, the report is assumed to come from the worker that has the event.
     pub(super) fn report(&mut self, sequence: Sequence, own: Option<u64>, report: Report<'_>) -> bool {
         let Some(&Entry { key, state }) = self.open.get(&sequence) else { return false };
-        if state.deliveries == 0 || state.phase == Phase::Failed {
+        if state.deliveries == 0 {
             return false;
         }
-        let Phase::Leased { lease, until, is_acked } = state.phase else {
-            // The lease has ended, but no other worker has the event, so a final verdict still counts.
-            match report {
-                Report::Ack => self.acknowledge(sequence),
-                Report::Reject { reason } => self.give_up(sequence, state, reason.to_owned()),
-                Report::Extend { .. } | Report::Nack { .. } => return false,
+        match state.phase {
+            Phase::Leased { lease, is_acked, .. } if own.is_none_or(|own| own == lease) => {
+                self.report_within_lease(sequence, state, lease, is_acked, report);
+                true
             }
-            return true;
-        };
-        let leased =
-            |until, is_acked| Some(State { phase: Phase::Leased { lease, until, is_acked }, ..state });
-        let is_with_other_worker = own.is_some_and(|own| own != lease);
-        if is_with_other_worker {
-            // Only a late ack counts, and only once. The other worker keeps the event's key.
-            match report {
-                Report::Ack if key.is_none() => self.acknowledge(sequence),
-                Report::Ack if !is_acked => {
-                    self.counts.acknowledged += 1;
-                    self.set(sequence, leased(until, true));
-                }
-                _ => return false,
-            }
-            return true;
+            // Another worker has the event by now, so only an ack counts.
+            Phase::Leased { .. } => match report {
+                Report::Ack => self.acknowledge_late(sequence, key, state),
+                Report::Extend { .. } | Report::Nack { .. } | Report::Reject { .. } => false,
+            },
+            Phase::Waiting | Phase::Delayed { .. } => self.report_after_lease(sequence, state, report),
+            Phase::Failed => false,
         }
+    }
+
+    /// Applies the report of the worker that has the event. `lease` and `is_acked` come from `state`'s phase.
+    #[inline]
+    fn report_within_lease(
+        &mut self,
+        sequence: Sequence,
+        state: State,
+        lease: u64,
+        is_acked: bool,
+        report: Report<'_>,
+    ) {
         match report {
-            Report::Extend { until } => self.set(sequence, leased(until, is_acked)),
-            // An earlier worker's late ack has already counted, so this report only frees the key.
+            Report::Extend { until } => {
+                let phase = Phase::Leased { lease, until, is_acked };
+                self.set(sequence, Some(State { phase, ..state }));
+            }
+            // An earlier worker's late ack has already counted, so any other report only frees the key.
             _ if is_acked => self.set(sequence, None),
             Report::Ack => self.acknowledge(sequence),
             Report::Nack { now, delay, reason } => self.fail(sequence, state, now, delay, reason),
             Report::Reject { reason } => self.give_up(sequence, state, reason.to_owned()),
+        }
+    }
+
+    /// Applies an ack for an event that another worker has by now, and returns whether it was accepted.
+    fn acknowledge_late(&mut self, sequence: Sequence, key: Option<u64>, state: State) -> bool {
+        if key.is_none() {
+            self.acknowledge(sequence);
+            return true;
+        }
+        // Only the first late ack counts.
+        let Phase::Leased { lease, until, is_acked: false } = state.phase else { return false };
+        self.counts.acknowledged += 1;
+        // The event stays leased, so that the other worker keeps its key.
+        let phase = Phase::Leased { lease, until, is_acked: true };
+        self.set(sequence, Some(State { phase, ..state }));
+        true
+    }
+
+    /// Applies a report about an event whose lease has ended, and returns whether it was accepted. No other
+    /// worker has the event, so a final verdict still counts.
+    fn report_after_lease(&mut self, sequence: Sequence, state: State, report: Report<'_>) -> bool {
+        match report {
+            Report::Ack => self.acknowledge(sequence),
+            Report::Reject { reason } => self.give_up(sequence, state, reason.to_owned()),
+            Report::Extend { .. } | Report::Nack { .. } => return false,
         }
         true
     }
@@ -427,19 +535,27 @@ impl Dispatcher {
     }
 
     /// Handles a failed attempt: the event waits for another one, or becomes a dead letter after its last.
-    /// The attempt counts only if no earlier event with the same key is open.
     fn fail(&mut self, sequence: Sequence, state: State, now: Millis, delay: Option<Millis>, reason: &str) {
-        let is_counted = self.open[&sequence].key.is_none_or(|key| self.keys[&key].queue[0] == sequence);
-        let failures = state.failures.saturating_add(u32::from(is_counted));
-        if is_counted && failures >= self.attempts {
-            let reason = format!("attempt {failures} of {failures} failed: {reason}");
-            return self.give_up(sequence, state, reason);
+        let mut failures = state.failures;
+        // The attempt doesn't count if the worker had to handle an earlier event of the same key first.
+        if !self.is_behind_another(sequence) {
+            failures = failures.saturating_add(1);
+            if failures >= self.attempts {
+                let reason = format!("attempt {failures} of {failures} failed: {reason}");
+                return self.give_up(sequence, state, reason);
+            }
         }
         let phase = match delay.unwrap_or(backoff(failures)) {
             0 => Phase::Waiting,
             delay => Phase::Delayed { until: now + delay },
         };
         self.set(sequence, Some(State { phase, failures, ..state }));
+    }
+
+    /// Whether an earlier event with the same key is open.
+    fn is_behind_another(&self, sequence: Sequence) -> bool {
+        let Some(hash) = self.open[&sequence].key else { return false };
+        self.keys[&hash].queue[0] != sequence
     }
 
     /// Marks an event as failed for good. The event stays open until its dead letter is written.
@@ -494,19 +610,21 @@ impl Dispatcher {
             self.counts.expired += 1;
             self.set(sequence, None);
         }
-        self.counts.expired += (first - self.frontier).max(0).unsigned_abs();
+        self.counts.expired += self.unread_below(first);
         self.frontier = self.frontier.max(first);
     }
 
     /// Drops all open events and their leases, and continues reading at `to`. The unfinished events below
     /// `to` count as skipped.
     pub(super) fn rewind(&mut self, to: Sequence) {
-        let passed = self.open.range(..to).count() as u64 + (to - self.frontier).max(0).unsigned_abs();
-        *self = Self::new(
-            to,
-            GroupCounts { skipped: self.counts.skipped + passed, ..self.counts },
-            self.attempts,
-        );
+        let unfinished = self.open.range(..to).count() as u64 + self.unread_below(to);
+        let counts = GroupCounts { skipped: self.counts.skipped + unfinished, ..self.counts };
+        *self = Self::new(to, counts, self.attempts);
+    }
+
+    /// Returns how many events below `end` the group hasn't read.
+    fn unread_below(&self, end: Sequence) -> u64 {
+        (end - self.frontier).max(0).unsigned_abs()
     }
 
     /// Frees the memory that a burst has left unused.

@@ -35,46 +35,39 @@ where
 {
     let line_to_log = if app.logs() { Some(logged_line(&request)) } else { None };
     let span = traces::request_span(&request);
-    // Only a server of the cluster may speak for another client. It has already admitted that client's
-    // request.
-    let forwarded_for = match forward::forwarded_for(request.headers()) {
-        Some(address) if app.is_member(client) => Some(address),
-        _ => None,
-    };
-    let caller = Caller { address: forwarded_for.unwrap_or(client.address) };
-    let client_to_admit = if forwarded_for.is_none() { Some(client) } else { None };
-    let mut access = Access { grant: None };
-    // The responses to reads and to forwarded pulls may be large, so they are counted against the memory
-    // budget below.
-    let mut may_be_large = request.method().is_safe();
+    let (caller, client_to_admit) = identify(app, client, &request);
     guard::move_ticket_to_header(&mut request);
     let mut amendments = Amendments::of(&request);
+
+    // Decide who responds: the guard with a rejection, the leader, or `route`.
+    let mut access = Access { grant: None };
     let checked = guard::check(app, client_to_admit, &request, started, &mut access);
-    let mut response = match checked {
-        Err(failure) => rejection(failure, request.uri().path()),
+    let detour = match checked {
+        Err(failure) => Some(Detour::Respond(rejection(failure, request.uri().path()))),
         Ok(warnings) => {
             amendments.warnings = warnings;
-            match forward::detour(app, request.method(), request.uri(), request.headers()).await {
-                Some(Detour::Respond(response)) => response,
-                Some(Detour::Forward(leader)) => {
-                    may_be_large |= forward::is_pull(request.uri());
-                    // Box this future, so that the futures of all other requests stay small.
-                    let forwarded = Box::pin(forward_to(leader, app, caller, request));
-                    forwarded.await.unwrap_or_else(IntoResponse::into_response)
-                }
-                None => route(request, caller, access.clone()).await,
-            }
+            forward::detour(app, request.method(), request.uri(), request.headers()).await
         }
     };
-    // Only the response for an unknown pipeline carries its error as an extension.
-    if let Some(failure) = response.extensions_mut().remove::<ApiError>() {
-        response = suggest_pipelines(app, &access, failure).into_response();
-    }
+    let is_forwarded = matches!(detour, Some(Detour::Forward(_)));
+    let may_be_large = may_get_large_response(&request, is_forwarded);
+    let mut response = match detour {
+        Some(Detour::Respond(response)) => response,
+        Some(Detour::Forward(leader)) => {
+            // Box this future, so that the futures of all other requests stay small.
+            let forwarded = Box::pin(forward_to(leader, app, caller, request));
+            forwarded.await.unwrap_or_else(IntoResponse::into_response)
+        }
+        None => route(request, caller, access.clone()).await,
+    };
+
+    response = with_suggested_pipelines(app, &access, response);
     response = amendments.apply(response);
     if may_be_large {
         // Box this future, so that the futures of all other requests stay small.
         response = Box::pin(body::reserve_response(app, caller, response)).await;
     }
+
     let status = response.status().as_u16();
     app.counters.count_answers(status, 1);
     if let Some(line) = line_to_log {
@@ -82,6 +75,32 @@ where
         log(format_args!("{} {} {line} {status} {ms:.1} ms", caller.address, logged_name(&access)));
     }
     traces::end_with(span, response)
+}
+
+/// Returns whom a request is from, and the client that the guard has to admit, if any.
+#[inline]
+fn identify<'c, B>(app: &Shared, client: &'c Client, request: &Request<B>) -> (Caller, Option<&'c Client>) {
+    match forward::forwarded_for(request.headers()) {
+        // Only a server of the cluster may speak for another client. It has already admitted that client's
+        // request.
+        Some(address) if app.is_member(client) => (Caller { address }, None),
+        _ => (Caller { address: client.address }, Some(client)),
+    }
+}
+
+/// Whether the response may be so large that it has to count against the memory budget. That is so for reads
+/// and for forwarded pulls.
+#[inline]
+fn may_get_large_response<B>(request: &Request<B>, is_forwarded: bool) -> bool {
+    request.method().is_safe() || (is_forwarded && forward::is_pull(request.uri()))
+}
+
+/// Lets the response for an unknown pipeline suggest other names. Any other response is returned as it is.
+#[inline]
+fn with_suggested_pipelines(app: &Shared, access: &Access, mut response: Response) -> Response {
+    // Only the response for an unknown pipeline carries its error as an extension.
+    let Some(failure) = response.extensions_mut().remove::<ApiError>() else { return response };
+    suggest_pipelines(app, access, failure).into_response()
 }
 
 /// Reserves the memory for forwarding a request, and returns the leader's response.

@@ -72,14 +72,19 @@ impl LastEvent {
         (ETAG, HeaderValue::try_from(format!("\"{self}\"")).expect("it is ASCII"))
     }
 
-    /// Whether this id names an event that the pipeline doesn't have: its sequence isn't committed, or its
-    /// instance or time shows that it was another event. An id without a time is only a sequence, and is
-    /// never foreign.
+    /// Whether this id provably names an event that the pipeline doesn't have.
     pub(super) fn is_foreign_to(self, hosted: &Hosted) -> bool {
+        // An id without a time is only a sequence, and names no particular event.
         let Some(time) = self.time else { return false };
-        self.sequence >= hosted.pipeline.stream().committed()
-            || self.instance.is_some_and(|instance| hosted.lacks(instance, self.sequence))
-            || hosted.time_of(self.sequence).is_some_and(|own| own != time)
+        if self.sequence >= hosted.pipeline.stream().committed() {
+            return true;
+        }
+        // The event may come from another pipeline, such as a deleted one of the same name.
+        if self.instance.is_some_and(|instance| hosted.lacks(instance, self.sequence)) {
+            return true;
+        }
+        // If the event at that sequence has another time, it is another event.
+        hosted.time_of(self.sequence).is_some_and(|stored_time| stored_time != time)
     }
 
     pub(super) fn to_header(self) -> HeaderValue {

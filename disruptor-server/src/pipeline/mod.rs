@@ -177,19 +177,13 @@ impl Pipeline {
     ) -> Result<Self, Vec<api::Problem>> {
         // The pipeline must open even if its oldest segment is unreadable. This value is only for reporting.
         let first_at_opening = stream.first_sequence().unwrap_or(0);
-        replace_definition(directory, before.as_ref(), &definition).map_err(|error| {
-            let context = format!("cannot write {}", directory.join(DEFINITION).display());
-            vec![problems::file_failed(&context, &error)]
-        })?;
+        store_definition(directory, before.as_ref(), &definition)?;
         let crashes = kinds.stages.crashes.of(&definition.name);
         if before.as_ref() != Some(&definition) {
             crashes.forget();
         }
         let stages = Stages::new(directory, &definition, &plan, kinds, &stream);
-        let turns = match definition.producers.unwrap_or_default() {
-            Producers::Multi => Turns::default(),
-            Producers::Single => Turns::single(),
-        };
+        let turns = turns_of(&definition);
         let begin = stream.committed();
         let inlet = Inlet::new(stream.publisher(), turns.clone());
         let membership =
@@ -199,13 +193,7 @@ impl Pipeline {
         change::finish(directory, &stream, before, &definition, &plan.flow);
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
-        // Attach the service only if the directory has the pipeline's name. A copy under another name, such
-        // as a backup inside the data directory, must not become the service's log.
-        let is_original = directory.file_name().is_some_and(|name| *name == *definition.name);
-        let host = match &definition.service {
-            Some(service) if is_original => kinds.services.get(service),
-            _ => None,
-        };
+        let host = service_to_attach(directory, &definition, kinds);
         Ok(Self {
             link: host.map(|host| host.link(&definition, stream.clone(), crashes.isolation())),
             inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),
@@ -322,27 +310,33 @@ impl Pipeline {
             return receipt.clone().await.map(|_| Outcome::Handled);
         }
         let outcome = receipt.outcome_async(stage).await?;
-        let mut view = self.plan.view_after(stage);
+        let view = self.plan.view_after(stage);
         if outcome != Outcome::Handled || view.is_empty() {
             return Ok(outcome);
         }
         // A filter stores no outcome when it drops an event, so run the filters again to find out whether
-        // this event passed.
+        // this event passed. If the event can't be read, the stored outcome stands.
+        let Some((view, passage)) = self.filter_again(view, receipt).await else { return Ok(outcome) };
+        Ok(match passage {
+            // The event has passed, or this server can't tell.
+            Passage::Passed | Passage::TooLarge(..) | Passage::Interrupted => outcome,
+            // The event didn't get past an upstream stage.
+            Passage::Stopped(index) | Passage::Failed(index, _) if view.name(index) != stage => {
+                Outcome::Withheld { by: view.name(index).to_owned() }
+            }
+            Passage::Stopped(_) => Outcome::Rejected(format!("`{stage}` doesn't let it pass")),
+            Passage::Failed(_, reason) => Outcome::Rejected(reason),
+        })
+    }
+
+    /// Reads the receipt's event, and runs it through the filters and maps of `view`. Returns the view and
+    /// what happened to the event, or `None` if the event can't be read.
+    async fn filter_again(&self, mut view: View, receipt: &Receipt) -> Option<(View, Passage)> {
         let mut consumer = self.stream.consumer(Start::At(receipt.sequence()));
-        // Make the event the consumer's current one. If it can't be read, the stored outcome stands.
-        let Ok(Some(_)) = consumer.try_next() else { return Ok(outcome) };
+        // Make the event the consumer's current one.
+        let Ok(Some(_)) = consumer.try_next() else { return None };
         view.charge_to(self.stream.memory());
-        let Some((view, passage)) = view.pass_async(consumer).await else { return Ok(outcome) };
-        let (stage_index, failure) = match passage {
-            Passage::Passed | Passage::TooLarge(..) | Passage::Interrupted => return Ok(outcome),
-            Passage::Stopped(index) => (index, None),
-            Passage::Failed(index, reason) => (index, Some(reason)),
-        };
-        let stopped_by = view.name(stage_index);
-        if stopped_by != stage {
-            return Ok(Outcome::Withheld { by: stopped_by.to_owned() });
-        }
-        Ok(Outcome::Rejected(failure.unwrap_or_else(|| format!("`{stage}` doesn't let it pass"))))
+        view.pass_async(consumer).await
     }
 
     /// Acquires the right to publish until the result is dropped. Returns `None` if the pipeline allows only
@@ -402,6 +396,39 @@ impl Pipeline {
         self.stream.clone().close();
         remove_directory(&self.directory)
     }
+}
+
+/// Writes the definition into the directory, in place of `before`.
+fn store_definition(
+    directory: &Path,
+    before: Option<&api::Definition>,
+    definition: &api::Definition,
+) -> Result<(), Vec<api::Problem>> {
+    replace_definition(directory, before, definition).map_err(|error| {
+        let context = format!("cannot write {}", directory.join(DEFINITION).display());
+        vec![problems::file_failed(&context, &error)]
+    })
+}
+
+/// Returns the turns to publish, which admit one publisher at a time if the definition says so.
+fn turns_of(definition: &api::Definition) -> Turns {
+    match definition.producers.unwrap_or_default() {
+        Producers::Multi => Turns::default(),
+        Producers::Single => Turns::single(),
+    }
+}
+
+/// Returns the service of this program that owns the pipeline in this directory, if there is one.
+fn service_to_attach<'k>(
+    directory: &Path,
+    definition: &api::Definition,
+    kinds: &'k StageKinds,
+) -> Option<&'k Arc<ServiceHost>> {
+    let service = definition.service.as_ref()?;
+    // Attach the service only if the directory has the pipeline's name. A copy under another name, such as a
+    // backup inside the data directory, must not become the service's log.
+    let is_original = directory.file_name().is_some_and(|name| *name == *definition.name);
+    if is_original { kinds.services.get(service) } else { None }
 }
 
 /// Tells the stages to stop, but doesn't wait for them, because a stage may be stuck.

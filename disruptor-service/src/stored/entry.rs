@@ -221,21 +221,28 @@ impl<'a> Entry<'a> {
     /// Decodes an entry that [`decode_plain`](Self::decode_plain) doesn't, from the fields of its envelope.
     #[inline(never)]
     fn decode_fields(event: &Event<'a>) -> Option<Self> {
-        let input = event.payload();
+        let payload = event.payload();
+        // The key names either the client that the entry is for, or the service that has sent a message.
         let key = event.key();
         let caller = key.filter(|key| Caller::is_of_client(key));
-        Some(match event.kind().filter(|kind| kind.starts_with(PREFIX)) {
-            None if event.id().is_some() => {
-                Self::Call { input, has_id: true, origin: Origin::Client, caller }
-            }
-            None => {
-                let origin = event.causation().and_then(Origin::decode).unwrap_or(Origin::Client);
-                Self::Call { input, has_id: false, origin, caller }
-            }
-            Some(MESSAGE) => Self::decode_message(input, event.causation()?, key?)?,
-            Some(HASHES) => Self::Hashes(Record { bytes: input, scheduled: event.version() }),
-            Some(kind) => Self::decode_internal(kind, input, caller)?,
-        })
+        let Some(kind) = event.kind().filter(|kind| kind.starts_with(PREFIX)) else {
+            // An event without one of the service's own kinds is a call.
+            return Some(Self::decode_call(event, caller));
+        };
+        match kind {
+            MESSAGE => Self::decode_message(payload, event.causation()?, key?),
+            HASHES => Some(Self::Hashes(Record { bytes: payload, scheduled: event.version() })),
+            _ => Self::decode_internal(kind, payload, caller),
+        }
+    }
+
+    /// Decodes a call that isn't a channel's message.
+    #[inline]
+    fn decode_call(event: &Event<'a>, caller: Option<&'a str>) -> Self {
+        let has_id = event.id().is_some();
+        // A call with an id is always a client's, and so is one whose `causation` names no other origin.
+        let named_origin = if has_id { None } else { event.causation().and_then(Origin::decode) };
+        Self::Call { input: event.payload(), has_id, origin: named_origin.unwrap_or(Origin::Client), caller }
     }
 
     fn decode_message(input: &'a [u8], causation: &str, sender: &'a str) -> Option<Self> {

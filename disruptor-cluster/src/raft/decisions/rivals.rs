@@ -15,14 +15,28 @@ pub(crate) struct Rival {
 }
 
 /// Returns the rival with the most voters, if there is one: a replica of another cluster, or the leader of
-/// another history of the same generation. The rival prevails, so that this side must accept no events, if it
-/// has more voters, or if both sides have the same number and fewer than three.
+/// another history of the same generation.
 pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
     let history = own.history?;
-    let rival =
-        others.iter().filter(|it| !it.is_in_doubt && is_rival(it, history)).max_by_key(|it| it.voters)?;
+    // A replica in doubt doesn't count, because its disk may be an outdated copy.
+    let rivals = others.iter().filter(|other| !other.is_in_doubt && is_rival(other, history));
+    let largest = rivals.max_by_key(|rival| rival.voters)?;
+    Some(Rival { alert: alert_about(largest, key, history), prevails: prevails_over(largest, own) })
+}
+
+/// Whether the side of `own` must accept no events because of this rival.
+fn prevails_over(rival: &Standing, own: &Standing) -> bool {
+    if rival.voters == own.voters {
+        // A stray cluster of the same size must not be able to stop a healthy one, so only small ones stop.
+        return own.voters < MIN_VOTERS;
+    }
+    rival.voters > own.voters
+}
+
+/// Tells the operator what to do about a rival of the history `own` in the group `key`.
+fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
     let name = &rival.member.name;
-    let alert = if rival.history.is_some_and(|theirs| theirs.cluster != history.cluster) {
+    if rival.history.is_some_and(|theirs| theirs.cluster != own.cluster) {
         format!(
             "`{name}` belongs to another cluster with the same name; stop the servers whose data you don't want, \
              and move their data directories away, or give one cluster another `server.cluster.name`"
@@ -34,10 +48,7 @@ pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Riv
             "`{name}` leads another history, because it was recovered separately; run `disruptor cluster resolve` \
              on the server whose events you want to keep"
         )
-    };
-    // A stray cluster of the same size must not be able to stop a healthy one.
-    let are_both_too_small = own.voters < MIN_VOTERS && rival.voters == own.voters;
-    Some(Rival { alert, prevails: rival.voters > own.voters || are_both_too_small })
+    }
 }
 
 /// Whether `other` has applied entries in another cluster than that of the history `own`, or leads another

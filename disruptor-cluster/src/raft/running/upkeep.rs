@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use disruptor_engine::Sequence;
 use disruptor_engine::memory::{Reservation, Use};
 use tokio::time::{Instant, sleep_until};
 
@@ -30,6 +31,53 @@ const MAX_LAG_BYTES: u64 = 64 << 20;
 
 /// A log is suspended once it has had no entry for this long.
 const QUIET_TIME: Duration = Duration::from_secs(3);
+
+/// Measures the time and the log's growth until the next checkpoint is due.
+struct CheckpointTimer {
+    started_at: Instant,
+    /// The size of all entries that had been appended by then.
+    total_bytes: u64,
+}
+
+impl CheckpointTimer {
+    fn start(total_bytes: u64) -> Self {
+        Self { started_at: Instant::now(), total_bytes }
+    }
+
+    fn is_due(&self, total_bytes: u64) -> bool {
+        self.started_at.elapsed() >= CHECKPOINT_INTERVAL || total_bytes - self.total_bytes >= CHECKPOINT_BYTES
+    }
+}
+
+/// Measures for how long nothing has been written to the log.
+struct QuietTimer {
+    started_at: Instant,
+    /// The end of the log's files since then.
+    wal_end: Sequence,
+}
+
+impl QuietTimer {
+    fn start(wal_end: Sequence) -> Self {
+        Self { started_at: Instant::now(), wal_end }
+    }
+
+    fn restart_if_written(&mut self, wal_end: Sequence) {
+        if wal_end != self.wal_end {
+            *self = Self::start(wal_end);
+        }
+    }
+
+    fn is_quiet(&self) -> bool {
+        self.started_at.elapsed() >= QUIET_TIME
+    }
+}
+
+/// Whether the log's entries, for which `memory` is reserved, take too much of it: by themselves, or because
+/// replication exceeds its share of the account.
+fn takes_too_much(memory: &Reservation) -> bool {
+    let account = memory.account();
+    memory.bytes() as u64 > MAX_LAG_BYTES || account.used(Use::Replication) > account.share(Use::Replication)
+}
 
 impl Replica {
     /// Compacts the log while it is busy, and suspends it while it is quiet. Runs for as long as the replica
@@ -53,43 +101,38 @@ impl Replica {
     /// while. Meanwhile, it keeps `memory` as large as the log's entries.
     async fn compact_until_quiet(&self, memory: &mut Reservation) {
         let machine = &self.machine;
-        let mut checkpoint_at = Instant::now();
-        let mut bytes_at_checkpoint = machine.log.state().total_bytes;
-        let mut changed_at = Instant::now();
-        let mut known_wal_end = 0;
-        let mut purgeable = machine.state().checkpointed;
+        let mut checkpoint_timer =
+            CheckpointTimer { started_at: Instant::now(), total_bytes: machine.log.state().total_bytes };
+        let mut quiet_timer = QuietTimer::start(0);
+        let mut last_purgeable = machine.state().checkpointed;
         loop {
             sleep_until(self.turns.next(TURN_INTERVAL)).await;
             let (total_bytes, wal_end) = {
                 let log = machine.log.state();
                 (log.total_bytes, log.end)
             };
-            if wal_end != known_wal_end {
-                changed_at = Instant::now();
-                known_wal_end = wal_end;
-            }
-            let (settled, checkpointed) = {
+            quiet_timer.restart_if_written(wal_end);
+
+            // The last entry that a new checkpoint would cover, and the last that the stored one covers.
+            let (coverable, covered) = {
                 let state = machine.state();
                 (state.settled().last, state.checkpointed)
             };
-            let is_checkpoint_due = checkpoint_at.elapsed() >= CHECKPOINT_INTERVAL
-                || total_bytes - bytes_at_checkpoint >= CHECKPOINT_BYTES;
-            if is_checkpoint_due {
-                // The entries of one more checkpoint stay, for the followers of the next leader.
-                purgeable = checkpointed;
-                checkpoint_at = Instant::now();
-                bytes_at_checkpoint = total_bytes;
-                if settled != checkpointed {
+            if checkpoint_timer.is_due(total_bytes) {
+                checkpoint_timer = CheckpointTimer::start(total_bytes);
+                // Purging stays one checkpoint behind, for the followers of the next leader.
+                last_purgeable = covered;
+                if coverable != covered {
                     self.store_checkpoint().await;
                 }
             }
+
             machine.log.charge(memory);
-            let account = memory.account();
-            let is_large = memory.bytes() as u64 > MAX_LAG_BYTES
-                || account.used(Use::Replication) > account.share(Use::Replication);
-            self.purge(next_index(purgeable), is_large).await;
-            let is_all_purged = machine.log.state().purged == settled;
-            if is_all_purged && changed_at.elapsed() >= QUIET_TIME {
+            let is_large = takes_too_much(memory);
+            self.purge(next_index(last_purgeable), is_large).await;
+
+            let is_all_purged = machine.log.state().purged == coverable;
+            if is_all_purged && quiet_timer.is_quiet() {
                 return;
             }
         }
@@ -108,19 +151,24 @@ impl Replica {
         self.machine.unblock(suspend).await;
     }
 
-    /// Stores a checkpoint. A failure is only logged. A follower then asks its leader for the oldest event,
-    /// and lets retention remove the earlier ones, in case the disk is full.
+    /// Stores a checkpoint. If that fails, it logs the error and tries to make room on the disk.
     async fn store_checkpoint(&self) {
         let Err(error) = self.machine.unblock(Shared::checkpoint).await else { return };
-        // The log keeps the entries, and the next turn tries again.
+        // The log keeps the entries, and a later turn tries again.
         let node = &self.endpoint.settings.node;
         tracing::warn!(node, group = self.key.name, %error, "cannot store a checkpoint");
         // A follower with a full disk may never get the progress that lets its retention remove events.
+        self.release_what_leader_has_removed().await;
+    }
+
+    /// On a follower, asks the leader for its oldest event, and lets retention remove the earlier ones. Does
+    /// nothing if no leader answers.
+    async fn release_what_leader_has_removed(&self) {
         let Ok(leader) = self.leader() else { return };
-        let first = async {
+        let ask_for_first = async {
             self.origin(leader.member.disk, self.history()).await?.first_sequence(&self.machine).await
         };
-        if let Ok(first) = Box::pin(first).await {
+        if let Ok(first) = Box::pin(ask_for_first).await {
             tracing::debug!(group = self.key.name, first, "retention may remove what the leader has removed");
             self.machine.unblock(move |machine| machine.stream.release_before(first)).await;
         }

@@ -23,13 +23,13 @@ use super::query::{PublishHeaders, PublishQuery};
 use super::store::store;
 use crate::http::Shared;
 use crate::http::access::{Access, Caller};
-use crate::http::body::read_all;
+use crate::http::body::{BodyMemory, read_all};
 use crate::http::extract::Query;
 use crate::http::forward::Leader;
 use crate::http::headers::DRY_RUN;
 use crate::http::ownership::find_writable;
 use crate::http::problem::{ApiError, OtherResponses, json};
-use crate::pipelines::Hosted;
+use crate::pipelines::{Claim, Hosted};
 
 /// The maximum number of pipelines in one request.
 const MAX_PIPELINES: usize = 100_000;
@@ -78,51 +78,90 @@ pub(in crate::http) async fn publish_to_several(
     for pipeline in all.keys() {
         access.require_pipeline(&app, pipeline)?;
     }
-    let mut here = Vec::new();
-    let mut elsewhere = Vec::new();
-    for (pipeline, raw_events) in all {
-        if let Some(leader) = Leader::find(&app, &pipeline, &headers).await? {
-            let text = array(&body, &pipeline, raw_events)?;
-            // The leader decodes them again. Doing it here finds a wrong event before anything is published.
-            decode(text.clone(), &LAYOUT, &mut memory).await?;
-            elsewhere.push(Remote { pipeline, leader, text });
-        } else {
-            let hosted = find_writable(&app, &pipeline)?;
-            let events = decode(array(&body, &pipeline, raw_events)?, &LAYOUT, &mut memory).await?;
-            here.push(Local { pipeline, hosted, events });
-        }
-    }
-    // Publish nothing unless every pipeline, elsewhere and here, accepts the idempotency key.
+    let (here, elsewhere) = decode_all(&app, &headers, &body, all, &mut memory).await?;
+    // Publish nothing unless every pipeline accepts the idempotency key. `store_here` checks the local ones.
     let has_several_pipelines = here.len() + elsewhere.len() > 1;
     if envelope.has_key() && has_several_pipelines {
         for remote in &elsewhere {
             remote.check_key(&app, caller, &headers).await?;
         }
     }
-    // To avoid deadlocks between requests, claims are taken in name order, and no claim is held during a call
-    // to another server.
+    let mut stored = store_here(&envelope, &here).await?;
+    for remote in elsewhere {
+        let result = remote.publish(&app, caller, &headers).await;
+        let (pipeline, published) = result.map_err(|failure| failure.stored_before(stored.events))?;
+        stored.add(pipeline, published);
+    }
+    Ok(json(StatusCode::OK, &stored.by_pipeline))
+}
+
+/// Decodes the events that `body` has for each pipeline. Returns the pipelines to which this server
+/// publishes, and those that another server leads, each in name order.
+async fn decode_all(
+    app: &Shared,
+    headers: &HeaderMap,
+    body: &Bytes,
+    all: BTreeMap<String, &RawValue>,
+    memory: &mut BodyMemory<'_>,
+) -> Result<(Vec<Local>, Vec<Remote>), ApiError> {
+    let mut here = Vec::new();
+    let mut elsewhere = Vec::new();
+    for (pipeline, raw_events) in all {
+        if let Some(leader) = Leader::find(app, &pipeline, headers).await? {
+            let text = array(body, &pipeline, raw_events)?;
+            // The leader decodes them again. Doing it here finds a wrong event before anything is published.
+            decode(text.clone(), &LAYOUT, memory).await?;
+            elsewhere.push(Remote { pipeline, leader, text });
+        } else {
+            let hosted = find_writable(app, &pipeline)?;
+            let events = decode(array(body, &pipeline, raw_events)?, &LAYOUT, memory).await?;
+            here.push(Local { pipeline, hosted, events });
+        }
+    }
+    Ok((here, elsewhere))
+}
+
+/// Publishes to the pipelines of this server, one after another, if all of them accept the idempotency key.
+async fn store_here(envelope: &Envelope, here: &[Local]) -> Result<Stored, ApiError> {
+    // No claim outlives this function. Holding one during a call to another server could cause a deadlock.
+    let claims = claim_and_check_key(envelope, here).await?;
+    let mut stored = Stored::default();
+    for (Local { pipeline, hosted, events }, claim) in here.iter().zip(claims) {
+        let result = store(hosted, envelope, events, claim, &|| ()).await;
+        let published = result.map_err(|failure| failure.stored_before(stored.events))?;
+        stored.add(pipeline.clone(), published);
+    }
+    Ok(stored)
+}
+
+/// Returns a claim for each pipeline, which keeps other requests from using the idempotency key there. Fails
+/// if a pipeline has used the key for other events.
+async fn claim_and_check_key<'a>(
+    envelope: &Envelope,
+    here: &'a [Local],
+) -> Result<Vec<Option<Claim<'a>>>, ApiError> {
     let mut claims = Vec::new();
-    for Local { hosted, events, .. } in &here {
+    // All requests take their claims in name order, which avoids deadlocks between them.
+    for Local { hosted, events, .. } in here {
         claims.push(envelope.claim(hosted).await);
         envelope.check(hosted, events, 0)?;
     }
-    let mut answer = BTreeMap::new();
-    let mut stored = 0;
-    for (Local { pipeline, hosted, events }, claim) in here.iter().zip(claims) {
-        let published = store(hosted, &envelope, events, claim, &|| ()).await;
-        let published = published.map_err(|failure| failure.stored_before(stored))?;
-        stored += published.events;
-        answer.insert(pipeline.clone(), published);
+    Ok(claims)
+}
+
+/// What a request has published so far.
+#[derive(Default)]
+struct Stored {
+    by_pipeline: BTreeMap<String, Published>,
+    /// The number of events in all these pipelines, which a failure reports.
+    events: u64,
+}
+
+impl Stored {
+    fn add(&mut self, pipeline: String, published: Published) {
+        self.events += published.events;
+        self.by_pipeline.insert(pipeline, published);
     }
-    for Remote { pipeline, leader, text } in elsewhere {
-        let response = leader.forward(&app, caller, request(&pipeline, &headers, text)).await;
-        let response = response.map_err(|failure| failure.stored_before(stored))?;
-        let published = read_response(&pipeline, response).await;
-        let published = published.map_err(|failure| failure.stored_before(stored))?;
-        stored += published.events;
-        answer.insert(pipeline, published);
-    }
-    Ok(json(StatusCode::OK, &answer))
 }
 
 /// The events for a pipeline to which this server publishes.
@@ -146,9 +185,23 @@ impl Remote {
         request.headers_mut().insert(DRY_RUN, HeaderValue::from_static("true"));
         let response = self.leader.clone().forward(app, caller, request).await?;
         if !response.status().is_success() {
+            // This always fails, with the leader's reason if it can be read.
             read_response(&self.pipeline, response).await?;
         }
         Ok(())
+    }
+
+    /// Sends the events to the leader. Returns the pipeline's name, and what the leader has published.
+    async fn publish(
+        self,
+        app: &Shared,
+        caller: Caller,
+        headers: &HeaderMap,
+    ) -> Result<(String, Published), ApiError> {
+        let Self { pipeline, leader, text } = self;
+        let response = leader.forward(app, caller, request(&pipeline, headers, text)).await?;
+        let published = read_response(&pipeline, response).await?;
+        Ok((pipeline, published))
     }
 }
 

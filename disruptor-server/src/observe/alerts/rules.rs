@@ -16,15 +16,18 @@ use crate::observe::scrub::Record;
 /// An alert quotes only the beginning of a dead letter's reason.
 const MAX_REASON_CHARACTERS: usize = 500;
 
-/// The disk counts as nearly full if less than 5 % is free, unless at least 10 GiB are free.
+/// Reports a disk that is nearly full, as a warning or as critical.
 pub(super) fn disk(space: Space) -> Option<Finding> {
-    let enough = (space.size / 20).min(10 << 30);
-    if space.free >= enough {
+    const GIB: u64 = 1 << 30;
+    // 5 % of the disk, but 10 GiB are always enough.
+    let warning_below = (space.size / 20).min(10 * GIB);
+    let critical_below = warning_below / 10;
+    if space.free >= warning_below {
         return None;
     }
-    let level = if space.free < enough / 10 { Critical } else { Warning };
-    let free = space.free as f64 / f64::from(1 << 30);
-    let text = format!("Only {free:.1} GiB are free on the data directory's disk");
+    let level = if space.free < critical_below { Critical } else { Warning };
+    let free_gib = space.free as f64 / GIB as f64;
+    let text = format!("Only {free_gib:.1} GiB are free on the data directory's disk");
     let help = "Free some space, or set retention for large pipelines. While the disk is full, the server \
                 rejects events.";
     Some(Finding::new(level, AlertKind::Disk, text, help))

@@ -160,35 +160,38 @@ impl Exec {
     }
 }
 
-/// Returns the event's outcome if the program's response refuses the event. `false`, or an object with the
-/// key `reject`, rejects the event. An object with the key `error` makes it a dead letter.
-///
-/// With `may_be_data`, these keys may be ordinary data. They then count only if the object has just one key,
-/// and its value is a string.
+/// Returns the event's outcome if the program's response refuses the event: with `false`, or with a reason
+/// under the key `error` or `reject` of an object. `may_be_data` means that these keys may be ordinary data.
 fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
     if answer == b"false" {
         return Some(Outcome::Rejected("the program answered `false`".to_owned()));
     }
+    // A response that mentions neither key needn't be parsed.
     let mentions = |key: &[u8]| memchr::memmem::find(answer, key).is_some();
     if !mentions(b"\"reject\"") && !mentions(b"\"error\"") {
         return None;
     }
     let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(answer).ok()?;
-    let reason_under = |key: &str| {
-        let value = fields.get(key)?.get();
-        let text = serde_json::from_str::<String>(value).ok();
-        let is_sole_string = fields.len() == 1 && text.is_some();
-        if is_sole_string {
-            return text;
-        }
-        let is_unset = ["null", "false", "0", "\"\""].contains(&value);
-        if may_be_data || is_unset {
-            return None;
-        }
-        // Any other value is a refusal, so that a stage that guards later stages lets nothing doubtful pass.
-        Some(text.unwrap_or_else(|| format!("the program answered `{key}`: {value}")))
-    };
-    reason_under("error").map(Outcome::Dead).or_else(|| reason_under("reject").map(Outcome::Rejected))
+    if let Some(reason) = reason_under("error", &fields, may_be_data) {
+        return Some(Outcome::Dead(reason));
+    }
+    reason_under("reject", &fields, may_be_data).map(Outcome::Rejected)
+}
+
+/// Returns the reason for a refusal that the fields of a response give under `key`, if they give one.
+fn reason_under(key: &str, fields: &BTreeMap<String, &RawValue>, may_be_data: bool) -> Option<String> {
+    let json = fields.get(key)?.get();
+    let string = serde_json::from_str::<String>(json).ok();
+    // A string under the object's only key is always a refusal, even where the key may be data.
+    if fields.len() == 1 && string.is_some() {
+        return string;
+    }
+    let is_unset = ["null", "false", "0", "\"\""].contains(&json);
+    if may_be_data || is_unset {
+        return None;
+    }
+    // Any other value is a refusal, so that a stage that guards later stages lets nothing doubtful pass.
+    Some(string.unwrap_or_else(|| format!("the program answered `{key}`: {json}")))
 }
 
 impl Handler for Exec {

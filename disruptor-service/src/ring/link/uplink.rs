@@ -76,7 +76,8 @@ impl Writer {
         }
     }
 
-    /// Buffers each worker's new outputs, its timers if they have changed, and its offer.
+    /// Buffers what is new for each worker: its outputs, its timers, and its offer, which is its answer to
+    /// the question which scheduled calls are due.
     fn put_worker_changes(&mut self, ports: &Ports) {
         for (worker, (port, sent)) in ports.workers.iter().zip(&mut self.timers).enumerate() {
             let mut outputs = lock(&port.outputs);
@@ -100,8 +101,9 @@ impl Writer {
     /// Buffers each effect's new position and follow-up calls, and its error.
     fn put_effect_changes(&mut self, ports: &Ports) {
         for (effect, (port, sent)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
-            // The position never passes the cause of a follow-up that is still in the outbox.
             let follow_ups = Vec::from(port.change_outbox(|outbox| std::mem::take(&mut outbox.calls)));
+            // Read the position only now. While a follow-up is in the outbox, the position doesn't pass the
+            // call that has caused it.
             let next = port.next();
             if next > *sent || !follow_ups.is_empty() {
                 *sent = next;

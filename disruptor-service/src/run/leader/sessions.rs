@@ -50,15 +50,15 @@ impl SessionWriter {
         self.close_due(leading, nanos(now), max_sleep)
     }
 
-    /// Moves the ends of the grace periods by the time since the last round, if clients couldn't use that
-    /// time to reconnect: the process was frozen, the clock was set, or the service is marked as unreachable.
+    /// If clients couldn't reconnect since the last round, moves their deadlines for doing so by that time.
     fn make_up_for_pause(&mut self, ports: &Ports, now: u64) {
-        let last_round = self.ran_at.replace(now);
-        // The pause is negative if the clock was set back.
-        let pause = last_round.map_or(0, |last| now.wrapping_sub(last).cast_signed());
-        let has_time_jumped = !(0..MAX_PAUSE_NANOS).contains(&pause);
-        if has_time_jumped || ports.signals.is_unreachable.get() {
-            lock(&ports.sessions).postpone(pause);
+        let last_round = self.ran_at.unwrap_or(now);
+        self.ran_at = Some(now);
+        // This is negative if the clock was set back.
+        let elapsed = now.wrapping_sub(last_round).cast_signed();
+        let was_frozen_or_clock_set = !(0..MAX_PAUSE_NANOS).contains(&elapsed);
+        if was_frozen_or_clock_set || ports.signals.is_unreachable.get() {
+            lock(&ports.sessions).postpone(elapsed);
         }
     }
 
@@ -66,11 +66,16 @@ impl SessionWriter {
     fn write_received<D: Declaration>(&mut self, leading: &Leading<'_, D>, now: SystemTime) {
         let Leading { gate, handle, log } = leading;
         loop {
+            // What the log had no room for last time goes first.
             if self.received.is_empty() {
                 let max_bytes = log.max_event_bytes().saturating_sub(ENVELOPE_BYTES);
                 self.received = lock(&handle.ports.sessions).take_received(max_bytes);
+                if self.received.is_empty() {
+                    return;
+                }
             }
-            if self.received.is_empty() || gate.append(Entry::Received(&self.received), now).is_err() {
+            if gate.append(Entry::Received(&self.received), now).is_err() {
+                // They stay in `received` for the next attempt.
                 return;
             }
             self.received.clear();
@@ -85,25 +90,43 @@ impl SessionWriter {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         let Leading { gate, handle, log } = leading;
-        let sessions = &handle.ports.sessions;
-        let sleep_limit = |closing: &Receipt| leading.wake_after(closing.sequence() + 1).unwrap_or(max_sleep);
-        self.closing.take_if(|receipt| !gate.is_in_flight(receipt));
-        if let Some(closing) = &self.closing {
-            return Ok(sleep_limit(closing));
+        // Wait until the previous batch is processed or lost.
+        if let Some(closing) = &self.closing
+            && gate.is_in_flight(closing)
+        {
+            return Ok(wake_when_processed(leading, closing, max_sleep));
         }
-        let due = lock(sessions).due(now, MAX_CLOSED_TOGETHER.min(log.ring_size()));
+        self.closing = None;
+
+        let due = lock(&handle.ports.sessions).due(now, MAX_CLOSED_TOGETHER.min(log.ring_size()));
         if due.is_empty() {
-            let time_until = |deadline: u64| Duration::from_nanos(deadline.saturating_sub(now));
-            return Ok(lock(sessions).next_deadline().map_or(max_sleep, time_until).min(max_sleep));
+            return Ok(time_to_next_deadline(&handle.ports, now, max_sleep));
         }
+
+        // A batch that was rejected keeps the time of its first attempt.
         let due_since = *self.due_since.get_or_insert_with(Instant::now);
         match gate.close_sessions(&due, due_since) {
             Ok(receipt) => {
                 self.due_since = None;
                 let closing = self.closing.insert(receipt);
-                Ok(sleep_limit(closing))
+                Ok(wake_when_processed(leading, closing, max_sleep))
             }
             Err(error) => retry_after(error, max_sleep),
         }
     }
+}
+
+/// Makes the collector wake the supervisor once the receipt's entry is processed. Returns how long to sleep.
+fn wake_when_processed<D: Declaration>(
+    leading: &Leading<'_, D>,
+    receipt: &Receipt,
+    max_sleep: Duration,
+) -> Duration {
+    leading.wake_after(receipt.sequence() + 1).unwrap_or(max_sleep)
+}
+
+/// Returns the time until the next session must close, but at most `max_sleep`.
+fn time_to_next_deadline(ports: &Ports, now: u64, max_sleep: Duration) -> Duration {
+    let Some(deadline) = lock(&ports.sessions).next_deadline() else { return max_sleep };
+    Duration::from_nanos(deadline.saturating_sub(now)).min(max_sleep)
 }

@@ -22,17 +22,24 @@ pub(crate) fn encode_input<'b, D: Declaration>(
 
 /// Returns true if this build decodes both to the same input, apart from the order in maps and hash sets.
 pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
-    let fingerprint = |bytes| {
-        let mut checker = InputChecker::<D>::new();
-        let mut buffer = EncodeBuffer::new();
-        let input = checked(|| checker.decode(bytes)).ok()?;
-        in_mode(Mode::Fingerprint, || buffer.encode(input).map(<[u8]>::to_vec)).ok()
-    };
     if one == other {
         return true;
     }
+    let compare = || {
+        let Some(fingerprint) = fingerprint_of::<D>(one) else { return false };
+        fingerprint_of::<D>(other) == Some(fingerprint)
+    };
     // Bytes that don't decode, or whose decoder panics, equal no others.
-    catch(|| fingerprint(one).is_some_and(|one| Some(one) == fingerprint(other))).unwrap_or(false)
+    catch(compare).unwrap_or(false)
+}
+
+/// Decodes an input, and encodes it again so that equal inputs give equal bytes. Returns `None` if either
+/// step fails.
+fn fingerprint_of<D: Declaration>(bytes: &[u8]) -> Option<Vec<u8>> {
+    let mut checker = InputChecker::<D>::new();
+    let mut buffer = EncodeBuffer::new();
+    let input = checked(|| checker.decode(bytes)).ok()?;
+    in_mode(Mode::Fingerprint, || buffer.encode(input).map(<[u8]>::to_vec)).ok()
 }
 
 /// Returns the path of a field that is set in a logged JSON input, but that this build's type drops. Returns
@@ -43,12 +50,17 @@ pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
     // Decoding and encoding again drops the fields that this build doesn't know.
     let input = checker.decode(logged).ok()?;
     let kept = buffer.encode(input).ok()?;
-    let fields = |json| {
-        let mut paths = BTreeSet::new();
-        collect_fields(&serde_json::from_slice(json).ok()?, "input", &mut paths);
-        Some(paths)
-    };
-    fields(logged)?.difference(&fields(kept)?).next().cloned()
+    let logged_fields = fields_set_in(logged)?;
+    let kept_fields = fields_set_in(kept)?;
+    logged_fields.difference(&kept_fields).next().cloned()
+}
+
+/// Returns the paths of the fields that are set in an input, or `None` if it isn't JSON.
+fn fields_set_in(json: &[u8]) -> Option<BTreeSet<String>> {
+    let value: Value = serde_json::from_slice(json).ok()?;
+    let mut paths = BTreeSet::new();
+    collect_fields(&value, "input", &mut paths);
+    Some(paths)
 }
 
 /// Adds to `paths` the path of each field in `value`, unless the field holds a usual default: null, false,
@@ -96,12 +108,8 @@ impl<D: Declaration> InputChecker<D> {
         if always_reads_back::<D::Input>() {
             return buffer.encode(input).map_err(refuse);
         }
-        LAST_CHECKED.set("");
-        let encoded = catch(|| checked(|| buffer.encode(input)));
-        let bytes = encoded.map_err(|panic| refuse(format_args!("its encoder {panic}")))?.map_err(refuse)?;
-        // An `encode` from this crate's macros has already checked that its bytes decode. Decode them here
-        // unless that check covered the whole input, and not just a field of it.
-        if LAST_CHECKED.get() != type_name::<D::Input>() {
+        let Encoded { bytes, is_known_to_decode } = encode_checked::<D>(buffer, input)?;
+        if !is_known_to_decode {
             self.check(bytes)?;
         }
         Ok(bytes)
@@ -124,6 +132,32 @@ impl<D: Declaration> InputChecker<D> {
         D::decode_input(event, bytes)?;
         Ok(D::input(event))
     }
+}
+
+/// The bytes of an input.
+struct Encoded<'b> {
+    bytes: &'b [u8],
+    /// Whether the input's `encode` has already checked that the bytes decode.
+    is_known_to_decode: bool,
+}
+
+/// Encodes an input, with the checks that an `encode` from this crate's macros does by itself. An error or a
+/// panic becomes the reason why the input can't be stored.
+#[inline]
+fn encode_checked<'b, D: Declaration>(
+    buffer: &'b mut EncodeBuffer,
+    input: &D::Input,
+) -> Result<Encoded<'b>, String> {
+    // An `encode` whose check passes leaves its type's name in this thread-local.
+    LAST_CHECKED.set("");
+    let bytes = match catch(|| checked(|| buffer.encode(input))) {
+        Ok(Ok(bytes)) => bytes,
+        Ok(Err(error)) => return Err(refuse(error)),
+        Err(panic) => return Err(refuse(format_args!("its encoder {panic}"))),
+    };
+    // Another name means that the check covered just a field of the input, or that there was none.
+    let is_known_to_decode = LAST_CHECKED.get() == type_name::<D::Input>();
+    Ok(Encoded { bytes, is_known_to_decode })
 }
 
 /// Returns true for the types that the journal encodes itself, whose values need no check.
