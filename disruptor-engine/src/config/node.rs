@@ -103,25 +103,29 @@ impl Node {
         Some(entries.remove(index))
     }
 
-    /// Adds an entry at a JSON pointer, together with any missing tables on the way. Returns false if the
-    /// pointer already has a value, or leads through something else than a table. The pointer's last segment
-    /// replaces the entry's key.
+    /// Adds an entry at a JSON pointer, whose last segment becomes the entry's key. Missing tables on the way
+    /// are added too. Returns false if the pointer already has a value, or leads through a value that isn't a
+    /// table.
     pub(super) fn insert(&mut self, pointer: &str, entry: Entry) -> bool {
         let Some((parent, _)) = pointer.rsplit_once('/') else { return false };
         let Some(key) = segments(pointer).last() else { return false };
         if self.get_mut(parent).is_none() {
             // The missing table has no place in the source, so it gets that of the entry's key.
-            let key_range = entry.key_range.clone();
-            let table = Self { range: key_range.clone(), value: Value::Table(Vec::new()) };
-            self.insert(parent, Entry { key: String::new(), key_range, value: table });
+            self.insert_empty_table(parent, &entry.key_range);
         }
-        match self.get_mut(parent).map(|node| &mut node.value) {
-            Some(Value::Table(entries)) if entries.iter().all(|other| other.key != key) => {
-                entries.push(Entry { key, ..entry });
-                true
-            }
-            _ => false,
+        let Some(Self { value: Value::Table(siblings), .. }) = self.get_mut(parent) else { return false };
+        if siblings.iter().any(|sibling| sibling.key == key) {
+            return false;
         }
+        siblings.push(Entry { key, ..entry });
+        true
+    }
+
+    /// Tries to add an empty table at a JSON pointer, with `range` as its place in the source.
+    fn insert_empty_table(&mut self, pointer: &str, range: &Range<usize>) {
+        let table = Self { range: range.clone(), value: Value::Table(Vec::new()) };
+        // `insert` takes the key from the pointer.
+        self.insert(pointer, Entry { key: String::new(), key_range: range.clone(), value: table });
     }
 
     /// Gives this node and everything in it another place in the source.

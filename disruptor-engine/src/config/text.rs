@@ -57,20 +57,24 @@ pub(super) fn offset(text: &str, line: usize, column: usize) -> usize {
     character.map_or(text.len(), |(at, _)| start + at)
 }
 
-/// Returns the offset in `source` of the byte at the offset `byte` in `value`. In `source`, the value may be
-/// quoted, escaped or indented. Returns 0 if the value isn't found.
+/// Translates `byte`, an offset in a parsed `value`, into an offset in `source`, where the value may be
+/// quoted or indented. Returns 0 if the value isn't found there, as can happen if it has escapes.
 pub(super) fn find_byte(source: &str, value: &str, byte: usize) -> usize {
-    let start = byte.min(value.len());
-    if let Some(at) = source.find(value) {
-        return at + start;
+    let byte = byte.min(value.len());
+    if let Some(value_start) = source.find(value) {
+        return value_start + byte;
     }
-    // The parser may have folded lines and stripped indentation, but it has kept all other characters. So
-    // search again, ignoring whitespace.
-    let (dense, offsets) = without_spaces(source);
-    let (dense_before, _) = without_spaces(&value[..boundary(value, start)]);
+    // The parser may have folded lines and stripped indentation, but it has kept all other characters.
+    find_byte_ignoring_spaces(source, value, byte).unwrap_or(0)
+}
+
+/// Like `find_byte`, but compares the texts without their whitespace.
+fn find_byte_ignoring_spaces(source: &str, value: &str, byte: usize) -> Option<usize> {
+    let (dense_source, source_offsets) = without_spaces(source);
+    let (dense_before_byte, _) = without_spaces(&value[..boundary(value, byte)]);
     let (dense_value, _) = without_spaces(value);
-    let found = dense.find(&dense_value).and_then(|at| offsets.get(at + dense_before.len()));
-    found.copied().unwrap_or(0)
+    let value_start = dense_source.find(&dense_value)?;
+    source_offsets.get(value_start + dense_before_byte.len()).copied()
 }
 
 /// Removes the whitespace from a string, and returns the original offset of each remaining byte.

@@ -47,12 +47,7 @@ impl Consumer {
     /// Loads a batch with the next event from the journal's files.
     fn load_from_files(&mut self) -> Result<(), ConsumeError> {
         let sequence = self.next;
-        let mut read = self.read();
-        if read.is_ok() && self.batch.get(sequence).is_none() {
-            // `follow` belongs to a journal that has failed and was reopened since.
-            self.follow = None;
-            read = self.read();
-        }
+        let read = self.read_with_retry();
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
@@ -61,34 +56,55 @@ impl Consumer {
         if self.core.signal.has_ended() {
             return Err(ConsumeError::Closed { sequence });
         }
-        let Err(error) = read else { return Err(ConsumeError::Closed { sequence }) };
-        self.follow = None;
-        if let ConsumeError::Stream(error) = &error {
-            self.core.findings().notice(error);
-        }
-        Err(error)
+        read.inspect_err(|error| self.note_read_error(error))?;
+        // The files can be read, but end before the event.
+        Err(ConsumeError::Closed { sequence })
     }
 
-    /// Opens `follow` at the next event, unless it is already there. A consumer that is far behind also stops
-    /// being live.
-    fn open_files(&mut self) -> Result<(), ConsumeError> {
+    /// Reads into `batch`. If the files end before the next event, opens them anew, and reads once more.
+    fn read_with_retry(&mut self) -> Result<(), ConsumeError> {
+        self.read()?;
+        if self.batch.get(self.next).is_some() {
+            return Ok(());
+        }
+        // The open files belong to a journal that has failed and was reopened since.
+        self.follow = None;
+        self.read()
+    }
+
+    /// Closes the files after a failed read. An error of the stream also goes to the stream's findings, which
+    /// record damage.
+    fn note_read_error(&mut self, error: &ConsumeError) {
+        self.follow = None;
+        if let ConsumeError::Stream(error) = error {
+            self.core.findings().notice(error);
+        }
+    }
+
+    /// Stops asking the stream to keep new batches in memory for this consumer, if the consumer is so far
+    /// behind that it reads from the files anyway.
+    fn stop_being_live_if_far_behind(&mut self) {
         if self.is_live && self.readable() - self.next > self.core.options.ring as Sequence {
-            // This consumer has fallen far behind and reads from the files, so stop asking the stream to
-            // cache new batches for it.
             self.is_live = false;
             self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
         }
-        if self.follow.as_ref().is_none_or(|follow| follow.next_sequence() != self.next) {
-            if self.next < self.core.first_visible() {
-                return Err(ConsumeError::Gone { wanted: self.next, first: self.core.first_sequence()? });
-            }
-            self.follow = Some(self.core.tail().follow(self.next)?);
+    }
+
+    /// Opens `follow`, the reader of the journal's files, at the next event, unless it is already there.
+    fn open_files(&mut self) -> Result<(), ConsumeError> {
+        if self.follow.as_ref().is_some_and(|follow| follow.next_sequence() == self.next) {
+            return Ok(());
         }
+        if self.next < self.core.first_visible() {
+            return Err(ConsumeError::Gone { wanted: self.next, first: self.core.first_sequence()? });
+        }
+        self.follow = Some(self.core.tail().follow(self.next)?);
         Ok(())
     }
 
     /// Reads the next events from the journal's files into `batch`.
     fn read(&mut self) -> Result<(), ConsumeError> {
+        self.stop_being_live_if_far_behind();
         self.open_files()?;
         let limit = self.readable();
         let follow = self.follow.as_mut().expect("just opened");
@@ -106,8 +122,10 @@ impl Consumer {
                     break;
                 }
             }
-            // A frame doesn't say whether it is a conditional append, so each frame counts as one.
-            batch.join(batch.end() - 1..follow.frame_end());
+            // The events of a conditional append must stay together. A frame of the journal doesn't say
+            // whether it holds such an append, so every event is joined with the rest of its frame.
+            let just_read = batch.end() - 1;
+            batch.join(just_read..follow.frame_end());
         }
         self.batch = Arc::new(batch);
         Ok(())

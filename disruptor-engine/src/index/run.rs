@@ -96,6 +96,21 @@ struct Cursor {
     index: u32,
 }
 
+impl Cursor {
+    /// Returns a cursor at the entry `index` of the run `run`, or `None` if that run has no more entries. The
+    /// entry's number counts from the sequence `first`.
+    fn read(readers: &mut [RunReader], run: usize, index: u32, first: Sequence) -> io::Result<Option<Self>> {
+        let reader = &mut readers[run];
+        if index >= reader.run.entries {
+            return Ok(None);
+        }
+        let mut entry = reader.entry(index)?;
+        let earlier_events = (reader.run.first - first) as u32;
+        entry.number += earlier_events;
+        Ok(Some(Self { entry, run, index }))
+    }
+}
+
 fn damaged() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "its checksum is wrong")
 }
@@ -129,20 +144,26 @@ impl Run {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
             read => read?,
         }
-        let long = |index: usize| u64::from_le_bytes(bytes.as_chunks().0[index]);
-        let short = |index: usize| u32::from_le_bytes(bytes.as_chunks().0[index]);
+        Ok(Self::from_bytes(bytes))
+    }
+
+    /// Decodes a head. Returns `None` if its magic or its checksum is wrong.
+    fn from_bytes(bytes: [u8; HEAD_BYTES]) -> Option<Self> {
+        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..].as_chunks().0[0]);
+        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..].as_chunks().0[0]);
+        // The fields follow the 8 bytes of the magic.
         let run = Self {
-            first: long(1) as Sequence,
-            end: long(2) as Sequence,
-            segment: long(3),
-            max_time: long(4),
-            last_frame: short(10),
-            frame_checksum: short(11),
-            entries: short(12),
-            blocks: short(13),
+            first: u64_at(8) as Sequence,
+            end: u64_at(16) as Sequence,
+            segment: u64_at(24),
+            max_time: u64_at(32),
+            last_frame: u32_at(40),
+            frame_checksum: u32_at(44),
+            entries: u32_at(48),
+            blocks: u32_at(52),
         };
         // Encoding the head again checks its magic and its checksum.
-        Ok((run.to_bytes() == bytes).then_some(run))
+        (run.to_bytes() == bytes).then_some(run)
     }
 
     /// Returns the checksum of a page. It also covers the head and the page's number, so that a page of
@@ -202,29 +223,26 @@ impl Run {
 
 /// Writes the entries of all runs in their sort order, and numbers their events from the sequence `first`.
 fn merge_entries(readers: &mut [RunReader], first: Sequence, writer: &mut RunWriter) -> io::Result<()> {
-    let read_entry = |reader: &mut RunReader, index: u32| -> io::Result<Option<Entry>> {
-        if index >= reader.run.entries {
-            return Ok(None);
-        }
-        let entry = reader.entry(index)?;
-        let earlier_events = (reader.run.first - first) as u32;
-        Ok(Some(Entry { number: entry.number + earlier_events, ..entry }))
-    };
+    // There is one cursor for each run that has entries left.
     let mut cursors = Vec::new();
-    for (run, reader) in readers.iter_mut().enumerate() {
-        if let Some(entry) = read_entry(reader, 0)? {
-            cursors.push(Cursor { entry, run, index: 0 });
-        }
+    for run in 0..readers.len() {
+        cursors.extend(Cursor::read(readers, run, 0, first)?);
     }
-    while let Some(least) = (0..cursors.len()).min_by_key(|cursor| cursors[*cursor].entry.order()) {
-        let Cursor { entry, run, index } = cursors[least];
-        writer.add_entry(entry)?;
-        match read_entry(&mut readers[run], index + 1)? {
-            Some(next) => cursors[least] = Cursor { entry: next, run, index: index + 1 },
-            None => _ = cursors.swap_remove(least),
+    while let Some(least) = index_of_least(&cursors) {
+        let cursor = cursors[least];
+        writer.add_entry(cursor.entry)?;
+        if let Some(next) = Cursor::read(readers, cursor.run, cursor.index + 1, first)? {
+            cursors[least] = next;
+        } else {
+            cursors.swap_remove(least);
         }
     }
     Ok(())
+}
+
+/// Returns the index of the cursor whose entry sorts first, or `None` if there are no cursors.
+fn index_of_least(cursors: &[Cursor]) -> Option<usize> {
+    (0..cursors.len()).min_by_key(|index| cursors[*index].entry.order())
 }
 
 /// Writes the blocks of one run after the other, and numbers their events from the sequence `first`. Each
@@ -291,11 +309,13 @@ impl RunReader {
     /// the index rebuilds the run from the journal.
     #[inline]
     fn record(&mut self, index: u32) -> io::Result<Record> {
-        if self.page != Some(index / PAGE_RECORDS) {
-            self.load(index / PAGE_RECORDS).inspect_err(|_| _ = fs::remove_file(&self.path))?;
+        let page = index / PAGE_RECORDS;
+        if self.page != Some(page) {
+            self.load(page).inspect_err(|_| _ = fs::remove_file(&self.path))?;
         }
-        let numbers = self.bytes[(index % PAGE_RECORDS) as usize * RECORD_BYTES..].as_chunks().0;
-        Ok(std::array::from_fn(|index| u32::from_le_bytes(numbers[index])))
+        let offset_in_page = (index % PAGE_RECORDS) as usize * RECORD_BYTES;
+        let (fields, _) = self.bytes[offset_in_page..].as_chunks::<4>();
+        Ok(std::array::from_fn(|field| u32::from_le_bytes(fields[field])))
     }
 
     /// Reads a page into `self.bytes`, and verifies its checksum. After a failure, no page counts as cached.

@@ -27,6 +27,27 @@ pub struct Parking {
     moved: Option<(Sequence, Instant)>,
 }
 
+/// The wait between two steps of a supervisor.
+#[derive(Clone, Copy)]
+struct Wait {
+    /// What the last step has returned: `Step::Idle` or `Step::Backoff`.
+    step: Step,
+    deadline: Option<Instant>,
+}
+
+impl Wait {
+    fn has_expired(self) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= Instant::now())
+    }
+}
+
+/// Why a supervisor has stopped waiting for its stream to become idle.
+#[derive(PartialEq, Eq)]
+enum Ending {
+    Interrupted,
+    StreamIsIdle,
+}
+
 impl<T: Task> Supervisor<T> {
     /// Like [`run`](Self::run), but returns [`Poll::Pending`] instead of waiting while the stream is
     /// [idle](crate::Options::idle). Call it again, on any thread, after `waker` has been woken.
@@ -45,56 +66,75 @@ impl<T: Task> Supervisor<T> {
         }
         loop {
             let step = parking.step.take().unwrap_or_else(|| self.step());
-            let (deadline, is_backoff) = match step {
+            let wait = match step {
                 Step::Busy => continue,
                 Step::Done => return Poll::Ready(()),
-                Step::Idle(deadline) => (deadline, false),
-                Step::Backoff(until) => (Some(until), true),
+                Step::Idle(deadline) => {
+                    self.go_live();
+                    Wait { step, deadline }
+                }
+                Step::Backoff(until) => Wait { step, deadline: Some(until) },
             };
-            if !is_backoff {
-                self.go_live();
-            }
-            let must_step = || if is_backoff { self.stopper.is_stopped() } else { self.has_work() };
-            let is_due = || deadline.is_some_and(|deadline| deadline <= Instant::now());
-            let is_stream_idle = self.wait_for_idle_stream(deadline, must_step);
-            if !is_stream_idle {
+            // The supervisor parks only if its wait lasts until the stream is idle, and until `parks_at`.
+            if self.wait_for_idle_stream(wait) != Some(Ending::StreamIsIdle) {
                 continue;
             }
-            // Keep waiting on this thread until the supervisor may park.
-            let core = &self.consumer.core;
             let parks_at = self.parks_at(parking, &policy).max(keeps_thread_until);
-            let wait_ends_at = deadline.map_or(parks_at, |it| it.min(parks_at));
-            core.signal.wait_until(Some(wait_ends_at), must_step);
-            let mut listener = core.signal.listen();
-            // Check again after registering the listener, so that a change that happened just before isn't
-            // missed.
-            if must_step() || is_due() {
-                continue;
-            }
-            // The step's wait isn't over, so it continues in the next iteration or after the wake-up.
-            parking.step = Some(step);
-            // Polling the listener registers `waker`, which the stream's next change then wakes.
-            if core.is_idle() && Pin::new(&mut listener).poll(&mut Context::from_waker(waker)).is_pending() {
-                let alarm = deadline.map(|it| policy.wake_at(it, waker.clone()));
-                parking.wake_ups = Some((listener, alarm));
-                self.consumer.release();
+            self.wait_on_thread(wait, parks_at);
+            if self.try_park(wait, parking, &policy, waker) {
                 return Poll::Pending;
             }
         }
     }
 
-    /// Waits on this thread until the stream is idle. Returns false if `must_step` holds or the deadline
-    /// passes first.
-    fn wait_for_idle_stream(&self, deadline: Option<Instant>, must_step: impl Fn() -> bool) -> bool {
+    /// Whether the wait is over, regardless of its deadline. Work doesn't end a backoff, but a stop does.
+    fn is_interrupted(&self, wait: Wait) -> bool {
+        if matches!(wait.step, Step::Backoff(_)) { self.stopper.is_stopped() } else { self.has_work() }
+    }
+
+    /// Waits on this thread until the wait is interrupted, or the stream is idle. Returns which of them has
+    /// happened, or `None` if the wait's deadline passes first.
+    fn wait_for_idle_stream(&self, wait: Wait) -> Option<Ending> {
         let core = &self.consumer.core;
-        // `Some` ends the wait with that result.
-        let check = || {
-            if must_step() {
-                return Some(false);
+        core.signal.wait(wait.deadline, || {
+            if self.is_interrupted(wait) {
+                Some(Ending::Interrupted)
+            } else if core.is_idle() {
+                Some(Ending::StreamIsIdle)
+            } else {
+                None
             }
-            if core.is_idle() { Some(true) } else { None }
-        };
-        core.signal.wait(deadline, check).unwrap_or(false)
+        })
+    }
+
+    /// Waits on this thread until the wait is over, but at most until `limit`.
+    fn wait_on_thread(&self, wait: Wait, limit: Instant) {
+        let ends_at = wait.deadline.map_or(limit, |deadline| deadline.min(limit));
+        self.consumer.core.signal.wait_until(Some(ends_at), || self.is_interrupted(wait));
+    }
+
+    /// Arranges that `waker` is woken at the stream's next change, or at the wait's deadline. Returns false
+    /// if the supervisor must keep its thread after all.
+    fn try_park(&mut self, wait: Wait, parking: &mut Parking, policy: &IdlePolicy, waker: &Waker) -> bool {
+        let mut listener = self.consumer.core.signal.listen();
+        // Check after registering the listener, so that a change that happened just before isn't missed.
+        if self.is_interrupted(wait) || wait.has_expired() {
+            return false;
+        }
+        // The wait isn't over, so the supervisor goes on with it, whether or not it parks now.
+        parking.step = Some(wait.step);
+        if !self.consumer.core.is_idle() {
+            return false;
+        }
+        // Polling the listener registers `waker`.
+        let has_stream_changed = Pin::new(&mut listener).poll(&mut Context::from_waker(waker)).is_ready();
+        if has_stream_changed {
+            return false;
+        }
+        let alarm = wait.deadline.map(|deadline| policy.wake_at(deadline, waker.clone()));
+        parking.wake_ups = Some((listener, alarm));
+        self.consumer.release();
+        true
     }
 
     /// Returns the time at which the supervisor may park. A supervisor with a backlog keeps its thread until

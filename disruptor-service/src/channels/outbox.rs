@@ -18,6 +18,15 @@ pub(crate) struct Message {
     pub(crate) input: Arc<[u8]>,
 }
 
+impl Message {
+    /// Whether this message is no newer than the last one that a receiver at this position has applied. The
+    /// messages that a sender has sent since it was restored are newer.
+    fn counts_as_applied(&self, receiver: Position) -> bool {
+        // The numbers only break ties between times, because an accepted divergence may have shifted them.
+        (self.end.time, self.end.next) <= (receiver.time, receiver.next)
+    }
+}
+
 /// The messages of which the log doesn't say that they were delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Outbox {
@@ -82,11 +91,13 @@ impl Outbox {
             return Err(Mismatch::ReceiverLost(self.start.next - receiver.next));
         }
         let count = usize::try_from(receiver.next - self.start.next).unwrap_or(usize::MAX);
-        let last = count.checked_sub(1).and_then(|index| self.messages.get(index));
-        match last {
-            Some(last) if last.end == receiver => Ok(count),
-            _ => Err(Mismatch::SenderLost),
-        }
+        // A restored sender uses its numbers again, so the position's time and hash must agree too.
+        if self.position_after(count) == Some(receiver) { Ok(count) } else { Err(Mismatch::SenderLost) }
+    }
+
+    /// Returns the position after the outbox's first `count` messages, or `None` if it has fewer.
+    fn position_after(&self, count: usize) -> Option<Position> {
+        if count == 0 { Some(self.start) } else { self.messages.get(count - 1).map(|last| last.end) }
     }
 
     /// Returns the next messages for a receiver at this position.
@@ -111,16 +122,11 @@ impl Outbox {
         batch
     }
 
-    /// Returns the position from which a halted channel continues. A sender that was restored from a backup
-    /// may still hold messages that the receiver has applied, and the position skips those.
-    ///
-    /// A message counts as applied if it is no newer than the receiver's last message, because the messages
-    /// that were sent after the restore are newer. The messages' numbers only break ties between times,
-    /// because an accepted divergence may have shifted the numbers.
+    /// Returns the position from which a halted channel continues: after those of the outbox's messages that
+    /// the receiver has already applied. A sender that was restored from a backup may still hold some.
     pub(crate) fn resume_at(&self, receiver: Position) -> Position {
-        let is_applied = |end: &Position| (end.time, end.next) <= (receiver.time, receiver.next);
-        let ends = self.messages.iter().map(|message| message.end);
-        ends.take_while(is_applied).last().unwrap_or(self.start)
+        let applied = self.messages.iter().take_while(|message| message.counts_as_applied(receiver));
+        applied.last().map_or(self.start, |message| message.end)
     }
 
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {

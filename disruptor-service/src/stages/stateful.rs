@@ -67,24 +67,42 @@ impl<S: State> Stateful<S> {
     ) -> HandlerResult {
         let mut state = self.state.take().unwrap_or_else(|| self.unpark());
         self.context.header = *header;
-        let reaches_timer = header.time >= self.context.timers.first().first() && header.has(Header::ENTRY);
-        if reaches_timer || header.has(Header::SCHEDULED) {
+        if self.reaches_timer(header) || header.has(Header::SCHEDULED) {
             self.fire_timers(&mut state)?;
         }
         if header.is_call() && header.sequence >= self.first {
-            let call = || self.stopwatch.time(header, || call(&mut state, &mut self.context)).into_result();
-            if let Err(reason) = describe(self.guard.run(header.sequence, FailureKind::Input, call)) {
-                return Err(stop(&self.ports, self.failure(FailureKind::Input, reason)));
-            }
-            if self.context.has_changes {
-                self.pass_on_changes(FailureKind::Input)?;
-            }
+            self.handle_call(header, &mut state, call)?;
         } else {
             self.handle_other(&mut state)?;
         }
         self.state = Some(state);
         if end_of_batch {
             self.park(header.sequence);
+        }
+        Ok(())
+    }
+
+    /// Whether the slot is an entry of the log by whose time one of this worker's timers is due.
+    #[inline(always)]
+    fn reaches_timer(&self, header: &Header) -> bool {
+        let due_times = self.context.timers.first();
+        header.time >= due_times.first() && header.has(Header::ENTRY)
+    }
+
+    /// Runs the stage's handler for a call, and passes on its changes. An error or a panic stops the run.
+    #[inline(always)]
+    fn handle_call<R: Returns>(
+        &mut self,
+        header: &Header,
+        state: &mut S,
+        handler: impl FnOnce(&mut S, &mut Context) -> R,
+    ) -> HandlerResult {
+        let timed = || self.stopwatch.time(header, || handler(state, &mut self.context)).into_result();
+        if let Err(reason) = describe(self.guard.run(header.sequence, FailureKind::Input, timed)) {
+            return Err(stop(&self.ports, self.failure(FailureKind::Input, reason)));
+        }
+        if self.context.has_changes {
+            self.pass_on_changes(FailureKind::Input)?;
         }
         Ok(())
     }
@@ -118,16 +136,20 @@ impl<S: State> Stateful<S> {
         }
     }
 
-    /// Checks that the initial state is unchanged, and otherwise forbids snapshots by replay. A change means
-    /// that clones of the state share data, so a replay would change the live state. Later calls may undo the
-    /// change, so the check at a snapshot isn't enough. This one runs after each of the first batches, and
-    /// then ever more rarely.
+    /// Counts a batch with calls, and checks now and then that clones of the state share no data: after each
+    /// of the first batches, and then ever more rarely. The check at a snapshot isn't enough, because later
+    /// calls may undo the change that reveals the sharing.
     fn watch_initial_state(&mut self) {
         let Some(batches) = &mut self.watched_batches else { return };
         *batches += 1;
-        if *batches > WATCHED_BATCHES && !batches.is_power_of_two() {
-            return;
+        if *batches <= WATCHED_BATCHES || batches.is_power_of_two() {
+            self.forbid_replays_if_shared();
         }
+    }
+
+    /// Forbids snapshots by replay if the initial state has changed. A change means that clones of the state
+    /// share data, so a replay would change the live state.
+    fn forbid_replays_if_shared(&self) {
         // A snapshot holds the lock while it loads a state, and makes this check itself.
         let Ok(initial) = self.initial.try_lock() else { return };
         let checked = self.guard.save(|| check_unshared(&*initial, self.pristine)).flatten();
@@ -157,32 +179,54 @@ impl<S: State> Stateful<S> {
         Some(due.min(header.time))
     }
 
-    /// Moves the worker's time to the current entry, and calls `on_timer` for each plain timer that is due
-    /// before that entry is handled.
+    /// Advances the worker's time, and calls `on_timer` for each timer that must fire before the current
+    /// entry is handled.
     #[inline(never)]
     fn fire_timers(&mut self, state: &mut S) -> HandlerResult {
-        let arrived_due = self.arrive();
+        // This is `Some` if the entry is a call that this worker has scheduled.
+        let own_call_due = self.arrive();
         let entry_time = self.context.header.time;
-        // The leader may log later entries before it knows of a scheduled call. Until that call arrives, this
-        // worker's time stays just below the call's due time, so the worker still sees the call before any
-        // later time or timer.
-        let horizon = |context: &Context| entry_time.min(context.timers.first().call - 1);
-        let mut worker_time = horizon(&self.context).max(self.context.timers.clock);
-        if let Some(due) = arrived_due {
-            worker_time = worker_time.max(due);
-        }
-        self.context.header.time = worker_time;
-        self.context.timers.clock = worker_time;
-
-        // If the entry is this worker's scheduled call, only the timers up to its due time fire before it.
-        // Otherwise the horizon is computed for each timer, because `on_timer` may schedule or cancel calls.
-        let fires_until = |context: &Context| arrived_due.unwrap_or_else(|| horizon(context));
-        while let Some(timer) = self.context.timers.pop(fires_until(&self.context)) {
+        self.advance_time(entry_time, own_call_due);
+        while let Some(timer) = self.pop_due_timer(entry_time, own_call_due) {
             self.fire(state, timer)?;
         }
         self.context.firing = None;
         self.context.depths.clear();
         self.pass_on_changes(FailureKind::Input)
+    }
+
+    /// Sets the time that this worker's handlers see for the current entry. That time never goes back, and is
+    /// at least the due time of the worker's own scheduled call, if the entry is one.
+    #[inline]
+    fn advance_time(&mut self, entry_time: u64, own_call_due: Option<u64>) {
+        let mut time = self.reachable_time(entry_time).max(self.context.timers.clock);
+        if let Some(due) = own_call_due {
+            time = time.max(due);
+        }
+        self.context.header.time = time;
+        self.context.timers.clock = time;
+    }
+
+    /// Removes and returns the next timer for which `on_timer` must be called before the current entry.
+    #[inline]
+    fn pop_due_timer(&mut self, entry_time: u64, own_call_due: Option<u64>) -> Option<Timer> {
+        let until = match own_call_due {
+            // The entry is this worker's scheduled call, so only the timers up to its due time precede it.
+            Some(due) => due,
+            // This is computed anew for each timer, because `on_timer` may schedule or cancel calls.
+            None => self.reachable_time(entry_time),
+        };
+        self.context.timers.pop(until)
+    }
+
+    /// Returns `entry_time`, but at most the time just before this worker's first scheduled call is due.
+    ///
+    /// The leader may log later entries before it knows of a scheduled call. With this limit, the worker
+    /// still sees the call before any later time or timer.
+    #[inline]
+    fn reachable_time(&self, entry_time: u64) -> u64 {
+        let first_call_due = self.context.timers.first().call;
+        entry_time.min(first_call_due - 1)
     }
 
     /// Calls `on_timer` for a plain timer, unless that is skipped, and passes on the changes.
@@ -242,44 +286,54 @@ impl<S: State> Stateful<S> {
         self.ports.signals.supervisor.wake();
     }
 
-    /// Stops the run because a handler has used its context wrongly. The exception is a timer without a
-    /// handler, in a service whose log is older than that check: this returns `Ok`, at most with a warning.
+    /// Reports that a handler has used its context wrongly. Returns an error if that stops the run.
     #[cold]
     fn report(&self, kind: FailureKind, fault: Fault) -> Result<(), BoxError> {
-        let header = &self.context.header;
-        let name = self.name;
-        let failure = match fault {
-            Fault::Unstorable(reason) => {
-                let is_refusal = kind == FailureKind::Input
-                    && header.has(Header::FROM_CLIENT)
-                    && header.has(Header::STRICT);
-                Failure { is_refusal, ..self.failure(kind, reason) }
-            }
+        match fault {
+            Fault::Unstorable(reason) => Err(self.stop_at_unstorable(kind, reason)),
             Fault::Resharded(method) => {
                 let reason = format!(
                     "other workers first handled this entry, and `{method}` would give other results now; \
                      start from a snapshot, and call `reshard` to move its state to new workers"
                 );
-                self.failure(FailureKind::Settings, reason)
+                Err(stop(&self.ports, self.failure(FailureKind::Settings, reason)))
             }
-            Fault::UnhandledTimer => {
-                let reason = format!(
-                    "nothing handles the timers of `{name}`: give `{}` the method `fn on_timer(&mut self, \
-                     id: u64, context: &mut Context)`, in its `impl State` if it has one, or use \
-                     `context.schedule`",
-                    type_name::<S>()
-                );
-                // A service that is older than this check has been running with such timers, so it continues.
-                if !header.has(Header::ALL_STRICT) {
-                    if header.has(Header::STRICT) {
-                        self.ports.warn(Warning { stage: Some(name.to_owned()), reason, count: 1 });
-                    }
-                    return Ok(());
-                }
-                self.failure(kind, reason)
-            }
-        };
-        Err(stop(&self.ports, failure))
+            Fault::UnhandledTimer => self.report_unhandled_timer(kind),
+        }
+    }
+
+    /// Stops the run because an output or a scheduled call can't be stored.
+    #[cold]
+    fn stop_at_unstorable(&self, kind: FailureKind, reason: String) -> BoxError {
+        let header = &self.context.header;
+        let is_clients_call = kind == FailureKind::Input && header.has(Header::FROM_CLIENT);
+        // The leader can refuse a client's call by skipping it. But an entry from before the manifest's
+        // `strict_from` keeps the rules under which it was answered.
+        let is_refusal = is_clients_call && header.has(Header::STRICT);
+        stop(&self.ports, Failure { is_refusal, ..self.failure(kind, reason) })
+    }
+
+    /// Reports a timer that has no handler. That stops the run, unless the service is older than this check.
+    #[cold]
+    fn report_unhandled_timer(&self, kind: FailureKind) -> Result<(), BoxError> {
+        let header = &self.context.header;
+        let name = self.name;
+        let reason = format!(
+            "nothing handles the timers of `{name}`: give `{}` the method `fn on_timer(&mut self, \
+             id: u64, context: &mut Context)`, in its `impl State` if it has one, or use \
+             `context.schedule`",
+            type_name::<S>()
+        );
+        let is_whole_log_checked = header.has(Header::ALL_STRICT);
+        if is_whole_log_checked {
+            return Err(stop(&self.ports, self.failure(kind, reason)));
+        }
+        // An older service has been running with such timers, so it continues.
+        let is_new_entry = header.has(Header::STRICT);
+        if is_new_entry {
+            self.ports.warn(Warning { stage: Some(name.to_owned()), reason, count: 1 });
+        }
+        Ok(())
     }
 
     /// Handles a slot that has no call for the handler: the event of a session, a request for the scheduled
@@ -292,10 +346,16 @@ impl<S: State> Stateful<S> {
         let header = &self.context.header;
         let port = &self.ports.workers[self.port];
         if header.is_call() {
+            // A call gets here only if it is from before the stage's first sequence.
             port.has_ignored_call.set(true);
         }
-        if header.has(Header::ASKS_FOR_CALLS) && header.timer >= self.context.timers.first().call {
-            self.offer_calls(header.timer);
+        if header.has(Header::ASKS_FOR_CALLS) {
+            // In such a request, `timer` is the time by which the calls must be due.
+            let until = header.timer;
+            let first_call_due = self.context.timers.first().call;
+            if first_call_due <= until {
+                self.offer_calls(until);
+            }
         }
         if header.has(Header::SNAPSHOT) {
             self.contribute_to_snapshot(state);
@@ -330,17 +390,13 @@ impl<S: State> Stateful<S> {
         self.ports.contribute(Part::State(FrozenState { worker: self.port, frozen, pause }));
     }
 
-    /// Returns what this worker contributes to a snapshot instead of its state, if a replay computes the
-    /// states. The returned function yields no bytes. It only checks that clones of the initial state, from
-    /// which the replay starts, share no data with the live state.
+    /// Returns this worker's part of a snapshot whose states a replay computes. That part is only a check,
+    /// which the snapshots' thread runs, and which yields no bytes.
     fn check_for_replay(&self) -> Frozen {
-        let name = self.name;
-        let guard = self.guard.clone();
-        let initial = Arc::clone(&self.initial);
-        let pristine = self.pristine;
+        let saver = self.saver();
         Box::new(move || {
-            let checked = guard.save(|| check_unshared(&*lock(&initial), pristine)).flatten();
-            checked.map_err(|reason| format!("stage `{name}` {reason}"))?;
+            // The replay starts from a clone of the initial state, and must not change the live state.
+            saver.check_unshared()?;
             Ok(Vec::new())
         })
     }
@@ -348,31 +404,38 @@ impl<S: State> Stateful<S> {
     /// Copies the state. Returns the function with which the snapshots' thread encodes that copy, and checks
     /// that it loads. The bytes are empty if the stage hasn't started yet.
     fn freeze(&self, state: &mut S) -> Frozen {
-        let name = self.name;
         let ids = self.context.ids;
         let timers = self.context.timers.clone();
-        let copy = || {
-            if self.ports.gives_up_states.get() {
-                std::mem::replace(state, lock(&self.initial).clone())
-            } else {
-                state.clone()
-            }
-        };
-        let copied = self.guard.save(copy);
-        let guard = self.guard.clone();
-        let initial = Arc::clone(&self.initial);
-        let pristine = self.pristine;
+        let copy = self.guard.save(|| self.copy_or_take(state));
+        let saver = self.saver();
         let has_started = self.context.header.sequence + 1 >= self.first;
         Box::new(move || {
             if !has_started {
                 return Ok(Vec::new());
             }
-            let saved = copied.and_then(|copy| guard.save(|| save_state(&copy)).flatten());
-            let saved = saved.map_err(|reason| format!("stage `{name}` can't save its state: {reason}"))?;
-            let checked = guard.save(|| check_state(&saved, &*lock(&initial), pristine)).flatten();
-            checked.map_err(|reason| format!("stage `{name}` {reason}"))?;
+            let saved = saver.save(copy)?;
+            saver.check_loads(&saved)?;
             Ok(WorkerState { ids, timers, state: &saved }.encode())
         })
+    }
+
+    /// Returns a clone of the state. A replay that runs for a snapshot gives up the state itself, to save a
+    /// copy, and is left with the initial state.
+    fn copy_or_take(&self, state: &mut S) -> S {
+        if self.ports.gives_up_states.get() {
+            std::mem::replace(state, lock(&self.initial).clone())
+        } else {
+            state.clone()
+        }
+    }
+
+    fn saver(&self) -> Saver<S> {
+        Saver {
+            stage: self.name,
+            guard: self.guard.clone(),
+            initial: Arc::clone(&self.initial),
+            pristine: self.pristine,
+        }
     }
 
     /// Restores what [`freeze`](Self::freeze) has saved.
@@ -387,5 +450,34 @@ impl<S: State> Stateful<S> {
     #[cold]
     fn failure(&self, kind: FailureKind, reason: String) -> Failure {
         Failure::new(kind, reason).at(self.context.header.sequence).in_stage(self.name)
+    }
+}
+
+/// Saves and checks a worker's state on the snapshots' thread. Its errors name the stage.
+struct Saver<S> {
+    stage: &'static str,
+    guard: Guard,
+    initial: Arc<Mutex<S>>,
+    /// The fingerprint that the initial state had before the worker started.
+    pristine: Option<u64>,
+}
+
+impl<S: State> Saver<S> {
+    /// Encodes a copy of the state. A failure to make that copy is reported as a failure to save it.
+    fn save(&self, copy: Result<S, String>) -> Result<Vec<u8>, String> {
+        let saved = copy.and_then(|state| self.guard.save(|| save_state(&state)).flatten());
+        saved.map_err(|reason| format!("stage `{}` can't save its state: {reason}", self.stage))
+    }
+
+    /// Checks that `saved` loads as the same state.
+    fn check_loads(&self, saved: &[u8]) -> Result<(), String> {
+        let checked = self.guard.save(|| check_state(saved, &*lock(&self.initial), self.pristine)).flatten();
+        checked.map_err(|reason| format!("stage `{}` {reason}", self.stage))
+    }
+
+    /// Checks that the initial state shares no data with the live state.
+    fn check_unshared(&self) -> Result<(), String> {
+        let checked = self.guard.save(|| check_unshared(&*lock(&self.initial), self.pristine)).flatten();
+        checked.map_err(|reason| format!("stage `{}` {reason}", self.stage))
     }
 }

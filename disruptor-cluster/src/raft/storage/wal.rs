@@ -64,51 +64,88 @@ fn failure(error: Error) -> io::Error {
     io::Error::new(if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other }, error)
 }
 
+/// Opens a log's journal as suspended. If that fails because of a gap before `from`, where no record is read
+/// again, fills the gap, and tries once more.
+fn open_journal(options: &Options, directory: &Path, from: Sequence) -> Result<Suspended, Error> {
+    // Opening uses the journal's progress file to tell whether a damaged last record was durable, and so
+    // perhaps acknowledged.
+    let error = match options.clone().open_suspended(directory) {
+        Ok(journal) => return Ok(journal),
+        Err(error) => error,
+    };
+    let Some(damaged) = error.damaged_file() else { return Err(error) };
+    let is_repaired = bridge_gap(directory, damaged, from).unwrap_or(false);
+    if is_repaired { options.clone().open_suspended(directory) } else { Err(error) }
+}
+
 /// Fills a gap in the log with empty chunks, if the gap lies before `needed`, where no record is read again.
 /// Returns false if there is no such gap.
 fn bridge_gap(directory: &Path, damaged: &Path, needed: Sequence) -> Result<bool, Error> {
+    /// A chunk with no flag set, and no data.
+    const EMPTY_CHUNK: &[u8] = &[0];
+
     let salvage = Salvage::open(directory)?;
-    let Some(gap) = salvage.find_gap(damaged)?.filter(|it| !it.is_at_end() && it.events().end <= needed)
-    else {
+    let Some(gap) = salvage.find_gap(damaged)? else { return Ok(false) };
+    let is_before_needed = !gap.is_at_end() && gap.events().end <= needed;
+    if !is_before_needed {
         return Ok(false);
-    };
-    let empty_chunks: Vec<&[u8]> = gap.events().map(|_| &[0][..]).collect();
+    }
+    let empty_chunks: Vec<&[u8]> = gap.events().map(|_| EMPTY_CHUNK).collect();
     let mut patch = Patch::begin(salvage, gap)?;
     patch.append(&empty_chunks)?;
     patch.finish()?;
-    // Unlike a stream's, these files have nothing that an operator could want.
-    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+    remove_cut_files(directory);
+    Ok(true)
+}
+
+/// Tries to remove the `.cut` files, in which a patch keeps the damaged segments. Unlike a stream's, these
+/// files have nothing that an operator could want.
+fn remove_cut_files(directory: &Path) {
+    let Ok(entries) = std::fs::read_dir(directory) else { return };
+    for entry in entries.flatten() {
         if entry.path().extension().is_some_and(|extension| extension == "cut") {
             let _ = std::fs::remove_file(entry.path());
         }
     }
-    Ok(true)
 }
 
 /// Returns the intact records of a log that may be damaged.
 pub(crate) fn salvage(directory: &Path) -> Vec<Record> {
+    let mut joiner = ChunkJoiner::default();
     let mut records = Vec::new();
-    let mut record = None::<Vec<u8>>;
-    let mut expected = 0;
-    let add_chunk = |sequence, chunk: &[u8]| {
-        let Some((flags, bytes)) = chunk.split_first() else { return };
-        if flags & FIRST != 0 {
-            record = Some(Vec::new());
-        } else if sequence != expected {
-            // A chunk of this record is lost.
-            record = None;
-        }
-        expected = sequence + 1;
-        if let Some(record) = &mut record {
-            record.extend_from_slice(bytes);
-        }
-        if flags & LAST != 0 {
-            records.extend(record.take().and_then(|bytes| postcard::from_bytes(&bytes).ok()));
-        }
-    };
+    let add_chunk = |sequence, chunk: &[u8]| records.extend(joiner.add(sequence, chunk));
     // What can't be read counts as lost.
     let _ = Salvage::open(directory).and_then(|salvage| salvage.read_all(add_chunk));
     records
+}
+
+/// Joins chunks into records, and leaves out each record of which a chunk is lost.
+#[derive(Default)]
+struct ChunkJoiner {
+    /// The bytes of the current record so far. `None` between two records, and after a lost chunk.
+    record: Option<Vec<u8>>,
+    /// The sequence that the next chunk has if none is lost.
+    expected: Sequence,
+}
+
+impl ChunkJoiner {
+    /// Adds the next readable chunk. Returns a record if this chunk completes one that can be decoded.
+    fn add(&mut self, sequence: Sequence, chunk: &[u8]) -> Option<Record> {
+        let (flags, bytes) = chunk.split_first()?;
+        if flags & FIRST != 0 {
+            self.record = Some(Vec::new());
+        } else if sequence != self.expected {
+            // A chunk of this record is lost.
+            self.record = None;
+        }
+        self.expected = sequence + 1;
+        self.record.as_mut()?.extend_from_slice(bytes);
+        if flags & LAST == 0 {
+            return None;
+        }
+        let complete = self.record.take()?;
+        postcard::from_bytes(&complete).ok()
+    }
 }
 
 /// Returns the options of a log in this directory that keeps its records since `from`.
@@ -161,6 +198,15 @@ fn append_chunks(journal: &mut Journal, record: &[u8], is_last_record: bool) -> 
     Ok(())
 }
 
+/// Removes all the files that a closed journal with these options may give up, by opening it once with a
+/// retention that keeps nothing.
+fn erase_files(options: Options, directory: &Path) -> Result<(), Error> {
+    let keep_nothing = options.retention(Retention::Age(Duration::ZERO));
+    let mut journal = keep_nothing.open(directory)?;
+    journal.apply_retention()?;
+    journal.close()
+}
+
 impl Wal {
     /// Opens or creates a log, and returns it with its end. `load` gets each record since `from`, with the
     /// sequence of its first chunk. A log that ends before `known_end` counts as damaged.
@@ -172,15 +218,7 @@ impl Wal {
         load: impl FnMut(Sequence, Record),
     ) -> io::Result<(Self, Sequence)> {
         let options = journal_options(directory, from);
-        // The journal's progress file shows whether a damaged last record was durable, and so perhaps
-        // acknowledged.
-        let mut opened = options.clone().open_suspended(directory);
-        if let Err(error) = &opened
-            && error.damaged_file().is_some_and(|path| bridge_gap(directory, path, from).unwrap_or(false))
-        {
-            opened = options.clone().open_suspended(directory);
-        }
-        let mut journal = opened.map_err(failure)?;
+        let mut journal = open_journal(&options, directory, from).map_err(failure)?;
         let end = journal.next_sequence();
         if end < known_end {
             return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log is shorter than it was"));
@@ -196,28 +234,36 @@ impl Wal {
     }
 
     /// Appends records with one sync, and returns the log's new end. A suspended log is opened for that, and
-    /// stays open if the records have events, or if few logs are open.
+    /// is suspended again if the records have no events while many logs are open.
     pub(crate) fn write(&mut self, records: &[Record], has_events: bool) -> io::Result<Sequence> {
-        let was_open = matches!(self.files, Some(Files::Open(..)));
-        let (mut journal, token) = match self.files.take().ok_or_else(closed)? {
-            Files::Open(journal, token) => (journal, token),
+        let was_suspended = matches!(self.files, Some(Files::Suspended(_)));
+        // If the write fails, `files` stays `None`, so that a failed sync is never retried.
+        let (mut journal, counted_as_open) = match self.files.take().ok_or_else(closed)? {
+            Files::Open(journal, counted_as_open) => (journal, counted_as_open),
             Files::Suspended(it) => (Box::new(it.reopen().map_err(failure)?), self.open_logs.upgrade()),
         };
+        self.append_records(&mut journal, records)?;
+        let end = journal.next_sequence();
+        self.files = Some(Files::Open(journal, counted_as_open));
+        if was_suspended && !has_events && self.open_logs.strong_count() > MAX_OPEN_LOGS {
+            self.suspend()?;
+        }
+        Ok(end)
+    }
+
+    /// Encodes the records, and appends them to the journal as one batch.
+    fn append_records(&mut self, journal: &mut Journal, records: &[Record]) -> io::Result<()> {
         for (index, record) in records.iter().enumerate() {
             self.buffer.clear();
             self.buffer = encode(record, std::mem::take(&mut self.buffer));
             let is_last_record = index + 1 == records.len();
-            append_chunks(&mut journal, &self.buffer, is_last_record)?;
+            append_chunks(journal, &self.buffer, is_last_record)?;
         }
+        // Don't keep the memory that an unusually large record has needed.
         if self.buffer.capacity() > 8 * CHUNK_BYTES {
             self.buffer = Vec::new();
         }
-        let end = journal.next_sequence();
-        self.files = Some(Files::Open(journal, token));
-        if !was_open && !has_events && self.open_logs.strong_count() > MAX_OPEN_LOGS {
-            self.suspend()?;
-        }
-        Ok(end)
+        Ok(())
     }
 
     /// Lets retention remove the records before this one.
@@ -236,15 +282,11 @@ impl Wal {
             return Ok(());
         }
         self.suspend()?;
-        drop(self.files.take().ok_or_else(closed)?);
-        // The journal is opened once with a retention that keeps nothing, and then with its usual one.
+        let suspended = self.files.take().ok_or_else(closed)?;
+        drop(suspended);
         let options = self.options.clone().keep_from(from);
-        let keep_nothing = options.clone().retention(Retention::Age(Duration::ZERO));
-        let erased = keep_nothing.open(&self.directory).and_then(|mut journal| {
-            journal.apply_retention()?;
-            journal.close()
-        });
-        // A failure to erase is returned only at the end, so that the log stays usable.
+        let erased = erase_files(options.clone(), &self.directory);
+        // Open the journal again even if erasing has failed, so that the log stays usable.
         let mut journal = options.open_suspended(&self.directory).map_err(failure)?;
         journal.unlock();
         self.files = Some(Files::Suspended(Box::new(journal)));

@@ -71,6 +71,14 @@ struct Survey {
     is_anyone_silent: bool,
 }
 
+/// Which outputs this replica has so far.
+#[derive(Clone, Copy)]
+struct OwnOutputs {
+    /// The sequence that the next output gets.
+    next: Sequence,
+    is_empty: bool,
+}
+
 /// Some consecutive outputs of another server.
 struct Fetched {
     batch: Batch,
@@ -101,10 +109,10 @@ impl Backfill {
     /// Prepares to copy older outputs from another server. Returns `None` if no output precedes the newest
     /// snapshot, because the service then computes all its outputs by replaying the log anyway.
     pub(super) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
-        // The newest snapshot says how many outputs precede it.
-        let has_snapshot = first_output_for(log, Sequence::MAX)? > 0;
+        // `Sequence::MAX` selects the newest snapshot, which says how many outputs precede it.
+        let outputs_before_snapshot = first_output_for(log, Sequence::MAX)?;
         let computable = first_output(log)?;
-        Ok(if has_snapshot { Some(Self { computable, source: None }) } else { None })
+        Ok(if outputs_before_snapshot > 0 { Some(Self { computable, source: None }) } else { None })
     }
 
     /// Copies one batch from the source, or chooses a source if there is none.
@@ -144,9 +152,7 @@ impl Backfill {
         Ok(if batch.end() >= source_end { Filled::Done } else { Filled::More })
     }
 
-    /// Asks the other voters which outputs they have, and picks the server to copy from. Its outputs must
-    /// continue this replica's, and reach the first one that this replica can compute, or a hole would
-    /// remain. Among those servers, the one whose outputs begin earliest is picked.
+    /// Asks the other voters which outputs they have, and picks the server to copy from, if there is one.
     fn choose_source(
         &mut self,
         cluster: &Cluster,
@@ -155,34 +161,59 @@ impl Backfill {
         leads: bool,
     ) -> Result<Filled, BoxError> {
         let next = outputs.next_sequence();
-        let is_empty = outputs.first_sequence()? == next;
-        let has_hole = self.computable > next;
-        let Survey { mut offers, is_anyone_silent } = cluster.survey(service, has_hole);
-        offers.retain(|(_, offer)| {
-            let continues_own = is_empty || offer.first <= next;
-            continues_own && offer.next >= self.computable
-        });
-        // Prefer the leader, because a standby may have diverged without knowing it yet.
+        let own = OwnOutputs { next, is_empty: outputs.first_sequence()? == next };
+        let waits_for_old_releases = self.has_hole(own);
+        let survey = cluster.survey(service, waits_for_old_releases);
         let leader = cluster.status(service).and_then(|status| status.leader);
-        let best =
-            offers.into_iter().min_by_key(|(node, offer)| (offer.first, Some(node) != leader.as_ref()));
-        let can_compute_all = leads && self.computable == 0;
-        // A silent voter may have the only copy.
-        let must_wait = is_anyone_silent && !can_compute_all;
-        let filled = match best {
+        let filled = match self.best_offer(survey.offers, own, leader.as_deref()) {
             // A stream's first sequence is fixed, so the stream is created again where the source begins.
-            Some((_, offer)) if is_empty && offer.first != next => Filled::BeginAt(offer.first),
+            Some((_, offer)) if own.is_empty && offer.first != next => Filled::BeginAt(offer.first),
             Some((node, _)) => {
                 self.source = Some(node);
                 Filled::More
             }
-            None if must_wait => Filled::Waiting,
-            None if is_empty && has_hole => Filled::BeginAt(self.computable),
-            None => Filled::Done,
+            None => self.without_source(own, survey.is_anyone_silent, leads),
         };
-        assert!(is_empty || !matches!(filled, Filled::BeginAt(_)), "only empty outputs begin elsewhere");
+        assert!(own.is_empty || !matches!(filled, Filled::BeginAt(_)), "only empty outputs begin elsewhere");
         tracing::debug!(service, next, source = self.source, ?filled, "looked for a source of outputs");
         Ok(filled)
+    }
+
+    /// Whether outputs are missing between this replica's own, and the first one that it can compute.
+    fn has_hole(&self, own: OwnOutputs) -> bool {
+        own.next < self.computable
+    }
+
+    /// Returns the offer whose outputs begin earliest, among those that leave no hole.
+    fn best_offer(
+        &self,
+        offers: Vec<(String, Offer)>,
+        own: OwnOutputs,
+        leader: Option<&str>,
+    ) -> Option<(String, Offer)> {
+        let usable = offers.into_iter().filter(|(_, offer)| {
+            let continues_own = own.is_empty || offer.first <= own.next;
+            let reaches_computable = offer.next >= self.computable;
+            continues_own && reaches_computable
+        });
+        usable.min_by_key(|(node, offer)| {
+            // Among equals, prefer the leader, because a standby may have diverged without knowing it yet.
+            let is_standby = leader != Some(node.as_str());
+            (offer.first, is_standby)
+        })
+    }
+
+    /// Decides how to go on if no server has offered usable outputs.
+    fn without_source(&self, own: OwnOutputs, is_anyone_silent: bool, leads: bool) -> Filled {
+        let is_leader_that_computes_all = leads && self.computable == 0;
+        if is_anyone_silent && !is_leader_that_computes_all {
+            // A silent voter may have the only copy.
+            Filled::Waiting
+        } else if own.is_empty && self.has_hole(own) {
+            Filled::BeginAt(self.computable)
+        } else {
+            Filled::Done
+        }
     }
 }
 
@@ -203,28 +234,29 @@ impl Cluster {
     /// Returns the offers of the other voters that respond, each with the name of its server. An offer says
     /// which outputs that server could send.
     fn offers(&self, service: &str) -> Vec<(String, Offer)> {
-        let needs_all = false;
-        self.survey(service, needs_all).offers
+        let waits_for_old_releases = false;
+        self.survey(service, waits_for_old_releases).offers
     }
 
-    /// Asks the other voters which outputs they have. With `needs_all`, a server of an earlier release counts
-    /// as silent, because it has outputs but can't send them.
-    fn survey(&self, service: &str, needs_all: bool) -> Survey {
+    /// Asks the other voters which outputs they have. A server that runs an earlier release has outputs, but
+    /// can't send them. It counts as silent if `waits_for_old_releases` is true, and is ignored otherwise.
+    fn survey(&self, service: &str, waits_for_old_releases: bool) -> Survey {
         let Some(details) = self.details(service) else {
             return Survey { offers: Vec::new(), is_anyone_silent: true };
         };
-        let mut offers = Vec::new();
         // A replica that has just joined doesn't know the voters yet.
-        let mut is_anyone_silent = self.is_raft() && details.voters.is_empty();
+        let are_voters_unknown = self.is_raft() && details.voters.is_empty();
+        let mut survey = Survey { offers: Vec::new(), is_anyone_silent: are_voters_unknown };
         for node in details.voters.into_iter().filter(|node| node != self.node()) {
             match self.ask(&node, &Request { service, wanted: None }, OFFER_TIMEOUT) {
-                None => is_anyone_silent |= needs_all,
-                Some(Response::Later) => is_anyone_silent = true,
+                Some(Response::Outputs(offer)) => survey.offers.push((node, offer)),
                 Some(Response::Nothing) => {}
-                Some(Response::Outputs(offer)) => offers.push((node, offer)),
+                Some(Response::Later) => survey.is_anyone_silent = true,
+                // The server runs an earlier release.
+                None => survey.is_anyone_silent |= waits_for_old_releases,
             }
         }
-        Survey { offers, is_anyone_silent }
+        survey
     }
 
     /// Fetches a batch of outputs that begins at `from` from the server `node`, in as many parts as it needs.
@@ -296,16 +328,22 @@ impl Cluster {
     /// Encodes the first few `wanted` outputs as a list. Returns the part of that list that begins at the
     /// byte `offset`, and whether it is the last part.
     fn read_part(&self, outputs: &Stream, wanted: Range<Sequence>, offset: usize) -> Option<(Vec<u8>, bool)> {
-        // A list of several outputs fills only half a part, so it is never split. A list that is split has
-        // one output, and is therefore the same for each part.
         let part_bytes = MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2);
-        let mut batch = Batch::default();
-        Mirror::new(outputs).read(wanted, &mut batch, part_bytes / 2).ok()?;
-        let events: Vec<_> = (batch.first()..batch.end()).filter_map(|it| batch.get(it)).collect();
-        let list = wire::encode(&(batch.first(), events));
+        // The list is encoded anew for each part, and must come out the same each time. So it gets several
+        // outputs only if they fit into half a part, and only a list with one large output is ever split.
+        let list = encode_first_outputs(outputs, wanted, part_bytes / 2)?;
         let rest = list.get(offset..)?;
         let is_last_part = rest.len() <= part_bytes;
         let part = if is_last_part { rest } else { &rest[..part_bytes] };
         Some((part.to_vec(), is_last_part))
     }
+}
+
+/// Encodes the first `wanted` outputs as a list, preceded by the sequence of the first. It takes outputs up
+/// to `max_bytes`, or a single larger one. Returns `None` if they can't be read.
+fn encode_first_outputs(outputs: &Stream, wanted: Range<Sequence>, max_bytes: usize) -> Option<Vec<u8>> {
+    let mut batch = Batch::default();
+    Mirror::new(outputs).read(wanted, &mut batch, max_bytes).ok()?;
+    let events: Vec<_> = (batch.first()..batch.end()).filter_map(|it| batch.get(it)).collect();
+    Some(wire::encode(&(batch.first(), events)))
 }

@@ -85,6 +85,12 @@ struct Losses {
 }
 
 impl Losses {
+    /// Returns the losses to start from, for a counter that is read for the first time, as `total`.
+    fn baseline(kind: AlertKind, total: u64) -> Self {
+        // The count of expired events survives restarts, and old losses must not raise a new alert.
+        if kind == AlertKind::Expired { Self { total, ..Self::default() } } else { Self::default() }
+    }
+
     /// Returns the losses after the counter has been read as `total`. `recent` keeps growing with each loss,
     /// and is reset once there has been no loss for [`LOSS_WINDOW`].
     fn update(self, total: u64, now: Instant) -> Self {
@@ -125,25 +131,24 @@ impl Alerts {
         now: Instant,
     ) {
         let status = &sample.status;
-        let mut count = |kind, name: &str, total, baseline| {
+        let mut count = |kind: AlertKind, name: &str, total: u64| {
             let key = (kind, Subject::new(&status.name, name));
-            let known = earlier.get(&key).copied().unwrap_or(Losses { total: baseline, ..Losses::default() });
+            let known = earlier.get(&key).copied().unwrap_or_else(|| Losses::baseline(kind, total));
             self.losses.insert(key, known.update(total, now));
         };
         for input in &status.inputs {
-            count(AlertKind::Input, &input.name, input.skipped, 0);
+            count(AlertKind::Input, &input.name, input.skipped);
         }
         for stage in &status.stages {
-            // The count of expired events survives restarts. Use its first observed value as the baseline, so
-            // that old losses don't raise a new alert.
-            count(AlertKind::Expired, &stage.name, stage.counts.expired, stage.counts.expired);
+            count(AlertKind::Expired, &stage.name, stage.counts.expired);
+            // The dead letters of a served pipeline have an alert of their own.
             if !status.source.is_served() {
-                count(AlertKind::DeadLetters, &stage.name, stage.failed, 0);
+                count(AlertKind::DeadLetters, &stage.name, stage.failed);
             }
         }
         if !is_standby {
             for group in &status.groups {
-                count(AlertKind::Expired, &group.stage_name(), group.expired, group.expired);
+                count(AlertKind::Expired, &group.stage_name(), group.expired);
             }
         }
     }
@@ -206,10 +211,9 @@ impl Alerts {
         found
     }
 
+    /// Applies the rules about one pipeline: its state, its service, and its inputs, stages and groups.
     fn find_in_pipeline(&self, sample: &Sample, overrides: &AlertOverrides, now: SystemTime) -> Vec<Finding> {
         let status = &sample.status;
-        let subject = |name: &str| Subject::new(&status.name, name);
-        let lost = |kind, name: &str| self.losses.get(&(kind, subject(name))).map_or(0, |it| it.recent);
         let mut found = Vec::new();
         found.extend(rules::state(status));
         found.extend(rules::service(status));
@@ -217,35 +221,68 @@ impl Alerts {
             found.extend(services::judge(&status.name, service, overrides, now));
         }
         for input in &status.inputs {
-            found.extend(rules::input(input, lost(AlertKind::Input, &input.name)));
+            let skipped = self.recent_losses(AlertKind::Input, &status.name, &input.name);
+            found.extend(rules::input(input, skipped));
         }
+        self.find_in_stages(sample, overrides, now, &mut found);
+        self.find_in_groups(sample, overrides, now, &mut found);
+        found
+    }
+
+    /// Adds the findings about a pipeline's stages to `found`, which already has those about its service.
+    fn find_in_stages(
+        &self,
+        sample: &Sample,
+        overrides: &AlertOverrides,
+        now: SystemTime,
+        found: &mut Vec<Finding>,
+    ) {
+        let pipeline = &sample.status;
         let limits = with_overrides(sample.limits, overrides);
-        for (stage, details) in sample.stages() {
-            found.extend(rules::expired(&stage.name, lost(AlertKind::Expired, &stage.name)));
-            let Some(tracker) = self.trackers.get(&subject(&stage.name)) else { continue };
-            let is_stuck = |it: &Finding| {
-                it.alert.kind == AlertKind::Stuck && it.alert.stage.as_ref() == Some(&stage.name)
-            };
-            // A stuck effect already has a more precise alert.
-            let is_stuck_effect = status.service.is_some() && found.iter().any(is_stuck);
-            if is_stuck_effect {
+        for (status, details) in sample.stages() {
+            let expired = self.recent_losses(AlertKind::Expired, &pipeline.name, &status.name);
+            found.extend(rules::expired(&status.name, expired));
+            // Only a stage that should be running on this server has a tracker.
+            let Some(tracker) = self.tracker(&pipeline.name, &status.name) else { continue };
+            // A stuck effect of a service already has a more precise alert.
+            if pipeline.service.is_some() && is_found_stuck(found, &status.name) {
                 continue;
             }
-            let dead = lost(AlertKind::DeadLetters, &stage.name);
-            let stage = Stage { source: status.source, status: stage, details, tracker, dead };
+            let dead = self.recent_losses(AlertKind::DeadLetters, &pipeline.name, &status.name);
+            let stage = Stage { source: pipeline.source, status, details, tracker, dead };
             found.extend(stage.judge(&limits, now));
         }
-        for group in &status.groups {
+    }
+
+    /// Adds the findings about a pipeline's consumer groups to `found`.
+    fn find_in_groups(
+        &self,
+        sample: &Sample,
+        overrides: &AlertOverrides,
+        now: SystemTime,
+        found: &mut Vec<Finding>,
+    ) {
+        let pipeline = &sample.status;
+        for group in &pipeline.groups {
             let stage = group.stage_name();
             let limits = with_overrides(groups::limits(group), overrides);
-            found.extend(rules::expired(&stage, lost(AlertKind::Expired, &stage)));
-            if let Some(tracker) = self.trackers.get(&subject(&stage))
+            let expired = self.recent_losses(AlertKind::Expired, &pipeline.name, &stage);
+            found.extend(rules::expired(&stage, expired));
+            if let Some(tracker) = self.tracker(&pipeline.name, &stage)
                 && let Some(finding) = groups::judge(group, tracker, &limits, now)
             {
                 found.push(finding.in_stage(&stage));
             }
         }
-        found
+    }
+
+    /// Returns how many events the input, stage or group `name` has recently lost in the way `kind`.
+    fn recent_losses(&self, kind: AlertKind, pipeline: &str, name: &str) -> u64 {
+        self.losses.get(&(kind, Subject::new(pipeline, name))).map_or(0, |losses| losses.recent)
+    }
+
+    fn tracker(&self, pipeline: &str, name: &str) -> Option<&Tracker> {
+        self.trackers.get(&Subject::new(pipeline, name))
     }
 
     /// Returns when a finding's condition began: as its rule says, or else when it was first seen.
@@ -262,6 +299,11 @@ impl Alerts {
         alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
         alerts
     }
+}
+
+/// Whether one of the findings says that this stage is stuck.
+fn is_found_stuck(found: &[Finding], stage: &str) -> bool {
+    found.iter().any(|it| it.alert.kind == AlertKind::Stuck && it.alert.stage.as_deref() == Some(stage))
 }
 
 fn with_overrides(mut limits: AlertLimits, overrides: &AlertOverrides) -> AlertLimits {

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::FileInput;
 
 use super::content::Fingerprint;
-use super::entry::{Entry, Role};
+use super::entry::{Entry, Role, Time};
 use super::index::{Missing, Names, Starts};
 use super::known::{AllKnown, Known};
 use super::listing::{Selector, without_compression};
@@ -45,6 +45,32 @@ pub(super) struct Rules<'a> {
     pub(super) input: &'a FileInput,
     /// The numbers of the files that another server may have read, and that this one hasn't found yet.
     pub(super) inherited: &'a [u64],
+}
+
+impl Rules<'_> {
+    fn inheritance(&self, known: &Known) -> Inheritance {
+        if !self.inherited.contains(&known.number) {
+            return Inheritance::NotInherited;
+        }
+        match self.selector.single_file() {
+            Some(path) if path.ends_with(&known.name) => Inheritance::LiveFile,
+            Some(_) => Inheritance::RenamedFile,
+            None => Inheritance::FileOfPattern,
+        }
+    }
+}
+
+/// Whether a known file is one that another server may have read, and that this server hasn't found yet. If
+/// so, this tells how the file belongs to the input's path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Inheritance {
+    NotInherited,
+    /// The path names one file, and this file has that name.
+    LiveFile,
+    /// The path names one file, and this file has another name.
+    RenamedFile,
+    /// The path is a pattern.
+    FileOfPattern,
 }
 
 /// The result for one scan.
@@ -131,6 +157,28 @@ struct FoundCopy {
     index: usize,
 }
 
+impl FoundCopy {
+    /// Returns how many of the last bytes of its original this copy lacks.
+    fn lacking_bytes(&self, original: &Known) -> u64 {
+        original.length().saturating_sub(self.length)
+    }
+
+    /// Whether this copy is incomplete, and reading the original has already reached the copy's end.
+    fn adds_nothing_to(&self, original: &Known) -> bool {
+        self.lacking_bytes(original) > 0 && self.length <= original.consumed()
+    }
+}
+
+/// Sorts originals before their possible copies. Live files come first, then longer files, files without a
+/// rotated name, and older files.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_live: Reverse<bool>,
+    length: Reverse<u64>,
+    has_rotated_name: bool,
+    created: Option<Time>,
+}
+
 impl Matcher<'_> {
     /// Runs a step for an entry that isn't matched yet. The step's error is recorded for that entry alone,
     /// except for `NotFound`, which means that the whole scan is out of date.
@@ -190,45 +238,53 @@ impl Matcher<'_> {
     }
 
     /// Matches the entry at `index` to the known file at `at`, and updates that record to the entry's name,
-    /// inode and fingerprint. Reports an edit in the part that was already published, if it detects one.
+    /// inode and fingerprint.
     fn assign(&mut self, at: usize, index: usize) -> io::Result<()> {
-        let known = &self.all.files[at];
-        let entry = &self.entries[index];
-        let is_skipped_original = known.is_left_out && known.copy_of.is_none();
-        let fingerprint = if is_skipped_original {
-            entry.open()?.fingerprint(entry.version.size, MAX_LEFT_OUT_BYTES)?
-        } else {
-            entry.fingerprint()?
-        };
-        if let Some(earlier) = known.fingerprint
-            && earlier.length <= fingerprint.length
-        {
-            self.result.evidence.push((index, earlier));
-        }
-        if self.is_edited(known, entry, fingerprint.length)? {
-            let name = &known.name;
-            self.result
-                .skipped
-                .push(format!("{name} was edited in a part that was already read: the edit isn't published"));
-        }
-        self.all.files[at].move_to(entry, fingerprint)?;
+        let fingerprint = new_fingerprint(&self.all.files[at], &self.entries[index])?;
+        self.keep_evidence(at, index, fingerprint.length);
+        self.report_if_edited(at, index, fingerprint.length)?;
+        self.all.files[at].move_to(&self.entries[index], fingerprint)?;
         self.result.has_changed = true;
         self.link(at, index);
         Ok(())
     }
 
-    /// Whether `entry`, whose content has `length` bytes, is found to begin with other events than those that
-    /// were published from `known`. The fingerprint doesn't cover the middle of a file, so an edit in the
-    /// middle can be detected only by comparing the events.
+    /// Keeps the old fingerprint of the known file at `at`, so that it can be checked again on the entry at
+    /// `index`. It isn't kept if it covers more than the entry's `length`.
+    fn keep_evidence(&mut self, at: usize, index: usize, length: u64) {
+        if let Some(old) = self.all.files[at].fingerprint
+            && old.length <= length
+        {
+            self.result.evidence.push((index, old));
+        }
+    }
+
+    /// Tells the user if the entry at `index`, which has `length` bytes, is found to be an edit of what was
+    /// published from the known file at `at`.
+    fn report_if_edited(&mut self, at: usize, index: usize, length: u64) -> io::Result<()> {
+        let known = &self.all.files[at];
+        if self.is_edited(known, &self.entries[index], length)? {
+            let name = &known.name;
+            self.result
+                .skipped
+                .push(format!("{name} was edited in a part that was already read: the edit isn't published"));
+        }
+        Ok(())
+    }
+
+    /// Whether `entry`, which has `length` bytes, begins with other events than those that were published
+    /// from `known`. Returns false if the file shows no sign of an edit, or can't be checked.
     fn is_edited(&self, known: &Known, entry: &Entry, length: u64) -> io::Result<bool> {
-        let Some((count, checksum)) = known.published_checksum else { return Ok(false) };
-        let was_written = known.name == entry.name && known.version.modified != entry.version.modified;
-        let looks_appended_to = known.id.is_same(&entry.id) && known.length() != length;
-        let can_be_verified = known.fingerprint.is_some() && length <= MAX_VERIFIED_BYTES;
-        if !was_written || looks_appended_to || !can_be_verified {
+        if !has_sign_of_edit(known, entry, length) {
             return Ok(false);
         }
-        Ok(checksum_of(entry, options(self.rules.input, known), count)? != Some(checksum))
+        let Some((count, published)) = known.published_checksum else { return Ok(false) };
+        if known.fingerprint.is_none() || length > MAX_VERIFIED_BYTES {
+            return Ok(false);
+        }
+        // The fingerprint doesn't cover the middle of a file, so only the events can show an edit there.
+        let found = checksum_of(entry, options(self.rules.input, known), count)?;
+        Ok(found != Some(published))
     }
 
     /// Matches the entry at `index` to the known file at `known`, whose published events the entry has in
@@ -244,63 +300,68 @@ impl Matcher<'_> {
         self.assign(known, index)
     }
 
-    /// Whether a program presumably writes to this file, which is then never treated as a copy. That holds
-    /// for the file at the input's path. If the path is a pattern, the name must not look rotated, and a
-    /// known file that isn't a copy must have first appeared under that name.
+    /// Whether a program presumably writes to this file. Such a file is never treated as a copy.
     fn is_live(&self, entry: &Entry) -> bool {
-        let selector = self.rules.selector;
-        let is_original = |it: &Known| it.origin == entry.name && it.copy_of.is_none();
-        let was_live = || self.named(&entry.name).iter().any(|at| is_original(&self.all.files[*at]));
-        entry.is_named()
-            && (selector.single_file().is_some() || selector.naming(&entry.name).is_none() && was_live())
+        let matches_path = entry.is_named();
+        if !matches_path {
+            return false;
+        }
+        if self.rules.selector.single_file().is_some() {
+            return true;
+        }
+        // The input's path is a pattern, which may match rotated files and copies too.
+        !self.has_rotated_name(entry) && self.is_first_name_of_original(&entry.name)
+    }
+
+    fn has_rotated_name(&self, entry: &Entry) -> bool {
+        self.rules.selector.naming(&entry.name).is_some()
+    }
+
+    /// Whether a known file that isn't a copy was first found under this name.
+    fn is_first_name_of_original(&self, name: &str) -> bool {
+        let mut files = self.named(name).iter().map(|at| &self.all.files[*at]);
+        files.any(|known| known.origin == name && known.copy_of.is_none())
     }
 
     /// Matches each entry to the known file with the same inode, if the entry still has that file's content.
     fn match_by_inode(&mut self) -> io::Result<()> {
-        // If several known files have the same inode, prefer one that isn't missing. Those are sorted last,
-        // and the map keeps the last file for each inode.
-        let mut files: Vec<_> = self.all.files.iter().enumerate().filter(|(_, it)| !it.is_gone).collect();
-        files.sort_by_key(|(_, known)| known.missing_since.is_none());
-        let inodes: HashMap<_, _> =
-            files.into_iter().map(|(at, it)| ((it.id.device, it.id.inode), at)).collect();
+        let known_by_inode = self.known_by_inode();
         for index in 0..self.entries.len() {
             let id = self.entries[index].id;
-            let Some(&at) = inodes.get(&(id.device, id.inode)) else { continue };
+            let Some(&at) = known_by_inode.get(&(id.device, id.inode)) else { continue };
             self.attempt(index, |matcher, index| matcher.match_same_inode(at, index))?;
         }
         Ok(())
     }
 
-    /// Matches the entry at `index` to the known file at `at`, which has its inode, unless the inode has
-    /// other content by now. A copy that has changed is dropped from the known files instead.
+    /// Returns the indices of the known files that aren't gone, by their device and inode.
+    fn known_by_inode(&self) -> HashMap<(u64, u64), usize> {
+        let mut files: Vec<_> = self.all.files.iter().enumerate().filter(|(_, it)| !it.is_gone).collect();
+        // If several files have the same inode, the map keeps the last. So sort the missing ones first.
+        files.sort_by_key(|(_, known)| known.missing_since.is_none());
+        files.into_iter().map(|(at, known)| ((known.id.device, known.id.inode), at)).collect()
+    }
+
+    /// Decides whether the entry at `index` still is the known file at `at`, whose inode it has, and matches
+    /// them if so.
     fn match_same_inode(&mut self, at: usize, index: usize) -> io::Result<()> {
-        let known = &mut self.all.files[at];
+        let known = &self.all.files[at];
         let entry = &self.entries[index];
         if !known.id.is_same(&entry.id) {
+            // A new file has reused the inode.
             return Ok(());
         }
-        let is_unchanged = known.version == entry.version;
-        let is_deleted = matches!(entry.role, Role::Held { is_deleted: true, .. });
-        // A deleted file that has nothing new stays unmatched, so that its content counts as missing.
-        if is_deleted && is_unchanged {
-            return Ok(());
-        }
-        if is_unchanged {
-            self.result.has_changed |= known.name != entry.name;
-            known.found_as(entry);
-            self.link(at, index);
+        if known.version == entry.version {
+            self.match_unchanged(at, index);
             return Ok(());
         }
         if known.copy_of.is_some() {
-            // A copy that has changed may no longer be one, so it is matched by its content again.
+            // A copy that has changed may no longer be one. Drop its record, so that it is matched by its
+            // content again.
             self.dropped.insert(known.number);
             return Ok(());
         }
-        let result = match known.is_continued_by(entry) {
-            Ok(false) => return Ok(()),
-            Ok(true) => self.assign(at, index),
-            Err(error) => Err(error),
-        };
+        let result = self.match_if_continued(at, index);
         if result.is_err() {
             // Keep the file matched, so that a temporarily unreadable file isn't reported as missing.
             self.entry_of[at] = Some(index);
@@ -308,70 +369,103 @@ impl Matcher<'_> {
         result
     }
 
-    /// Returns the indices of the listed entries that are neither matched nor empty, with originals before
-    /// their possible copies. In the input's very first scan, it instead records rotated files as skipped,
-    /// because they predate the input.
-    fn unmatched(&mut self) -> io::Result<Vec<usize>> {
-        let mut unmatched = Vec::new();
-        for index in 0..self.entries.len() {
-            if self.entries[index].is_held() || self.entries[index].version.size == 0 {
-                continue;
-            }
-            self.attempt(index, |matcher, index| {
-                // Read this file's size again, so that it is newer than the size of any file that it may be a
-                // copy of. A copy that is still being written may lack the original's last lines. With this
-                // order, the copy is either complete or will still receive all of those lines.
-                matcher.entries[index].refresh();
-                let entry = &matcher.entries[index];
-                if matcher.rules.is_first && !entry.is_named() {
-                    return matcher.leave_out(index, None);
-                }
-                let length = entry.fingerprint()?.length;
-                // Read the first bytes now, so that a failure is recorded as an error of this entry.
-                entry.start()?;
-                let is_rotated = matcher.rules.selector.naming(&entry.name).is_some();
-                // Live files come first, then longer files, files without a rotated name, and older files.
-                let order = (!matcher.is_live(entry), Reverse(length), is_rotated, entry.id.created);
-                if length > 0 {
-                    unmatched.push((order, index));
-                }
-                Ok(())
-            })?;
+    /// Matches the entry at `index` to the known file at `at`, which hasn't been written to, unless the file
+    /// is deleted.
+    fn match_unchanged(&mut self, at: usize, index: usize) {
+        let entry = &self.entries[index];
+        // A deleted file that has nothing new stays unmatched, so that its content counts as missing.
+        if matches!(entry.role, Role::Held { is_deleted: true, .. }) {
+            return;
         }
-        unmatched.sort_unstable();
-        Ok(unmatched.into_iter().map(|(_, index)| index).collect())
+        let known = &mut self.all.files[at];
+        self.result.has_changed |= known.name != entry.name;
+        known.found_as(entry);
+        self.link(at, index);
     }
 
-    /// Whether a file has the same name and the same published events as known content, but different bytes.
+    /// Matches the entry at `index` to the known file at `at`, if it begins with all of that file's content.
+    fn match_if_continued(&mut self, at: usize, index: usize) -> io::Result<()> {
+        if self.all.files[at].is_continued_by(&self.entries[index])? {
+            self.assign(at, index)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the indices of the entries that are still to be matched, with originals before their possible
+    /// copies.
+    fn unmatched(&mut self) -> io::Result<Vec<usize>> {
+        let mut queue = Vec::new();
+        for index in 0..self.entries.len() {
+            let entry = &self.entries[index];
+            let is_listed_with_data = !entry.is_held() && entry.version.size > 0;
+            if is_listed_with_data {
+                self.attempt(index, |matcher, index| matcher.queue_or_leave_out(index, &mut queue))?;
+            }
+        }
+        queue.sort_unstable();
+        Ok(queue.into_iter().map(|(_, index)| index).collect())
+    }
+
+    /// Adds the entry at `index` to the `queue` of entries to be matched. A file that predates the input is
+    /// recorded as skipped instead, and one without content is ignored.
+    fn queue_or_leave_out(&mut self, index: usize, queue: &mut Vec<(Rank, usize)>) -> io::Result<()> {
+        // Read this file's size again, so that it is newer than the size of any file that it may be a copy
+        // of. A copy that is still being written may lack the original's last lines. With this order, the
+        // copy is either complete or will still receive all of those lines.
+        self.entries[index].refresh();
+        let entry = &self.entries[index];
+        // The rotated files that the input's very first scan finds are older than the input.
+        if self.rules.is_first && !entry.is_named() {
+            return self.leave_out(index, None);
+        }
+        let length = entry.fingerprint()?.length;
+        // Read the first bytes now, so that a failure is recorded as an error of this entry.
+        entry.start()?;
+        let rank = Rank {
+            has_rotated_name: self.has_rotated_name(entry),
+            is_live: Reverse(self.is_live(entry)),
+            length: Reverse(length),
+            created: entry.id.created,
+        };
+        if length > 0 {
+            queue.push((rank, index));
+        }
+        Ok(())
+    }
+
+    /// Whether `entry` is a new version of `known`, which begins with the events that were published from it.
+    /// The bytes aren't compared.
     fn is_rewritten(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
-        // A user may decompress an archive to fix it, so match the name without the compression suffix.
-        // A corrected file may also have been rotated before the next scan.
-        let has_name = without_compression(&known.name) == without_compression(&entry.name)
-            || known.origin == entry.name
-            || !known.is_read() && known.id.is_same(&entry.id);
-        if known.is_left_out || known.is_replaced || !has_name {
+        if !may_be_version_of(known, entry) {
             return Ok(false);
         }
-        match known.published_checksum {
-            Some((count, checksum)) if count == known.published => {
-                Ok(checksum_of(entry, options(self.rules.input, known), count)? == Some(checksum))
-            }
-            Some(_) => Ok(false),
+        let Some((count, published)) = known.published_checksum else {
             // Positions from the first release have no checksum, so the earlier events can't be compared.
             // Assume that the file was corrected if reading it had stopped at an error.
-            None => Ok(known.is_invalid && known.fingerprint.is_none()),
+            let is_from_first_release = known.fingerprint.is_none();
+            return Ok(is_from_first_release && known.is_invalid);
+        };
+        let covers_published_events = count == known.published;
+        if !covers_published_events {
+            return Ok(false);
         }
+        let found = checksum_of(entry, options(self.rules.input, known), count)?;
+        Ok(found == Some(published))
     }
 
-    /// Whether reading the known file at `at` may have stopped at an error that a crash has kept from being
-    /// stored. A file with a copy doesn't count: it may have been truncated, and then only the copy has its
-    /// unread lines.
+    /// Whether the known file at `at` has no entry so far, but isn't marked as gone.
+    fn has_disappeared(&self, at: usize) -> bool {
+        self.entry_of[at].is_none() && !self.all.files[at].is_gone
+    }
+
+    /// Whether the known file at `at` may have an error that isn't recorded. That happens if the process
+    /// crashes after reading has stopped at an error, and before the error is stored.
     fn may_have_unstored_error(&self, at: usize) -> bool {
         let known = &self.all.files[at];
-        let is_missing = self.entry_of[at].is_none() && !known.is_gone;
         let is_partly_read = known.published > 0 && !known.is_read();
+        // A file with a copy may have been truncated instead, and then only the copy has its unread lines.
         let has_copy = || self.all.files.iter().any(|it| it.copy_of == Some(known.number));
-        is_missing && is_partly_read && !has_copy()
+        self.has_disappeared(at) && is_partly_read && !has_copy()
     }
 
     /// Matches those of the `unmatched` entries that correct a file whose reading stopped at an error.
@@ -384,29 +478,41 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Matches the entry at `index` to a file whose reading stopped at an error, if the entry is a corrected
-    /// version of that file. `invalid` has the indices of those known files. An editor may have kept the
-    /// faulty file as a backup, which the inode has already matched. That backup is skipped from now on.
+    /// Matches the entry at `index` to the first known file that it corrects, if there is one. `invalid` has
+    /// the indices of the known files whose reading may have stopped at an error.
     fn match_correction(&mut self, index: usize, invalid: &[usize]) -> io::Result<()> {
         for &at in invalid {
-            let known = &self.all.files[at];
-            let backup = self.entry_of[at];
-            // A faulty file that now has a rotated name was rotated, and isn't an editor's backup.
-            let is_rotated = |it: usize| self.rules.selector.naming(&self.entries[it].name).is_some();
-            if known.published == 0 || backup.is_some_and(is_rotated) {
-                continue;
+            if self.is_corrected_by(at, &self.entries[index])? {
+                return self.switch_to_correction(at, index);
             }
-            // Without a stored error, a file that has kept its name may also have been truncated after a
-            // copy. `match_by_content` decides that.
-            let entry = &self.entries[index];
-            let is_renamed = known.name != entry.name && known.id.is_same(&entry.id);
-            if (known.is_invalid || is_renamed) && self.is_rewritten(known, entry)? {
-                self.restart(at, index)?;
-                if let Some(backup) = backup {
-                    self.leave_out(backup, None)?;
-                }
-                return Ok(());
-            }
+        }
+        Ok(())
+    }
+
+    /// Whether `entry` is a corrected version of the faulty known file at `at`.
+    fn is_corrected_by(&self, at: usize, entry: &Entry) -> io::Result<bool> {
+        let known = &self.all.files[at];
+        if known.published == 0 {
+            return Ok(false);
+        }
+        // If the faulty file still exists under a rotated name, it was rotated, and not edited.
+        if self.entry_of[at].is_some_and(|faulty| self.has_rotated_name(&self.entries[faulty])) {
+            return Ok(false);
+        }
+        // Without a stored error, only a renamed file counts. One that has kept its name may also have been
+        // truncated after a copy. `match_by_content` decides that.
+        let is_renamed = known.name != entry.name && known.id.is_same(&entry.id);
+        if known.is_invalid || is_renamed { self.is_rewritten(known, entry) } else { Ok(false) }
+    }
+
+    /// Continues the known file at `at` in its corrected version, which is the entry at `index`.
+    fn switch_to_correction(&mut self, at: usize, index: usize) -> io::Result<()> {
+        // An editor may have kept the faulty file as a backup, which its inode has already matched. That
+        // backup is skipped from now on.
+        let backup = self.entry_of[at];
+        self.restart(at, index)?;
+        if let Some(backup) = backup {
+            self.leave_out(backup, None)?;
         }
         Ok(())
     }
@@ -414,55 +520,79 @@ impl Matcher<'_> {
     /// If a known file has disappeared, continues reading from the longest copy of that file that an earlier
     /// scan found.
     fn hand_over_to_copies(&mut self, unmatched: &HashSet<usize>) -> io::Result<()> {
-        let mut copies_of = HashMap::<_, Vec<_>>::new();
-        for (at, copy) in self.all.files.iter().enumerate() {
-            if let Some(original) = copy.copy_of {
-                copies_of.entry(original).or_default().push(at);
-            }
-        }
+        let copies_by_original = self.copies_by_original();
         for at in 0..self.entry_of.len() {
             let known = &self.all.files[at];
-            if self.entry_of[at].is_some() || known.is_gone || known.is_left_out {
+            if !self.has_disappeared(at) || known.is_left_out {
                 continue;
             }
-            let copies = copies_of.get(&known.number).into_iter().flatten();
-            let copies = copies.filter_map(|copy| {
-                let file = &self.all.files[*copy];
-                Some(FoundCopy { length: file.length(), number: file.number, index: self.entry_of[*copy]? })
-            });
-            let Some(longest) = copies.max() else { continue };
-            let lost = known.length().saturating_sub(longest.length);
-            // An incomplete copy has nothing to add if reading has already passed its end.
-            let is_short_and_read = lost > 0 && longest.length <= known.consumed();
-            if self.has_better_file(known, &longest, unmatched) || is_short_and_read {
+            let Some(copies) = copies_by_original.get(&known.number) else { continue };
+            let Some(copy) = self.longest_present(copies) else { continue };
+            if self.has_better_file(known, &copy, unmatched) || copy.adds_nothing_to(known) {
                 continue;
             }
-            if lost > 0 {
-                let name = &known.name;
-                self.result
-                    .skipped
-                    .push(format!("{name} was truncated, and its copy lacks the last {lost} bytes"));
-            }
-            // The copy's own record is dropped, and its entry goes to the missing file.
-            self.dropped.insert(longest.number);
-            self.known_of[longest.index] = None;
-            self.attempt(longest.index, |matcher, index| matcher.assign(at, index))?;
+            self.hand_over(at, &copy)?;
         }
         Ok(())
     }
 
-    /// Whether one of the `unmatched` entries is a better successor of `known` than `copy`. It must have all
-    /// of the known content. If the copy has that too, the entry must also begin with the whole copy, and
-    /// must not be live.
+    /// Returns the indices of the known files that are copies, by the number of their original.
+    fn copies_by_original(&self) -> HashMap<u64, Vec<usize>> {
+        let mut copies = HashMap::<_, Vec<_>>::new();
+        for (at, known) in self.all.files.iter().enumerate() {
+            if let Some(original) = known.copy_of {
+                copies.entry(original).or_default().push(at);
+            }
+        }
+        copies
+    }
+
+    /// Returns the longest of the known files at these indices that has an entry in this scan.
+    fn longest_present(&self, copies: &[usize]) -> Option<FoundCopy> {
+        let present = copies.iter().filter_map(|&at| {
+            let index = self.entry_of[at]?;
+            let copy = &self.all.files[at];
+            Some(FoundCopy { length: copy.length(), number: copy.number, index })
+        });
+        present.max()
+    }
+
+    /// Continues the known file at `at` in its copy, and reports the bytes that the copy lacks.
+    fn hand_over(&mut self, at: usize, copy: &FoundCopy) -> io::Result<()> {
+        let known = &self.all.files[at];
+        let lost = copy.lacking_bytes(known);
+        if lost > 0 {
+            let name = &known.name;
+            self.result
+                .skipped
+                .push(format!("{name} was truncated, and its copy lacks the last {lost} bytes"));
+        }
+        // The copy's own record is dropped, and its entry goes to the missing file.
+        self.dropped.insert(copy.number);
+        self.known_of[copy.index] = None;
+        self.attempt(copy.index, |matcher, index| matcher.assign(at, index))
+    }
+
+    /// Whether one of the `unmatched` entries is a better successor of `known` than `copy`.
     fn has_better_file(&self, known: &Known, copy: &FoundCopy, unmatched: &HashSet<usize>) -> bool {
-        let is_copy_short = copy.length < known.length();
-        let extends_copy = |entry: &Entry| {
-            !self.is_live(entry) && self.entries[copy.index].is_prefix_of(entry).unwrap_or(false)
-        };
-        self.continuations(known).iter().filter(|it| unmatched.contains(it)).any(|index| {
-            let entry = &self.entries[*index];
-            known.is_continued_by(entry).unwrap_or(false) && (is_copy_short || extends_copy(entry))
-        })
+        self.continuations(known)
+            .into_iter()
+            .filter(|index| unmatched.contains(index))
+            .any(|index| self.is_better_file(&self.entries[index], known, copy))
+    }
+
+    /// Whether `entry` is a better successor of `known` than `copy`.
+    fn is_better_file(&self, entry: &Entry, known: &Known, copy: &FoundCopy) -> bool {
+        let is_entry_complete = known.is_continued_by(entry).unwrap_or(false);
+        if !is_entry_complete {
+            return false;
+        }
+        if copy.lacking_bytes(known) > 0 {
+            return true;
+        }
+        // Both have all of the known content. The entry wins only if no program writes to it, and it begins
+        // with the whole copy.
+        !self.is_live(entry) && self.entries[copy.index].is_prefix_of(entry).unwrap_or(false)
     }
 
     /// Returns the known contents that aren't matched to a file yet.
@@ -487,9 +617,7 @@ impl Matcher<'_> {
         }
     }
 
-    /// Marks as gone the known files that have had no entry for [`SETTLE_TIME`]. A file isn't gone yet while
-    /// the input still expects it, as after a failover. An input that doesn't wait for missing files marks
-    /// them all at once. Also records whether a gone file was replaced, or may still be on another server.
+    /// Marks the known files that have no entry as gone, except those for which the input still waits.
     fn mark_gone_files(&mut self) {
         let postponed_names: HashSet<_> =
             self.postponed.iter().map(|index| &self.entries[*index].name).collect();
@@ -500,19 +628,22 @@ impl Matcher<'_> {
             if entry.is_some() || known.is_gone {
                 continue;
             }
-            let since = known.missing_since.get_or_insert_with(Instant::now);
-            let has_settled = since.elapsed() >= SETTLE_TIME && !postponed_names.contains(&known.name);
-            let is_inherited = self.rules.inherited.contains(&known.number);
-            let single_file = self.rules.selector.single_file();
-            let is_live = single_file.as_ref().is_some_and(|path| path.ends_with(&known.name));
-            // This server's copy of the live file may be missing or empty only for now.
-            let may_arrive_later = is_inherited && is_live && !known.is_replaced;
-            let is_expected = !has_settled || may_arrive_later || self.awaited.contains(&known.number);
-            let keeps_waiting = self.rules.waits && is_expected;
-            known.is_gone = !keeps_waiting;
-            known.is_replaced |= known.is_gone && !is_inherited && listed_names.contains(&known.name);
-            known.is_elsewhere = known.is_gone && is_inherited && single_file.is_none();
-            self.result.has_changed |= known.is_gone;
+            known.missing_since.get_or_insert_with(Instant::now);
+            let inheritance = self.rules.inheritance(known);
+            // An entry whose decision is postponed may still turn out to be this file.
+            let is_undecided = postponed_names.contains(&known.name) || self.awaited.contains(&known.number);
+            if self.rules.waits && (is_undecided || may_reappear(known, inheritance)) {
+                // Only a file that is gone counts as being elsewhere.
+                known.is_elsewhere = false;
+                continue;
+            }
+            known.is_gone = true;
+            // Another server may still have the file.
+            known.is_elsewhere = inheritance == Inheritance::FileOfPattern;
+            if inheritance == Inheritance::NotInherited && listed_names.contains(&known.name) {
+                known.is_replaced = true;
+            }
+            self.result.has_changed = true;
         }
     }
 
@@ -525,4 +656,44 @@ impl Matcher<'_> {
         self.all.forget();
         self.result
     }
+}
+
+/// Returns the fingerprint of `entry` that is to be stored in the record `known`.
+fn new_fingerprint(known: &Known, entry: &Entry) -> io::Result<Fingerprint> {
+    let is_skipped_original = known.is_left_out && known.copy_of.is_none();
+    if is_skipped_original {
+        // This file only has to be recognized later, so the beginning of an archive is enough.
+        entry.open()?.fingerprint(entry.version.size, MAX_LEFT_OUT_BYTES)
+    } else {
+        entry.fingerprint()
+    }
+}
+
+/// Whether the file `known` was written to under the same name, in a way that doesn't look like an append.
+/// `entry` is that file now, and has `length` bytes.
+fn has_sign_of_edit(known: &Known, entry: &Entry, length: u64) -> bool {
+    let was_written = known.name == entry.name && known.version.modified != entry.version.modified;
+    let looks_appended_to = known.id.is_same(&entry.id) && known.length() != length;
+    was_written && !looks_appended_to
+}
+
+/// Whether `entry` may be a new version of `known`, to judge by its name or its inode.
+fn may_be_version_of(known: &Known, entry: &Entry) -> bool {
+    if known.is_left_out || known.is_replaced {
+        return false;
+    }
+    // A user may decompress an archive to fix it, so match the name without the compression suffix.
+    let has_current_name = without_compression(&known.name) == without_compression(&entry.name);
+    let has_first_name = known.origin == entry.name;
+    // A corrected file may also have been rotated before the next scan.
+    let has_inode_of_unfinished_file = !known.is_read() && known.id.is_same(&entry.id);
+    has_current_name || has_first_name || has_inode_of_unfinished_file
+}
+
+/// Whether a missing file may still turn up on this server.
+fn may_reappear(known: &Known, inheritance: Inheritance) -> bool {
+    let has_just_disappeared = known.missing_since.is_some_and(|since| since.elapsed() < SETTLE_TIME);
+    // After a failover, this server's copy of the live file may be missing or empty only for now.
+    let may_arrive_later = inheritance == Inheritance::LiveFile && !known.is_replaced;
+    has_just_disappeared || may_arrive_later
 }
