@@ -112,15 +112,21 @@ impl<'a> IdempotencyKey<'a> {
     /// Rebuilds an event's key from the results of [`id`](Self::id) and [`mark`](Self::mark). Returns `None`
     /// if the id lacks a number that the mark announces.
     pub(crate) fn of_stored(id: &'a str, Mark(bits): Mark) -> Option<Self> {
-        let (id, first) = if bits & HAS_INDEX == 0 { (id, 0) } else { split_number(id, '/')? };
-        let (key, part) = if bits & HAS_PART == 0 {
-            (id, None)
-        } else {
-            split_number(id, '-').map(|(key, part)| (key, Some(part)))?
-        };
         // The two lowest bits hold the discriminant of `Next`.
         let next = [Next::Unknown, Next::Event, Next::Part, Next::End][bits as usize & 3];
-        Some(Self { key, part, first, next })
+        let mut stored = Self { key: id, part: None, first: 0, next };
+        // An id with both numbers is `KEY-PART/INDEX`, so they are split off from its end.
+        if bits & HAS_INDEX != 0 {
+            let (rest, index) = split_number(stored.key, '/')?;
+            stored.key = rest;
+            stored.first = index;
+        }
+        if bits & HAS_PART != 0 {
+            let (rest, part) = split_number(stored.key, '-')?;
+            stored.key = rest;
+            stored.part = Some(part);
+        }
+        Some(stored)
     }
 }
 

@@ -84,23 +84,26 @@ impl ConsumerFiles {
         let directory = consumer_directory(directory, consumer)?;
         // Without a position file, the other replica has no such consumer.
         let Some(position) = self.get(POSITION) else { return remove_directory(&directory) };
-        let replace = |name: &str, contents: Option<&[u8]>| {
-            let path = directory.join(name);
-            let replaced = match contents {
-                Some(contents) => files::replace(&path, contents),
-                None if path.exists() => fs::remove_file(&path).and_then(|()| files::sync_parent(&path)),
-                None => Ok(()),
-            };
-            replaced.map_err(Error::io("replace", &path))
-        };
-        // Outcomes without a position count as damage, so the position is removed early and written last.
-        replace(OUTCOMES, Some(self.get(OUTCOMES).unwrap_or_default()))?;
-        replace(POSITION, None)?;
-        files::remove_witness(&directory.join(SNAPSHOT)).map_err(Error::io("change", &directory))?;
+        // Outcomes without a position count as damage. The position is therefore removed early and written
+        // last, so that an interruption in between is noticed.
+        write_file(&directory.join(OUTCOMES), self.get(OUTCOMES).unwrap_or_default())?;
+        remove_file(&directory.join(POSITION))?;
+        self.write_state(&directory)?;
+        write_file(&directory.join(POSITION), position)
+    }
+
+    /// Replaces the files of the saved state in a consumer's directory, and removes those that `self` lacks.
+    fn write_state(&self, directory: &Path) -> Result<(), Error> {
+        // The witness shows that a snapshot was written, so with it a removed snapshot would count as lost.
+        files::remove_witness(&directory.join(SNAPSHOT)).map_err(Error::io("change", directory))?;
         for name in [SNAPSHOT, SLOTS[0], SLOTS[1]] {
-            replace(name, self.get(name))?;
+            let path = directory.join(name);
+            match self.get(name) {
+                Some(contents) => write_file(&path, contents)?,
+                None => remove_file(&path)?,
+            }
         }
-        replace(POSITION, Some(position))
+        Ok(())
     }
 
     /// Reads those of the named files that exist.
@@ -123,37 +126,64 @@ impl ConsumerFiles {
     /// Returns the first flaw of these files, which were read from `directory`. Of the file `snapshot`, it
     /// checks only that it hasn't vanished.
     fn find_flaw(&self, directory: &Path) -> Option<Flaw> {
-        let lost = |name, reason| {
-            Some(Flaw::Lost(Error::Lost {
-                path: directory.join(name),
-                reason,
-                witness: directory.to_owned(),
-            }))
-        };
-        // The file of the position is created first.
         let Some(position) = self.get(POSITION) else {
-            return if self.get(OUTCOMES).is_some() { lost(POSITION, "is missing") } else { None };
+            // The file of the position is created first, so outcomes without it show that it is lost.
+            let has_outcomes = self.get(OUTCOMES).is_some();
+            return if has_outcomes { Some(lost(directory, POSITION, "is missing")) } else { None };
         };
-        if let Some(last_outcome) = record::last_outcome(position) {
-            let Some(records) = self.get(OUTCOMES) else { return lost(OUTCOMES, "is missing") };
-            if outcome::has_lost(records, last_outcome) {
-                return lost(OUTCOMES, "is damaged");
-            }
+        if let Some(flaw) = self.find_flaw_in_outcomes(directory, position) {
+            return Some(flaw);
         }
         if let Err(error) = files::check_not_lost(&directory.join(SNAPSHOT)) {
             return Some(Flaw::State(error));
         }
-        let saves = SLOTS.map(|name| self.get(name).unwrap_or_default());
-        if let Some(slot) = slots::find_lost(saves) {
-            let path = directory.join(SLOTS[slot]);
-            let other_copy = saves[1 - slot];
-            if slots::is_intact(other_copy) {
-                return Some(Flaw::Torn(path));
-            }
-            return Some(Flaw::State(Error::Damaged { path, reason: "its checksum is wrong" }));
+        if let Some(flaw) = self.find_flaw_in_slots(directory) {
+            return Some(flaw);
         }
         if record::lacks_record(position) { Some(Flaw::Torn(directory.join(POSITION))) } else { None }
     }
+
+    /// Checks that the file of the outcomes exists and is readable up to the last outcome that the file
+    /// `position` names, if it names one.
+    fn find_flaw_in_outcomes(&self, directory: &Path, position: &[u8]) -> Option<Flaw> {
+        let last_outcome = record::last_outcome(position)?;
+        let reason = match self.get(OUTCOMES) {
+            None => "is missing",
+            Some(records) if outcome::has_lost(records, last_outcome) => "is damaged",
+            Some(_) => return None,
+        };
+        Some(lost(directory, OUTCOMES, reason))
+    }
+
+    /// Checks the two files in `SLOTS`, to which a state is saved in turn.
+    fn find_flaw_in_slots(&self, directory: &Path) -> Option<Flaw> {
+        let copies = SLOTS.map(|name| self.get(name).unwrap_or_default());
+        let damaged = slots::find_lost(copies)?;
+        let path = directory.join(SLOTS[damaged]);
+        let other_copy = copies[1 - damaged];
+        if slots::is_intact(other_copy) {
+            Some(Flaw::Torn(path))
+        } else {
+            Some(Flaw::State(Error::Damaged { path, reason: "its checksum is wrong" }))
+        }
+    }
+}
+
+/// Returns the flaw for the file `name`, which a consumer's directory has lost in whole or in part.
+fn lost(directory: &Path, name: &str, reason: &'static str) -> Flaw {
+    Flaw::Lost(Error::Lost { path: directory.join(name), reason, witness: directory.to_owned() })
+}
+
+fn write_file(path: &Path, contents: &[u8]) -> Result<(), Error> {
+    files::replace(path, contents).map_err(Error::io("replace", path))
+}
+
+/// Removes a file durably, if it exists.
+fn remove_file(path: &Path) -> Result<(), Error> {
+    if !path.exists() {
+        return Ok(());
+    }
+    fs::remove_file(path).and_then(|()| files::sync_parent(path)).map_err(Error::io("replace", path))
 }
 
 fn consumer_directory(stream: &Path, consumer: &str) -> Result<PathBuf, Error> {

@@ -39,9 +39,13 @@ pub enum Outcome {
 /// The length to which the reason for a dead letter or a rejection is truncated.
 pub(crate) const MAX_REASON_BYTES: usize = 10_000;
 
-/// Truncates a reason to the length that is stored.
+/// Truncates a reason to the length that is stored, without splitting a character.
 pub(crate) fn cut_reason(reason: &str) -> &str {
-    (0..=reason.len().min(MAX_REASON_BYTES)).rev().find_map(|end| reason.get(..end)).unwrap_or_default()
+    let mut end = reason.len().min(MAX_REASON_BYTES);
+    while !reason.is_char_boundary(end) {
+        end -= 1;
+    }
+    &reason[..end]
 }
 
 const REJECTED: u8 = 1;
@@ -87,32 +91,31 @@ impl Exceptions {
     /// is the last exception below the stored position, which is known to be synced.
     pub(super) fn open(path: &Path, witnessed: Option<Sequence>, account: &Account) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
-        let mut known = BTreeMap::new();
-        let mut rest = &bytes[..];
-        let mut last = None;
-        while let Some((sequence, outcome)) = decode(&mut rest) {
-            known.insert(sequence, outcome);
-            last = Some(sequence);
-        }
-        // The records after the witnessed one may exist only in the OS's cache, so the next `sync` rewrites
-        // the file. Such records are rarely lost, so `Sequence::MAX` lets any position be stored even if the
-        // disk has no room for that rewrite.
-        let may_be_unsynced = last.is_some() && last != witnessed;
-        let trusted_below = if may_be_unsynced { Some(Sequence::MAX) } else { None };
-        let end = (bytes.len() - rest.len()) as u64;
-        let reservation = account.empty(Use::Outcomes);
+        let mut unread = &bytes[..];
+        let Decoded { exceptions: known, last } = decode_all(&mut unread);
         let mut exceptions = Self {
             known,
             file,
-            end,
-            trusted_below,
+            end: (bytes.len() - unread.len()) as u64,
+            trusted_below: None,
             witnessed,
             prune_from: MIN_PRUNED_EXCEPTIONS,
             held_bytes: 0,
-            reservation,
+            reservation: account.empty(Use::Outcomes),
         };
+        // The records after the witnessed one may exist only in the OS's cache.
+        let may_be_unsynced = last.is_some() && last != witnessed;
+        if may_be_unsynced {
+            exceptions.request_rewrite();
+        }
         exceptions.recount();
         Ok(exceptions)
+    }
+
+    /// Makes the next `sync` rewrite the file, because some records may be unsynced. Such records are rarely
+    /// lost, so any position may be stored even if the disk has no room for that rewrite.
+    fn request_rewrite(&mut self) {
+        self.trusted_below = Some(Sequence::MAX);
     }
 
     fn recount(&mut self) {
@@ -151,12 +154,15 @@ impl Exceptions {
         self.known.len() >= self.prune_from
     }
 
-    /// Prunes the exceptions of events that retention has removed.
+    /// Prunes the exceptions below `first`, whose events retention has removed.
     pub(crate) fn forget_before(&mut self, first: Sequence) -> Result<(), Error> {
-        let before = self.known.len();
+        let count_before = self.known.len();
+        // The exception that the stored position names must stay, because its absence would prove damage.
         self.known.retain(|sequence, _| *sequence >= first || Some(*sequence) == self.witnessed);
-        self.prune_from = (2 * self.known.len()).max(MIN_PRUNED_EXCEPTIONS);
-        if self.known.len() < before { self.rewrite() } else { Ok(()) }
+        let count = self.known.len();
+        // The next pruning is due when the number has doubled.
+        self.prune_from = (2 * count).max(MIN_PRUNED_EXCEPTIONS);
+        if count < count_before { self.rewrite() } else { Ok(()) }
     }
 
     /// Forgets the exceptions of this event and later ones.
@@ -203,38 +209,40 @@ impl Exceptions {
     /// Replaces the exceptions starting at `from` with the records from another replica. Returns the
     /// consumer's counts if a record with counts follows the exceptions, and otherwise `None`.
     pub(super) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<Option<Counts>, Error> {
-        let mut new = BTreeMap::new();
-        while let Some((sequence, outcome)) = decode(&mut records) {
-            new.insert(sequence, outcome);
-        }
-        // Forgetting rewrites the file, so it happens only if an exception has changed or is gone.
-        let has_outdated = self.known.range(from..).any(|(sequence, own)| new.get(sequence) != Some(own));
-        if has_outdated {
+        let theirs = decode_all(&mut records).exceptions;
+        // Forgetting rewrites the file, so it happens only if it is needed.
+        if self.has_outdated(from, &theirs) {
             self.forget_from(from)?;
         }
-        for (sequence, outcome) in new {
+        for (sequence, outcome) in theirs {
             if !self.known.contains_key(&sequence) {
                 self.add(sequence, outcome)?;
             }
         }
-        match unframe(&mut records) {
-            Some(Frame { kind: COUNTS, body, .. }) => Ok(Counts::decode(body)),
-            _ => Ok(None),
-        }
+        Ok(decode_counts(records))
+    }
+
+    /// Whether a known exception, at `from` or later, is missing or different in `theirs`.
+    fn has_outdated(&self, from: Sequence, theirs: &BTreeMap<Sequence, Outcome>) -> bool {
+        self.known.range(from..).any(|(sequence, own)| theirs.get(sequence) != Some(own))
     }
 
     /// Makes the outcomes below this position durable. This must happen before the position is stored.
     pub(super) fn sync(&mut self, position: Sequence) -> Result<(), Error> {
         let needs_rewrite = self.trusted_below.is_some();
-        if needs_rewrite && let Err(error) = self.rewrite() {
-            // A rewrite can fail on a full disk. A position whose outcomes are all trusted may still be
-            // stored, so that retention can free the disk.
-            let is_trusted = self.trusted_below.is_some_and(|end| position <= end);
-            if !is_trusted {
-                return Err(error);
-            }
+        if needs_rewrite {
+            self.rewrite_for(position)?;
         }
+        // After a failed sync, the disk may lack any record.
         self.file.sync().inspect_err(|_| self.distrust_from(0))
+    }
+
+    /// Tries to rewrite the file. A failure counts only if the old file may be wrong about an event below
+    /// `position`. So a position can still be stored on a full disk, and retention can free that disk.
+    fn rewrite_for(&mut self, position: Sequence) -> Result<(), Error> {
+        let rewritten = self.rewrite();
+        let is_old_file_enough = self.trusted_below.is_some_and(|end| position <= end);
+        if is_old_file_enough { Ok(()) } else { rewritten }
     }
 
     /// Returns the sequence of the last exception below `position`, if any. The caller stores that sequence
@@ -249,12 +257,14 @@ impl Exceptions {
 /// Whether an unreadable record comes before the record of the event `synced`. That is damage, because a
 /// crash can tear only the records after the last synced one.
 pub(super) fn has_lost(mut records: &[u8], synced: Sequence) -> bool {
-    while let Some((sequence, _)) = decode(&mut records) {
+    while !records.is_empty() {
+        let Some((sequence, _)) = decode(&mut records) else { return true };
         if sequence == synced {
             return false;
         }
     }
-    !records.is_empty()
+    // All records are readable.
+    false
 }
 
 /// Returns the record of an exception.
@@ -333,6 +343,32 @@ fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
     };
     *bytes = rest;
     Some((sequence, outcome))
+}
+
+/// The exceptions in a series of records.
+struct Decoded {
+    exceptions: BTreeMap<Sequence, Outcome>,
+    /// The sequence in the last of these records.
+    last: Option<Sequence>,
+}
+
+/// Reads exceptions for as long as `decode` finds one, and moves `bytes` past them.
+fn decode_all(bytes: &mut &[u8]) -> Decoded {
+    let mut exceptions = BTreeMap::new();
+    let mut last = None;
+    while let Some((sequence, outcome)) = decode(bytes) {
+        exceptions.insert(sequence, outcome);
+        last = Some(sequence);
+    }
+    Decoded { exceptions, last }
+}
+
+/// Returns the counts in the first record, if it is intact and holds counts.
+fn decode_counts(mut records: &[u8]) -> Option<Counts> {
+    match unframe(&mut records) {
+        Some(Frame { kind: COUNTS, body, .. }) => Counts::decode(body),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

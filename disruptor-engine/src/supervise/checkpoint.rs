@@ -26,6 +26,19 @@ use super::state::Mark;
 use super::{Failure, Supervisor, Task, catch};
 use crate::error::Error;
 
+/// What a task has done with the state in its snapshot.
+#[derive(PartialEq, Eq)]
+enum Load {
+    Loaded,
+    /// The task has started without state, and doesn't support snapshots.
+    Ignored,
+}
+
+/// Whether an error from `Task::load` says that the task doesn't support snapshots.
+fn is_unsupported(error: &BoxError) -> bool {
+    error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::Unsupported)
+}
+
 impl<T: Task> Supervisor<T> {
     /// Sets the number of events between the snapshots of a stateful task. The default is 10,000.
     #[must_use]
@@ -48,27 +61,34 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Loads the task's snapshot, if there is one. Returns the first event that the task's state doesn't
-    /// include, where the replay must begin, or `None` if the task is stateless.
-    ///
-    /// `has_state` is the result of `Task::start`. That may be false merely because the state is still empty,
-    /// so a task that loads a snapshot counts as stateful anyway.
+    /// Loads the task's snapshot, if there is one. Returns the event at which the replay must begin, or
+    /// `None` if the task is stateless. `has_state` is the result of `Task::start`.
     fn restore(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
+        match self.named.load_snapshot() {
+            // Even without `has_state`, the task gets its snapshot, because its state may just be empty.
+            Ok(Some((replay_from, state))) => self.restore_from_snapshot(replay_from, &state, has_state),
+            Ok(None) => self.restore_without_snapshot(has_state),
+            Err(Error::Damaged { reason, .. }) => Err(self.snapshot_error(reason, has_state)),
+            Err(other) => Err(wait(other)),
+        }
+    }
+
+    /// Like `restore`, for a snapshot whose `state` includes the events below `replay_from`.
+    fn restore_from_snapshot(
+        &mut self,
+        replay_from: Sequence,
+        state: &[u8],
+        has_state: bool,
+    ) -> Result<Option<Sequence>, Failure> {
         let Mark { position, counts } = self.handled;
-        let snapshot = self.named.load_snapshot().map_err(|error| match error {
-            Error::Damaged { reason, .. } => self.snapshot_error(reason, has_state),
-            other => wait(other),
-        })?;
-        let Some((replay_from, state)) = snapshot else { return self.restore_without_snapshot(has_state) };
         self.progress.set_replaying(position - replay_from);
-        let is_loaded = self.load_state(&state, has_state)?;
-        if !is_loaded {
+        if self.load_state(state, has_state)? == Load::Ignored {
             self.progress.set_replaying(0);
             return Ok(None);
         }
         if replay_from > position {
-            // The snapshot is ahead of the position. For example, `notice_state` saves a task's first
-            // snapshot before it stores the position, and the previous run may have stopped in between.
+            // Move the position up to the snapshot. A task's first snapshot, for example, is saved before the
+            // position, and the previous run may have stopped in between.
             self.advance(Mark { position: replay_from, counts: counts.fit(replay_from) });
         }
         Ok(Some(replay_from))
@@ -92,15 +112,12 @@ impl<T: Task> Supervisor<T> {
         Ok(Some(origin))
     }
 
-    /// Passes a snapshot's state to the task. Returns false if the task has started without state, and
-    /// doesn't support snapshots.
-    fn load_state(&mut self, state: &[u8], has_state: bool) -> Result<bool, Failure> {
-        let is_unsupported = |error: &BoxError| {
-            error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::Unsupported)
-        };
+    /// Passes a snapshot's state to the task. `has_state` is the result of `Task::start`.
+    fn load_state(&mut self, state: &[u8], has_state: bool) -> Result<Load, Failure> {
         let result = catch(|| match self.task.load(state) {
-            Ok(()) => Ok(true),
-            Err(error) if !has_state && is_unsupported(&error) => Ok(false),
+            Ok(()) => Ok(Load::Loaded),
+            // Only a task with state has to support snapshots.
+            Err(error) if !has_state && is_unsupported(&error) => Ok(Load::Ignored),
             Err(error) => Err(error),
         });
         result.map_err(|reason| self.snapshot_error(&reason, has_state))

@@ -20,6 +20,9 @@ pub(super) const CONNECTION_BYTES: usize = 26 << 10;
 /// The size of hyper's first read buffer. Hyper doubles the buffer whenever a read fills it.
 const FIRST_BUFFER_BYTES: usize = 8 << 10;
 
+/// From this size on, an incomplete request head needs a reservation of its own.
+const LONG_HEAD_BYTES: usize = 2 * FIRST_BUFFER_BYTES;
+
 /// The read buffer stops growing at this size.
 const MAX_BUFFER_BYTES: usize = 512 << 10;
 
@@ -121,30 +124,35 @@ impl<R: AsyncRead> Metered<R> {
     }
 
     /// Updates the reservations after a read of `bytes` bytes, and limits the next read to the reserved
-    /// buffer. A read that has reached its limit reserves a larger buffer, if the budget has room. Fails if
-    /// the budget has no room for a long request head.
+    /// buffer. Fails if the budget has no room for a long request head.
     fn count(&mut self, bytes: usize) -> io::Result<()> {
         let has_reached_limit = bytes == self.max_read_bytes();
         if has_reached_limit {
-            let buffer_bytes = bytes + 1;
-            // If the budget has no room, the connection continues with small reads.
-            let _ = self.buffer.try_resize((4 * buffer_bytes).min(MAX_BUFFER_BYTES));
+            self.allow_larger_reads();
         }
         let next_limit = self.max_read_bytes() as u64;
         self.reader.get_mut().set_limit(next_limit);
         self.count_head(bytes)
     }
 
-    /// Counts a read towards the request head, if one is incomplete. Hyper's buffer then still holds the
-    /// bytes of the head's earlier reads, so this reserves memory for them.
+    /// Tries to reserve memory for a read buffer of four times the current size, up to the maximum.
+    fn allow_larger_reads(&mut self) {
+        let buffer_bytes = self.buffer.bytes().max(FIRST_BUFFER_BYTES);
+        // If the budget has no room, the connection continues with small reads.
+        let _ = self.buffer.try_resize((4 * buffer_bytes).min(MAX_BUFFER_BYTES));
+    }
+
+    /// Adds a read to the incomplete request head, if there is one. Fails if the head is long, and the budget
+    /// has no room for it.
     fn count_head(&mut self, bytes: usize) -> io::Result<()> {
         let Some(earlier_bytes) = self.head_bytes else { return Ok(()) };
         self.head_bytes = Some(earlier_bytes + bytes);
-        let is_long = earlier_bytes >= 2 * FIRST_BUFFER_BYTES;
-        if is_long && !self.head.try_resize(2 * earlier_bytes) {
-            return Err(io::ErrorKind::OutOfMemory.into());
+        if earlier_bytes < LONG_HEAD_BYTES {
+            return Ok(());
         }
-        Ok(())
+        // Hyper's buffer still holds the head's earlier reads. It grows by doubling, so reserve twice that.
+        let is_reserved = self.head.try_resize(2 * earlier_bytes);
+        if is_reserved { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
     }
 }
 

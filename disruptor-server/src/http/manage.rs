@@ -230,14 +230,16 @@ pub(super) async fn delete(
     if is_deleted {
         return Ok(StatusCode::NO_CONTENT);
     }
+    // There was nothing to delete, so find out which error to return.
     if let Some(cluster) = app.cluster.clone() {
-        // A 404 would say that the name is free, although this server may have missed a creation.
+        // This server may have missed a creation, and a 404 would then wrongly say that the name is free.
         let name = pipeline.clone();
         blocking(move || cluster.catch_up(&name, "delete the pipeline")).await??;
     }
-    // Nothing was deleted, and the look-up says why.
-    find(&app, &pipeline)?;
-    Err(ApiError::later("the pipeline has just been recreated"))
+    match find(&app, &pipeline) {
+        Ok(_) => Err(ApiError::later("the pipeline has just been recreated")),
+        Err(why_absent) => Err(why_absent),
+    }
 }
 
 /// Start the stages of a pipeline

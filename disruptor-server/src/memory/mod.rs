@@ -51,10 +51,12 @@ pub(crate) fn set_limit(budget: &Budget, setting: Option<ByteSize>) {
     allocator::configure(bytes);
 }
 
-/// Returns the options with `account` set, so that the stream's memory counts against it. Fails if the queue
-/// of a new pipeline would exceed the budget's share for pipelines. `existing_name` is `None` for a new one.
+/// Returns the options with `account` set, so that the stream's memory counts against it.
+///
+/// If the queue would exceed the budget's share for pipelines, a new pipeline is refused, and an existing one
+/// gets a smaller queue. `existing_name` is `None` for a new pipeline.
 pub(crate) fn attach(
-    mut options: Options,
+    options: Options,
     account: Account,
     existing_name: Option<&str>,
 ) -> Result<Options, Problem> {
@@ -63,24 +65,28 @@ pub(crate) fn attach(
     if needed <= share {
         return Ok(options.memory(account));
     }
-    if let Some(name) = existing_name {
-        // An existing pipeline's events must stay available, so shrink its queue instead of failing.
-        let fits = |slots: &usize| options.clone().ring(*slots).running_bytes() <= share;
-        let powers_of_two = (0..usize::BITS).map(|bits| 1 << bits);
-        let slots = powers_of_two.rev().find(fits).unwrap_or(1);
-        options = options.ring(slots);
-        log(format_args!(
-            "warning: the pipeline `{name}` runs with a queue of {slots} slots, because its `size` needs {} \
-             MiB and the memory budget allows {} MiB; choose a smaller `size`, or raise `server.memory`",
-            needed >> 20,
-            share >> 20
-        ));
-        return Ok(options.memory(account));
-    }
-    let text =
-        format!("the queue needs {} MiB, and the memory budget allows {} MiB", needed >> 20, share >> 20);
+    let needed_mib = needed >> 20;
+    let share_mib = share >> 20;
     let help = "choose a smaller `size`, or raise `server.memory`";
-    Err(Problem::new(text).at("/size").help(help).code(Code::InvalidValue))
+    let Some(name) = existing_name else {
+        let text = format!("the queue needs {needed_mib} MiB, and the memory budget allows {share_mib} MiB");
+        return Err(Problem::new(text).at("/size").help(help).code(Code::InvalidValue));
+    };
+    // An existing pipeline's events must stay available, so shrink its queue instead of failing.
+    let slots = largest_queue_within(&options, share);
+    log(format_args!(
+        "warning: the pipeline `{name}` runs with a queue of {slots} slots, because its `size` needs \
+         {needed_mib} MiB and the memory budget allows {share_mib} MiB; {help}"
+    ));
+    Ok(options.ring(slots).memory(account))
+}
+
+/// Returns the largest number of slots, a power of two, with which a stream needs at most `max_bytes`.
+/// Returns 1 if no queue is small enough.
+fn largest_queue_within(options: &Options, max_bytes: usize) -> usize {
+    let fits = |slots: &usize| options.clone().ring(*slots).running_bytes() <= max_bytes;
+    let powers_of_two = (0..usize::BITS).map(|bits| 1_usize << bits);
+    powers_of_two.rev().find(fits).unwrap_or(1)
 }
 
 /// Returns how much of the budget is in use.

@@ -27,6 +27,7 @@ use crate::ring::plan::Basis;
 use crate::ring::ports::Ports;
 use crate::snapshot::{Saved, fingerprint, save_unchecked};
 use crate::stored::codec;
+use crate::stored::manifest::Stage;
 use crate::stored::timers::Timers;
 
 /// A live worker watches its initial state for changes only up to this size, because it pauses to save that
@@ -57,6 +58,14 @@ impl<D: Declaration> Recipe<D> {
     pub(crate) fn inline(&self, wiring: &mut Wiring<D>) -> Result<Inline<D>, Failure> {
         (self.inline)(wiring)
     }
+}
+
+/// How a worker finds out whether the clones of its state share data. They do if the initial state changes.
+struct SharingCheck {
+    /// The fingerprint of the initial state, or `None` if that state can't be saved.
+    fingerprint: Option<u64>,
+    /// Whether the worker looks for a change of that fingerprint while it handles calls.
+    is_watched: bool,
 }
 
 /// Creates the wrappers of a run's stages.
@@ -112,36 +121,50 @@ impl<D: Declaration> Wiring<D> {
     /// Creates a worker of a stage with state, and loads the worker's part of the snapshot.
     pub fn state<S: State>(&mut self, stage: usize, worker: usize, state: S) -> Result<Stateful<S>, Failure> {
         let name = D::STAGES[stage].name;
-        let workers = D::STAGES[stage].workers;
         let recorded = self.basis.manifest.stage(name).clone();
         let first_of_run = self.basis.first;
-        let unloadable = |reason| {
+        let unloadable = |reason: String| {
             let reason = format!("the snapshot can't be loaded: {reason}");
             Failure::new(FailureKind::Snapshot, reason).at(first_of_run).in_stage(name)
         };
         let guard = self.ports.signals.guard(name);
-        let (pristine, is_watched) = self.inspect_initial_state(&guard, &state);
+        let sharing = self.prepare_sharing_check(&guard, &state);
         // The first worker converts the saved states for all workers of its stage.
         if worker == 0 && self.basis.resharded.iter().any(|resharded| resharded == name) {
             self.reshard(name, &recorded.id, &state).map_err(unloadable)?;
         }
-        let started = Instant::now();
-        let initial = Arc::new(Mutex::new(state.clone()));
-        lock(&self.ports.clone_cost).note_initial_clone(started.elapsed());
+        let mut stateful = self.new_worker(stage, worker, &recorded, guard, sharing, state);
+        self.load_worker(&mut stateful, &recorded.id, worker).map_err(unloadable)?;
+        // Queries can now read the state, which includes the entries before this run.
+        stateful.park(first_of_run - 1);
+        Ok(stateful)
+    }
+
+    /// Creates a worker with its initial state. `recorded` is the stage's entry in the manifest.
+    fn new_worker<S: State>(
+        &self,
+        stage: usize,
+        worker: usize,
+        recorded: &Stage,
+        guard: Guard,
+        sharing: SharingCheck,
+        state: S,
+    ) -> Stateful<S> {
+        let initial = self.clone_initial_state(&state);
         let mut stateful = Stateful {
-            name,
+            name: D::STAGES[stage].name,
             guard,
             stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
             unparked_at: Instant::now(),
             first: recorded.first,
             initial,
-            pristine,
-            watched_batches: if is_watched { Some(0) } else { None },
+            pristine: sharing.fingerprint,
+            watched_batches: if sharing.is_watched { Some(0) } else { None },
             state: Some(Box::new(state)),
             context: Context::new(
-                &recorded,
+                recorded,
                 worker,
-                workers,
+                D::STAGES[stage].workers,
                 self.basis.limits,
                 InputEncoder::of::<D>(),
                 Arc::clone(&self.ports.identities),
@@ -152,26 +175,43 @@ impl<D: Declaration> Wiring<D> {
             session_handlers: self.config.session_handlers_of(stage),
         };
         stateful.context.random_shift_nanos = self.config.random_shift_nanos;
-        if let Some(saved) = self.states.iter_mut().filter(|saved| saved.stage == recorded.id).nth(worker) {
-            stateful.restore(&std::mem::take(&mut saved.bytes)).map_err(unloadable)?;
-        }
-        check_scheduled_calls::<D>(&stateful.context.timers).map_err(unloadable)?;
-        stateful.park(first_of_run - 1);
-        Ok(stateful)
+        stateful
     }
 
-    /// Returns the fingerprint of an initial state, and whether its worker watches that state for changes.
-    /// Forbids snapshots by replay if the state can't be saved.
-    fn inspect_initial_state<S: State>(&self, guard: &Guard, state: &S) -> (Option<u64>, bool) {
-        // If the initial state's fingerprint changes later, its clones share data, and a replay would change
-        // the live state. Without a fingerprint that can't be checked, so snapshots must clone.
+    /// Clones a worker's initial state, and records how long that took.
+    fn clone_initial_state<S: State>(&self, state: &S) -> Arc<Mutex<S>> {
+        let started = Instant::now();
+        let initial = Arc::new(Mutex::new(state.clone()));
+        lock(&self.ports.clone_cost).note_initial_clone(started.elapsed());
+        initial
+    }
+
+    /// Loads a worker's part of the snapshot, if there is one, and checks the worker's scheduled calls.
+    fn load_worker<S: State>(
+        &mut self,
+        stateful: &mut Stateful<S>,
+        stage_id: &str,
+        worker: usize,
+    ) -> Result<(), String> {
+        // A stage's saved states are in the order of its workers.
+        if let Some(saved) = self.states.iter_mut().filter(|saved| saved.stage == stage_id).nth(worker) {
+            stateful.restore(&std::mem::take(&mut saved.bytes))?;
+        }
+        check_scheduled_calls::<D>(&stateful.context.timers)
+    }
+
+    /// Takes the fingerprint of an initial state, so that its worker can notice if the state's clones share
+    /// data. If the state can't be saved, this forbids taking snapshots by replaying the log on a clone.
+    fn prepare_sharing_check<S: State>(&self, guard: &Guard, state: &S) -> SharingCheck {
         let Ok(saved) = guard.save(|| save_unchecked(state)).flatten() else {
+            // With shared data, a replay would change the live state. Without a fingerprint that can't be
+            // ruled out, so snapshots must clone the live state instead.
             lock(&self.ports.clone_cost).forbid_replays();
-            return (None, false);
+            return SharingCheck { fingerprint: None, is_watched: false };
         };
         // Only a run with a collector writes snapshots, so only its workers need to look for shared data.
         let is_watched = self.collector.is_some() && saved.len() <= MAX_WATCHED_BYTES;
-        (Some(fingerprint(&saved)), is_watched)
+        SharingCheck { fingerprint: Some(fingerprint(&saved)), is_watched }
     }
 
     /// Replaces a stage's saved states with those of its new workers.

@@ -8,18 +8,12 @@ use crate::util::{lock, log};
 
 impl Cluster {
     /// Runs one round: reconciles this server with the list, declares the configured and the restored
-    /// pipelines, and waits for the next round.
-    ///
-    /// A server that has heard from no other server declares nothing before `alone_until`, because the
-    /// servers that it is trying to join may already have those pipelines.
+    /// pipelines, and waits for the next round. Until `alone_until`, a server that is alone declares nothing.
     pub(in crate::cluster) fn keep_up(&self, alone_until: Instant) {
         let mut result = self.reconcile();
-        self.look_for_warnings(result.is_ok());
-        let has_joined = self.count_servers() > 1;
-        let may_declare = has_joined || Instant::now() >= alone_until;
-        // `reconcile` may have failed for only one pipeline, so check the list itself before giving up.
-        let is_list_readable = || result.is_ok() || self.backend().list(None).is_ok();
-        if may_declare && is_list_readable() {
+        let is_reconciled = result.is_ok();
+        self.look_for_warnings(is_reconciled);
+        if self.may_declare(alone_until, is_reconciled) {
             let declared = self.declare_wanted();
             let restored = self.finish_restores();
             result = result.and(declared).and(restored);
@@ -28,30 +22,51 @@ impl Cluster {
         self.wait_for_next_round();
     }
 
-    /// Makes the round's first error this server's problem, and logs each change of the problem.
-    fn report_round(&self, result: Result<(), Refusal>) {
-        let mut problem = result.err().map(|refusal| describe(&refusal.problems()));
-        let has_default_nats = !self.is_raft() && self.settings.nats.is_empty();
-        let was_list_never_read = || lock(&self.state).unsettled.is_none();
-        // If the list has never been read from the default address, the operator may not have meant NATS.
-        if let Some(problem) = &mut problem
-            && has_default_nats
-            && was_list_never_read()
-        {
-            problem
-                .push_str("; to replicate without NATS, use `--node` and `--peers` instead of `--cluster`");
+    /// Whether this round may declare pipelines: the server waits for no others, and can read the list.
+    fn may_declare(&self, alone_until: Instant, is_reconciled: bool) -> bool {
+        // The servers that this one is trying to join may already have the pipelines.
+        let is_alone = self.count_servers() <= 1;
+        if is_alone && Instant::now() < alone_until {
+            return false;
         }
+        // `reconcile` may have failed for only one pipeline, so check the list itself before giving up.
+        is_reconciled || self.backend().list(None).is_ok()
+    }
+
+    /// Makes the round's first error this server's problem, and notes that a round has run.
+    fn report_round(&self, result: Result<(), Refusal>) {
+        let problem = result.err().map(|refusal| self.describe_round_error(refusal));
         if self.ensure_running().is_ok() && self.problem() != problem {
-            let text = problem.as_deref().unwrap_or("the pipeline list is available again");
-            log(format_args!("cluster: {text}"));
-            let mut state = lock(&self.state);
-            // The server may have begun to leave the cluster meanwhile. Leaving sets a problem of its own,
-            // which must stay, so that the server is reported as unhealthy.
-            if !state.is_stopping {
-                state.problem = problem;
-            }
+            self.log_and_set_problem(problem);
         }
         lock(&self.state).has_reconciled = true;
+    }
+
+    /// Returns the text of a round's error, with a hint if the operator may not have meant to use NATS.
+    fn describe_round_error(&self, refusal: Refusal) -> String {
+        let mut text = describe(&refusal.problems());
+        let uses_default_nats_address = !self.is_raft() && self.settings.nats.is_empty();
+        if uses_default_nats_address && !self.has_ever_read_list() {
+            text.push_str("; to replicate without NATS, use `--node` and `--peers` instead of `--cluster`");
+        }
+        text
+    }
+
+    fn has_ever_read_list(&self) -> bool {
+        // Each round that has read the list sets `unsettled`.
+        lock(&self.state).unsettled.is_some()
+    }
+
+    /// Logs this server's new problem, or the end of its problem, and stores it.
+    fn log_and_set_problem(&self, problem: Option<String>) {
+        let text = problem.as_deref().unwrap_or("the pipeline list is available again");
+        log(format_args!("cluster: {text}"));
+        let mut state = lock(&self.state);
+        // The server may have begun to leave the cluster meanwhile. Leaving sets a problem of its own, which
+        // must stay, so that the server is reported as unhealthy.
+        if !state.is_stopping {
+            state.problem = problem;
+        }
     }
 
     fn wait_for_next_round(&self) {

@@ -1,6 +1,8 @@
 //! Brings the pipelines into the list that no client is waiting for: those of the configuration, and those
 //! whose restore hasn't finished. Each round tries all that are left, so one that fails holds up no other.
 
+use std::sync::Arc;
+
 use disruptor_api::{Definition, Problem};
 use disruptor_cluster::Listing;
 
@@ -8,8 +10,16 @@ use super::bootstrap::Creator;
 use crate::cluster::listing::stored;
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
 use crate::cluster::{Cluster, describe};
-use crate::pipelines::{Refusal, unfinished_restores};
+use crate::pipelines::{Hosted, Refusal, unfinished_restores};
 use crate::util::{lock, log};
+
+/// The local pipeline, that is, the one without replicas, that has the name of a configured pipeline.
+enum Local {
+    Absent,
+    OpenServiceLog(Arc<Hosted>),
+    UnopenedServiceLog,
+    Ordinary,
+}
 
 impl Cluster {
     /// Declares this pipeline as soon as the list is reachable.
@@ -29,36 +39,55 @@ impl Cluster {
         result
     }
 
-    /// Declares one configured pipeline. If it is local here, it stays local, unless it is a service's log,
-    /// which is converted. After a success, the pipeline is no longer wanted.
+    /// Declares one configured pipeline, or deals with a local pipeline of that name. After a success, the
+    /// pipeline is no longer wanted.
     fn declare_configured(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
-        let is_service = definition.service.is_some();
         let one_at_a_time = self.pipelines.lock_changes();
-        let result = if !self.has_local(name) {
-            self.declare(definition, Creator::Configuration).map(|it| log_if_changed(definition, &it.listing))
-        } else if let Some(local) = self.pipelines.get(name)
-            && is_service
-        {
-            // Convert the service's local log to a replicated log. If it stayed local, the other servers
-            // would start a second instance of the service with an empty state.
-            drop(one_at_a_time);
-            let mut replicated = local.pipeline.spec().clone();
-            replicated.consistency = definition.consistency;
-            drop(local);
-            self.change(&replicated, None, HANDOVER_TIMEOUT).map(drop)
-        } else if is_service {
-            // The service refuses calls until its log is converted, so this must be tried again.
-            Err(self.not_open(name))
-        } else {
-            log(format_args!(
-                "pipeline `{name}` stays local: to replicate it, run `disruptor cluster replicate {name}`"
-            ));
-            Ok(())
+        let result = match self.find_local(definition) {
+            Local::Absent => {
+                let declared = self.declare(definition, Creator::Configuration);
+                declared.map(|it| log_if_changed(definition, &it.listing))
+            }
+            Local::OpenServiceLog(local) => {
+                drop(one_at_a_time);
+                self.replicate_service_log(local, definition)
+            }
+            // The service refuses calls until its log is replicated, so this must be tried again.
+            Local::UnopenedServiceLog => Err(self.not_open(name)),
+            Local::Ordinary => {
+                log(format_args!(
+                    "pipeline `{name}` stays local: to replicate it, run `disruptor cluster replicate {name}`"
+                ));
+                Ok(())
+            }
         };
         result.map_err(|refusal| postponed(name, refusal))?;
         lock(&self.state).wanted.retain(|wanted| wanted != definition);
         Ok(())
+    }
+
+    /// Looks for a local pipeline with the name of this configured one.
+    fn find_local(&self, configured: &Definition) -> Local {
+        if !self.has_local(&configured.name) {
+            return Local::Absent;
+        }
+        let is_service = configured.service.is_some();
+        match self.pipelines.get(&configured.name) {
+            Some(local) if is_service => Local::OpenServiceLog(local),
+            None if is_service => Local::UnopenedServiceLog,
+            _ => Local::Ordinary,
+        }
+    }
+
+    /// Converts a service's local log to a replicated log, with the configured consistency. If it stayed
+    /// local, the other servers would start a second instance of the service with an empty state. The caller
+    /// must not hold the change lock.
+    fn replicate_service_log(&self, local: Arc<Hosted>, configured: &Definition) -> Result<(), Refusal> {
+        let mut replicated = local.pipeline.spec().clone();
+        replicated.consistency = configured.consistency;
+        drop(local);
+        self.change(&replicated, None, HANDOVER_TIMEOUT).map(drop)
     }
 
     /// Replicates the pipelines whose restore has failed or was interrupted.

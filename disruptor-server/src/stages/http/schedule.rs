@@ -38,6 +38,23 @@ pub(super) struct Schedule {
     is_probing: bool,
 }
 
+/// An event that may be sent now.
+#[derive(Clone, Copy)]
+enum Sendable {
+    /// The first event in `ready`.
+    New(Sequence),
+    /// The first event in `retries`.
+    Retry(Sequence),
+}
+
+impl Sendable {
+    fn sequence(self) -> Sequence {
+        match self {
+            Self::New(sequence) | Self::Retry(sequence) => sequence,
+        }
+    }
+}
+
 impl Schedule {
     pub(super) fn new(concurrency: usize, policy: Retry, backoff: Backoff) -> Self {
         Self {
@@ -92,25 +109,35 @@ impl Schedule {
         if self.failing.len() < MAX_FAILING_EVENTS { self.ready.first().copied() } else { None }
     }
 
+    /// Returns the event whose retry is first, if that retry is due.
+    fn due_retry(&self, now: Instant) -> Option<Sequence> {
+        let &(due, sequence) = self.retries.first()?;
+        if due <= now { Some(sequence) } else { None }
+    }
+
+    /// Chooses the event to send next.
+    fn next_sendable(&self, now: Instant) -> Option<Sendable> {
+        let retry = self.due_retry(now).map(Sendable::Retry);
+        let new = self.next_new().map(Sendable::New);
+        // A retry goes first, except while the stage probes whether the target is back. A new event is the
+        // better probe, because a failed event may fail for its own reasons.
+        if self.is_probing { new.or(retry) } else { retry.or(new) }
+    }
+
     /// Offers each event that may be sent now to `start`, until `start` returns false.
     pub(super) fn dispatch(&mut self, now: Instant, mut start: impl FnMut(Sequence) -> bool) {
-        self.paused_until.take_if(|until| *until <= now);
-        while self.paused_until.is_none() && self.has_free_slot() {
-            let retry = self.retries.first().filter(|(due, _)| *due <= now).map(|(_, sequence)| *sequence);
-            let new = self.next_new();
-            // A retry goes first, except while the stage probes whether the target is back. A new event is
-            // the better probe, because a failed event may fail for its own reasons.
-            let probes_with_new = self.is_probing && new.is_some();
-            let is_retry = retry.is_some() && !probes_with_new;
-            let next = if is_retry { retry } else { new };
-            let Some(sequence) = next else { return };
-            if !start(sequence) {
+        if self.paused_until.is_some_and(|until| now < until) {
+            return;
+        }
+        self.paused_until = None;
+        while self.has_free_slot() {
+            let Some(next) = self.next_sendable(now) else { return };
+            if !start(next.sequence()) {
                 return;
             }
-            if is_retry {
-                self.retries.pop_first();
-            } else {
-                self.ready.pop_first();
+            match next {
+                Sendable::New(_) => _ = self.ready.pop_first(),
+                Sendable::Retry(_) => _ = self.retries.pop_first(),
             }
             self.in_flight += 1;
         }
@@ -130,45 +157,67 @@ impl Schedule {
     /// failure that isn't the event's fault may pause the whole stage.
     pub(super) fn record(&mut self, sequence: Sequence, result: Result<(), Unsent>, now: Instant) -> Report {
         self.in_flight -= 1;
-        let Err(Unsent { failure, counts_twice }) = result else {
-            self.is_probing = false;
-            self.backoff.reset();
-            self.finish(sequence);
-            return Report::Handled(sequence);
-        };
-        if failure.blames_event() {
-            self.is_probing = false;
-        } else {
-            self.pause_if_needed(sequence, &failure, now);
+        match result {
+            Ok(()) => {
+                self.is_probing = false;
+                self.backoff.reset();
+                self.finish(sequence);
+                Report::Handled(sequence)
+            }
+            Err(unsent) => {
+                if unsent.failure.blames_event() {
+                    self.is_probing = false;
+                } else {
+                    self.pause_if_needed(sequence, &unsent.failure, now);
+                }
+                self.retry_or_give_up(sequence, &unsent, now)
+            }
         }
+    }
+
+    /// Schedules a failed event's retry, or makes the event a dead letter if the retry policy gives up.
+    fn retry_or_give_up(&mut self, sequence: Sequence, unsent: &Unsent, now: Instant) -> Report {
+        let failure = &unsent.failure;
         let retry = self.failing.entry(sequence).or_insert_with(|| self.policy.clone());
-        let mut gives_up = retry.gives_up(&failure, sequence);
-        // Each call of `gives_up` counts one attempt, and this request was sent twice.
-        if counts_twice && !gives_up {
-            gives_up = retry.gives_up(&failure, sequence);
+        let times_sent = if unsent.counts_twice { 2 } else { 1 };
+        for _ in 0..times_sent {
+            // Each call of `gives_up` counts one attempt.
+            if retry.gives_up(failure, sequence) {
+                self.finish(sequence);
+                return Report::Dead(sequence, failure.reason().to_owned());
+            }
         }
-        if gives_up {
-            self.finish(sequence);
-            return Report::Dead(sequence, failure.reason().to_owned());
-        }
-        self.retries.insert((now + retry.delay(&failure), sequence));
+        self.retries.insert((now + retry.delay(failure), sequence));
         Report::Failed(failure.reason().to_owned())
     }
 
     /// Pauses the whole stage if a failure that isn't the event's fault suggests an outage, or if the target
     /// has asked for a delay. The stage probes after an outage.
     fn pause_if_needed(&mut self, sequence: Sequence, failure: &Failure, now: Instant) {
-        // It is no outage if only the same event fails again, or if other events have succeeded since,
-        // because other keys may still work.
-        let is_first_failure = !self.failing.contains_key(&sequence);
-        let is_failed_probe_among_several = self.is_probing && self.failing.len() > 1;
-        let is_outage = is_first_failure || is_failed_probe_among_several;
-        if is_outage && self.paused_until.is_none() {
+        if self.suggests_outage(sequence) && self.paused_until.is_none() {
             self.paused_until = Some(now + self.backoff.next_delay());
             self.is_probing = true;
         }
-        if !failure.min_delay().is_zero() {
-            self.paused_until = self.paused_until.max(Some(now + failure.min_delay()));
+        let requested_delay = failure.min_delay();
+        if !requested_delay.is_zero() {
+            self.pause_at_least_until(now + requested_delay);
+        }
+    }
+
+    /// Whether a failure of this event, which isn't its fault, suggests that the whole target is down.
+    fn suggests_outage(&self, sequence: Sequence) -> bool {
+        let is_first_failure = !self.failing.contains_key(&sequence);
+        if is_first_failure {
+            return true;
+        }
+        // A repeated failure counts only while the stage probes, and other events are failing too. If other
+        // events have succeeded since, or only this one fails, other keys may still work.
+        self.is_probing && self.failing.len() > 1
+    }
+
+    fn pause_at_least_until(&mut self, until: Instant) {
+        if self.paused_until.is_none_or(|current| current < until) {
+            self.paused_until = Some(until);
         }
     }
 

@@ -7,10 +7,11 @@ use disruptor_journal::Sequence;
 
 use super::leading::{Leading, retry_after};
 use crate::base::declaration::Declaration;
+use crate::base::error::CallError;
 use crate::base::failure::Failure;
 use crate::base::sync::{duration_nanos, lock, nanos, time};
 use crate::handler::follow_up::FollowUpCall;
-use crate::ring::effect_port::EffectPort;
+use crate::ring::effect_port::{EffectPort, Outbox};
 use crate::stages::MAX_DUE_CALLS;
 use crate::stored::effect_names::origin_of;
 use crate::stored::entry::{Entry, Origin, OwnCall};
@@ -61,6 +62,45 @@ struct InFlight {
     calls: usize,
 }
 
+impl InFlight {
+    /// Whether the batch is committed by now. Fails if the log has lost it.
+    fn is_committed(&self) -> Result<bool, Failure> {
+        if self.receipt.is_lost() {
+            // Only a recovery finds out which of the calls the log has kept.
+            return Err(Failure::storage("the log's disk failed while follow-up calls were written"));
+        }
+        Ok(self.receipt.wait_within(Duration::ZERO).is_ok())
+    }
+}
+
+/// The log's entries that can change a state, as they were at one moment.
+#[derive(Clone, Copy)]
+struct Changes {
+    /// The sequence after the last of them.
+    end: Sequence,
+    /// Whether the stages had yet to process some of them.
+    are_in_flight: bool,
+}
+
+impl Changes {
+    fn read<D: Declaration>(leading: &Leading<'_, D>) -> Self {
+        let end = leading.gate.changes_end();
+        Self { end, are_in_flight: leading.gate.processed() < end }
+    }
+
+    /// Makes the supervisor look at the timers again once the stages have processed these changes, and any
+    /// that were written since. Returns how long it may sleep.
+    fn wake_when_processed<D: Declaration>(self, leading: &Leading<'_, D>, max_sleep: Duration) -> Duration {
+        let current_end = leading.gate.changes_end();
+        let has_new_changes = current_end > self.end;
+        if self.are_in_flight || has_new_changes {
+            leading.wake_after(current_end).unwrap_or(max_sleep)
+        } else {
+            max_sleep
+        }
+    }
+}
+
 impl OwnCalls {
     /// Writes the ticks, scheduled calls and follow-up calls that are due. Returns how long the supervisor
     /// may sleep.
@@ -81,39 +121,52 @@ impl OwnCalls {
         leading: &Leading<'_, D>,
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
-        let Leading { gate, handle, .. } = leading;
+        let ports = &leading.handle.ports;
         let now = nanos(SystemTime::now());
-        handle.ports.sleep_until(now.saturating_add(duration_nanos(max_sleep)));
-        // Read the progress before the due times. If `is_settled`, no entry in flight can change a state, so
-        // the due times below are up to date.
-        let end = gate.changes_end();
-        let is_settled = gate.processed() >= end;
-        let due = handle.ports.due();
+        ports.sleep_until(now.saturating_add(duration_nanos(max_sleep)));
+        // Read the changes first. If none are in flight, the due times that are read next are up to date.
+        let changes = Changes::read(leading);
+        let due = ports.due();
         match due.firing(now) {
-            None => return Ok(Duration::from_nanos(due.first() - now).min(max_sleep)),
-            // A tick that is in flight may fire the timer already.
-            Some(Firing::Tick(_)) if !is_settled && self.last_tick_reaches(due.plain) => {}
+            None => Ok(Duration::from_nanos(due.first() - now).min(max_sleep)),
             Some(Firing::Tick(at)) => {
-                let appended = gate.append(Entry::Tick, time(at));
-                self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
-            }
-            // Wait for the entries in flight, because one may cancel the calls. The wait ends, because the
-            // gate admits no call that must come after an overdue scheduled call.
-            Some(Firing::Calls) if !is_settled => {}
-            Some(Firing::Calls) => {
-                let Some(calls) = self.take_due_calls(leading, now, end) else { return Ok(max_sleep) };
-                if let Err(error) = gate.append_scheduled(&calls, end, due.call) {
-                    return retry_after(error, max_sleep);
+                // A tick that is in flight may fire the timer already.
+                let is_tick_in_flight = changes.are_in_flight && self.last_tick_reaches(due.plain);
+                if !is_tick_in_flight {
+                    self.write_tick(leading, at);
                 }
+                Ok(changes.wake_when_processed(leading, max_sleep))
             }
+            Some(Firing::Calls) => self.write_scheduled_calls(leading, changes, due.call, now, max_sleep),
         }
-        // Look at the timers again as soon as the entries in flight, if there are any, have been processed.
-        let written_end = gate.changes_end();
-        let has_entries_in_flight = !is_settled || written_end > end;
-        if !has_entries_in_flight {
-            return Ok(max_sleep);
+    }
+
+    /// Writes a tick with this time, and remembers it if the log has accepted it.
+    fn write_tick<D: Declaration>(&mut self, leading: &Leading<'_, D>, at: u64) {
+        let appended = leading.gate.append(Entry::Tick, time(at));
+        self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
+    }
+
+    /// Writes the scheduled calls that are due, once the workers have listed them. The first of them was due
+    /// at `first_due`. Returns how long to sleep.
+    fn write_scheduled_calls<D: Declaration>(
+        &mut self,
+        leading: &Leading<'_, D>,
+        changes: Changes,
+        first_due: u64,
+        now: u64,
+        max_sleep: Duration,
+    ) -> Result<Duration, Failure> {
+        if changes.are_in_flight {
+            // Wait for the changes, because one may cancel the calls. The wait ends, because the gate admits
+            // no call that must come after an overdue scheduled call.
+            return Ok(changes.wake_when_processed(leading, max_sleep));
         }
-        Ok(leading.wake_after(written_end).unwrap_or(max_sleep))
+        let Some(calls) = self.take_due_calls(leading, now, changes.end) else { return Ok(max_sleep) };
+        match leading.gate.append_scheduled(&calls, changes.end, first_due) {
+            Ok(()) => Ok(changes.wake_when_processed(leading, max_sleep)),
+            Err(error) => retry_after(error, max_sleep),
+        }
     }
 
     /// Returns true if the last tick isn't lost, and fires the timers that are due at this time.
@@ -121,28 +174,48 @@ impl OwnCalls {
         self.tick.as_ref().is_some_and(|tick| !tick.receipt.is_lost() && tick.time >= due)
     }
 
-    /// Returns the scheduled calls that are due, as the workers see them once they have handled the entries
-    /// below `end`. The first call only sends the question through the ring. The result is `None` until the
-    /// workers have answered.
+    /// Asks the workers which scheduled calls are due after the entries below `end`, unless that question is
+    /// open already. Returns `None` until they have answered, and then the calls.
     fn take_due_calls<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
         now: u64,
         end: Sequence,
     ) -> Option<Vec<OwnCall>> {
-        let Leading { handle, log, .. } = leading;
-        // Ask again if there are new entries, or if no call is due by the time of the last question any more,
-        // because no worker would answer that question.
-        let is_current = |asked: &Asked| asked.end == end && handle.ports.due().call <= asked.until;
-        let Some(asked) = self.asked.filter(is_current) else {
-            self.asked = Some(Asked { until: now, end });
-            handle.ask(|requests| requests.due_calls = Some(now));
+        if let Some(asked) = self.open_question(leading, end) {
+            return self.take_answers(leading, asked);
+        }
+        self.asked = Some(Asked { until: now, end });
+        leading.handle.ask(|requests| requests.due_calls = Some(now));
+        None
+    }
+
+    /// Returns the last question about due calls, unless it is outdated. `end` is the sequence after the last
+    /// entry that can change a state.
+    fn open_question<D: Declaration>(&self, leading: &Leading<'_, D>, end: Sequence) -> Option<Asked> {
+        let asked = self.asked?;
+        let has_new_entries = asked.end != end;
+        if has_new_entries {
             return None;
-        };
-        let void_calls = handle.ports.void_calls.get();
-        let max_calls = self.next_batch_size(void_calls).min(MAX_DUE_CALLS).min(log.ring_size());
-        let calls = handle.ports.take_due_calls(asked.until, end, max_calls)?;
+        }
+        // A worker answers only if it still has a call that is due by the time in the question.
+        let is_any_call_due = leading.handle.ports.due().call <= asked.until;
+        if is_any_call_due { Some(asked) } else { None }
+    }
+
+    /// Takes one batch of due calls from the workers' answers, and closes the question. Returns `None` while
+    /// an answer is missing, or if no call can be logged yet.
+    fn take_answers<D: Declaration>(
+        &mut self,
+        leading: &Leading<'_, D>,
+        asked: Asked,
+    ) -> Option<Vec<OwnCall>> {
+        let ports = &leading.handle.ports;
+        let void_calls = ports.void_calls.get();
+        let max_calls = self.next_batch_size(void_calls).min(MAX_DUE_CALLS).min(leading.log.ring_size());
+        let calls = ports.take_due_calls(asked.until, asked.end, max_calls)?;
         self.asked = None;
+        // The size of the next batch depends on these two.
         self.batch_calls = calls.len();
         self.void_calls = void_calls;
         Some(calls)
@@ -166,12 +239,9 @@ impl OwnCalls {
         let mut sleep = None;
         self.follow_ups.resize_with(effects.len(), FollowUps::default);
         for (port, follow_ups) in effects.iter().zip(&mut self.follow_ups) {
-            if let Some(retry_delay) = follow_ups.write_next_batch(leading, port)? {
-                sleep = Some(retry_delay);
-            }
-            if let Some(in_flight) = &follow_ups.in_flight
-                && let Some(limit) = leading.wake_after(in_flight.receipt.sequence() + 1)
-            {
+            let retry_delay = follow_ups.write_next_batch(leading, port)?;
+            // The last effect that sets a limit decides.
+            if let Some(limit) = follow_ups.wake_after_batch(leading).or(retry_delay) {
                 sleep = Some(limit);
             }
         }
@@ -187,52 +257,89 @@ impl FollowUps {
         leading: &Leading<'_, D>,
         port: &EffectPort,
     ) -> Result<Option<Duration>, Failure> {
-        if self.in_flight.as_ref().is_some_and(|batch| batch.receipt.is_lost()) {
-            // Only a recovery finds out which of the calls the log has kept.
-            return Err(Failure::storage("the log's disk failed while follow-up calls were written"));
-        }
-        let committed_batch =
-            self.in_flight.take_if(|batch| batch.receipt.wait_within(Duration::ZERO).is_ok());
-        if self.in_flight.is_some() || lock(&port.outbox).calls.is_empty() {
+        if let Some(previous) = &self.in_flight
+            && !previous.is_committed()?
+        {
             return Ok(None);
         }
-        let calls = next_follow_ups(leading, port, committed_batch.map_or(0, |batch| batch.calls))?;
+        let committed_batch = self.in_flight.take();
+        if lock(&port.outbox).calls.is_empty() {
+            return Ok(None);
+        }
+        let committed_calls = committed_batch.map_or(0, |batch| batch.calls);
+        let calls = next_follow_ups(leading, port, committed_calls)?;
         if calls.is_empty() {
             return Ok(None);
         }
-        let waiting_since = *self.since.get_or_insert_with(Instant::now);
-        match leading.gate.append_follow_ups(&calls, waiting_since) {
-            Ok(receipt) => {
-                self.since = None;
-                self.in_flight = Some(InFlight { receipt, calls: calls.len() });
-                Ok(None)
-            }
+        match self.append(leading, &calls) {
+            Ok(()) => Ok(None),
             Err(error) => retry_after(error, Duration::MAX).map(Some),
         }
     }
+
+    /// Appends these calls to the log, as the batch in flight.
+    fn append<D: Declaration>(
+        &mut self,
+        leading: &Leading<'_, D>,
+        calls: &[OwnCall],
+    ) -> Result<(), CallError> {
+        // The time of the first attempt stays until the log accepts the calls.
+        let waiting_since = *self.since.get_or_insert_with(Instant::now);
+        let receipt = leading.gate.append_follow_ups(calls, waiting_since)?;
+        self.since = None;
+        self.in_flight = Some(InFlight { receipt, calls: calls.len() });
+        Ok(())
+    }
+
+    /// Makes the supervisor wake up once the batch in flight, if there is one, is processed. Returns a sleep
+    /// of zero if it is processed already, and otherwise `None`.
+    fn wake_after_batch<D: Declaration>(&self, leading: &Leading<'_, D>) -> Option<Duration> {
+        let batch = self.in_flight.as_ref()?;
+        leading.wake_after(batch.receipt.sequence() + 1)
+    }
 }
 
-/// Returns the next batch of an effect's follow-up calls, which stay in the outbox until they are committed.
-/// First removes from the outbox the calls that the log already has: the first `committed` calls, and
-/// duplicates from an effect that has run again for the same call. That may advance the effect's position,
-/// which is then written.
+/// Removes the calls that the log has from an effect's outbox, and returns the next batch of the others.
+/// `committed` is the number of calls in the batch that has just been committed.
 fn next_follow_ups<D: Declaration>(
     leading: &Leading<'_, D>,
     port: &EffectPort,
     committed: usize,
 ) -> Result<Vec<OwnCall>, Failure> {
+    let max_calls = MAX_FOLLOW_UPS.min(leading.log.ring_size());
     let calls: Vec<_> = port.change_outbox(|outbox| {
-        let duplicates = outbox.calls.partition_point(|call| Some(call.cause) <= outbox.logged);
-        outbox.calls.drain(..duplicates.max(committed));
-        outbox.calls.iter().take(MAX_FOLLOW_UPS.min(leading.log.ring_size())).cloned().collect()
+        remove_logged_calls(outbox, committed);
+        // The batch is a copy, because its calls stay in the outbox until they are committed.
+        outbox.calls.iter().take(max_calls).cloned().collect()
     });
+    // Removing calls may have advanced the effect's position.
     if let Some(position) = &port.position {
         position.write().map_err(Failure::storage)?;
     }
+    Ok(follow_up_entries(leading, port, calls))
+}
+
+/// Removes the calls that the log already has. These are the first `committed` calls, and duplicates from an
+/// effect that has run again for the same call.
+fn remove_logged_calls(outbox: &mut Outbox, committed: usize) {
+    let duplicates = match outbox.logged {
+        Some(last_logged) => outbox.calls.partition_point(|call| call.cause <= last_logged),
+        None => 0,
+    };
+    // Both numbers count from the front of the outbox.
+    outbox.calls.drain(..duplicates.max(committed));
+}
+
+/// Turns an effect's follow-up calls into entries of the log, with the current time.
+fn follow_up_entries<D: Declaration>(
+    leading: &Leading<'_, D>,
+    port: &EffectPort,
+    calls: Vec<FollowUpCall>,
+) -> Vec<OwnCall> {
     let stage_name = D::STAGES[port.stage].name;
     let effect = origin_of(&lock(&leading.handle.watch).planned.stage(stage_name).id);
     let time = nanos(SystemTime::now());
     let entry =
         |call: FollowUpCall| OwnCall { origin: Origin::Effect(effect, call.cause), time, input: call.input };
-    Ok(calls.into_iter().map(entry).collect())
+    calls.into_iter().map(entry).collect()
 }

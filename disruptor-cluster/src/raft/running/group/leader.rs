@@ -11,11 +11,13 @@
 //! replicates, and hands over as soon as another replica is ready. Only a replica that has never served can
 //! follow afterwards without being opened again.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::lock;
+use disruptor_engine::{Sequence, lock};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::fitness::Fitness;
@@ -23,11 +25,12 @@ use super::run::{Run, Woken};
 use super::{Group, Next};
 use crate::raft::decisions::rivals::Rival;
 use crate::raft::decisions::voters::MAX_ABSENCE;
-use crate::raft::formats::types::{Ballot, Id, Key, Members, ReplicaId, next_index};
+use crate::raft::formats::types::{Applied, Ballot, Id, Key, Members, ReplicaId, next_index};
 use crate::raft::running::node::Node;
 use crate::raft::running::replica::Replica;
 use crate::raft::storage::machine::Shared;
 use crate::raft::storage::store::Repair;
+use crate::raft::transport::watchers::Watcher;
 use crate::replication::{Host, Readiness, Role, Status, Task};
 
 /// How long a leader that isn't ready continues, and how long it tries to finish its events when it hands
@@ -55,6 +58,14 @@ struct Handover {
     to: Option<ReplicaId>,
     /// The deadline for committing the events that the stream has accepted.
     until: Instant,
+}
+
+impl Handover {
+    /// Returns the follower that has asked to lead, if it is among `successors`, or else the first of them.
+    fn choose_successor(self, successors: &[ReplicaId]) -> Option<ReplicaId> {
+        let requested = self.to.filter(|to| successors.contains(to));
+        requested.or(successors.first().copied())
+    }
 }
 
 /// What a leader remembers from turn to turn.
@@ -91,37 +102,77 @@ struct Turn {
     has_majority: bool,
 }
 
+/// The values whose changes begin a leader's next turn.
+struct Subscriptions {
+    /// The sequence after the last applied event.
+    applied: watch::Receiver<Sequence>,
+    watchers: watch::Receiver<BTreeMap<ReplicaId, Watcher>>,
+    serving: watch::Receiver<Option<bool>>,
+}
+
+impl Subscriptions {
+    fn new(replica: &Replica) -> Self {
+        Self {
+            serving: replica.is_serving.subscribe(),
+            watchers: replica.watchers.subscribe(),
+            applied: replica.machine.next.subscribe(),
+        }
+    }
+}
+
 impl Replica {
     /// Returns the voters that could take over at once, the best one first.
     fn successors(&self, members: &Members) -> Vec<ReplicaId> {
         let matched = self.matched();
         let watchers = self.watchers.borrow();
         let log = self.machine.log.state();
-        let is_close = |id| {
-            matched.get(id).is_some_and(|next| {
-                *next >= next_index(log.purged) && log.bytes_from(*next) <= MAX_SUCCESSOR_LAG_BYTES
-            })
-        };
-        let fit = watchers.iter().filter(|(id, it)| {
-            it.is_present() && it.report.is_ready && members.is_voter(**id) && is_close(*id)
-        });
-        let mut fit: Vec<_> = fit.map(|(id, it)| (self.key.rank(it.member.disk), *id)).collect();
-        fit.sort_unstable();
-        fit.into_iter().rev().map(|(_, id)| id).collect()
+        let mut ranked = Vec::new();
+        for (id, watcher) in watchers.iter() {
+            if !watcher.is_present() || !watcher.report.is_ready || !members.is_voter(*id) {
+                continue;
+            }
+            // The entries that the voter lacks must still be in the log, and must be quick to send.
+            let Some(&first_lacking) = matched.get(id) else { continue };
+            let is_in_log = first_lacking >= next_index(log.purged);
+            if is_in_log && log.bytes_from(first_lacking) <= MAX_SUCCESSOR_LAG_BYTES {
+                ranked.push((self.key.rank(watcher.member.disk), *id));
+            }
+        }
+        ranked.sort_unstable();
+        ranked.into_iter().rev().map(|(_, id)| id).collect()
     }
 
-    /// Returns why publishers must be refused, if a follower's disk is full, and the replicas that have room
-    /// don't form a majority. The consumers' progress then still commits, so that retention can make room.
+    /// Returns why the leader's stream must refuse events, if it must: a rival history that prevails, or else
+    /// full disks.
+    fn reason_to_refuse_events(&self, rival: Option<&Rival>, members: &Members) -> Option<String> {
+        match rival {
+            Some(rival) if rival.prevails => Some(rival.alert.clone()),
+            _ => self.lack_of_room(members),
+        }
+    }
+
+    /// Returns a message that names the followers whose disks are full, if there are any and the replicas
+    /// with room don't form a majority. Publishers must then be refused. The consumers' progress still
+    /// commits, so that retention can make room.
     fn lack_of_room(&self, members: &Members) -> Option<String> {
         let watchers = self.watchers.borrow();
-        let full = || watchers.iter().filter(|(_, it)| it.is_present() && !it.report.has_room);
-        let has_room =
-            |id| id == self.id || watchers.get(&id).is_some_and(|it| it.is_present() && it.report.has_room);
-        let names = || full().map(|(_, it)| &*it.member.name).collect::<Vec<_>>().join(", ");
-        if full().next().is_none() || members.is_majority(has_room) {
+        if !watchers.values().any(is_full) {
             return None;
         }
-        Some(format!("the disks of these servers are full: {}", names()))
+        let counts_as_having_room = |id| id == self.id || watchers.get(&id).is_some_and(has_room);
+        if members.is_majority(counts_as_having_room) {
+            return None;
+        }
+        let names: Vec<_> = watchers.values().filter(|it| is_full(it)).map(|it| &*it.member.name).collect();
+        Some(format!("the disks of these servers are full: {}", names.join(", ")))
+    }
+
+    /// Tells the state machine that the stream leads under this vote. Returns what it has applied so far.
+    fn mark_as_leading(&self, vote: Ballot) -> Applied {
+        let mut state = self.machine.state();
+        assert!(state.leading.is_none(), "a stream is opened again before it leads again");
+        state.leading = Some(vote);
+        state.applied.clone()
     }
 
     /// Returns the message for a leader that has no majority. It includes the known failures to connect, but
@@ -142,6 +193,16 @@ impl Replica {
             && tokio::time::timeout_at(deadline, self.wait_until(is_decided)).await.is_ok()
             && self.vote().leader != self.id
     }
+}
+
+/// Whether a follower is present, and reports a full disk.
+fn is_full(follower: &Watcher) -> bool {
+    follower.is_present() && !follower.report.has_room
+}
+
+/// Whether a follower is present, and reports room on its disk.
+fn has_room(follower: &Watcher) -> bool {
+    follower.is_present() && follower.report.has_room
 }
 
 impl Leadership {
@@ -167,13 +228,22 @@ impl Leadership {
         self.proposing.is_some()
     }
 
-    /// Whether a member counts towards this leader's majority. It does if it is the leader or follows it, or
-    /// if it is connected and may still begin to follow. After `MAX_ABSENCE` without following, being
-    /// connected no longer counts.
+    /// Whether the task that proposes the stream's changes has begun, and hasn't ended yet.
+    fn is_proposing(&self) -> bool {
+        self.has_served() && !self.is_drained
+    }
+
+    /// Whether a member counts towards this leader's majority.
     fn is_here(&self, members: &Members, id: ReplicaId) -> bool {
-        let Some(absence) = self.replica.absence(id, self.elected_at) else { return true };
-        let peers = &self.replica.endpoint.peers;
-        absence < MAX_ABSENCE && members.all.get(&id).is_some_and(|it| peers.get(it.disk).is_ok())
+        match self.replica.absence(id, self.elected_at) {
+            // It is the leader, or follows it.
+            None => true,
+            // It may still begin to follow, so being connected is enough.
+            Some(absence) if absence < MAX_ABSENCE => {
+                members.all.get(&id).is_some_and(|it| self.replica.endpoint.peers.get(it.disk).is_ok())
+            }
+            Some(_) => false,
+        }
     }
 
     /// Whether a majority has lately followed this leader, or an entry has lately been committed. Being
@@ -191,60 +261,87 @@ impl Leadership {
         is_cut_off || (is_serving && !self.is_followed(turn))
     }
 
-    /// Updates the times at which the leader last had a majority, made progress and was ready. `applied` is
-    /// the last applied entry. Fails if the leader has long had no majority, or has long had entries of which
-    /// none commits.
-    fn record_health(&mut self, turn: &Turn, applied: Option<Id>) -> io::Result<()> {
-        let now = turn.now;
+    /// Records when the leader last had a majority, made progress and was ready. Fails if it must give up.
+    fn record_health(&mut self, turn: &Turn, last_applied: Option<Id>) -> io::Result<()> {
         if turn.has_majority {
-            self.majority_at = now;
+            self.majority_at = turn.now;
         }
-        let has_applied_more = applied != self.applied;
-        if has_applied_more {
-            self.applied = applied;
-            self.applied_at = now;
-        }
-        // A leader that has applied its whole log is idle, and not stuck.
-        if has_applied_more || applied == self.replica.machine.log.state().last() {
-            self.progress_at = now;
-        }
-        if now - self.majority_at >= MAX_MINORITY_TIME || now - self.progress_at >= MAX_COMMIT_TIME {
-            tracing::debug!(group = self.replica.key.name, turn.has_majority, "the leader gives up");
-            return Err(io::Error::other(self.replica.describe_minority()));
-        }
+        self.record_progress(last_applied, turn.now);
+        self.give_up_if_stuck(turn)?;
         if turn.fitness.is_ready() {
-            self.ready_at = now;
+            self.ready_at = turn.now;
         }
         Ok(())
     }
 
-    /// Whether this replica isn't ready to lead, and gets no more time to become so. One that has served gets
-    /// `UNFIT_TIME`.
-    fn is_unfit(&self, node: &Node, turn: &Turn) -> bool {
-        // After a change of settings, all replicas have just been opened, and this one gets time to be ready.
-        let returning = node.returns.awaited(&node.endpoint, &self.replica.key);
-        let has_returned = returning.is_some_and(|leader| leader.disk == node.endpoint.identity.id());
-        if turn.fitness.is_ready() || (has_returned && !turn.fitness.is_barred()) {
-            return false;
+    /// Records progress if a new entry has been applied, or if none is left to apply.
+    fn record_progress(&mut self, last_applied: Option<Id>, now: Instant) {
+        if last_applied != self.applied {
+            self.applied = last_applied;
+            self.applied_at = now;
+            self.progress_at = now;
+        } else if last_applied == self.replica.machine.log.state().last() {
+            // A leader that has applied its whole log is idle, and not stuck.
+            self.progress_at = now;
         }
-        !self.has_served() || turn.now - self.ready_at >= UNFIT_TIME
     }
 
-    /// Whether another replica should lead, because this one no longer votes or is unfit. An unfit leader
-    /// stays while it has no successor, unless it has served and is barred. No leader gives way before it has
-    /// applied an entry of its own term.
+    /// Fails if the leader has long had no majority, or has long had entries of which none commits.
+    fn give_up_if_stuck(&self, turn: &Turn) -> io::Result<()> {
+        let without_majority = turn.now - self.majority_at;
+        let without_progress = turn.now - self.progress_at;
+        if without_majority >= MAX_MINORITY_TIME || without_progress >= MAX_COMMIT_TIME {
+            tracing::debug!(group = self.replica.key.name, turn.has_majority, "the leader gives up");
+            return Err(io::Error::other(self.replica.describe_minority()));
+        }
+        Ok(())
+    }
+
+    /// Whether this replica isn't ready to lead, and gets no more time to become so.
+    fn is_unfit(&self, node: &Node, turn: &Turn) -> bool {
+        let is_awaited = self.is_awaited(node);
+        if turn.fitness.is_ready() {
+            return false;
+        }
+        // After a change of settings, all replicas have just been opened, so this one gets time to be ready.
+        if is_awaited && !turn.fitness.is_barred() {
+            return false;
+        }
+        // Otherwise, only a leader that has served gets any time.
+        if !self.has_served() {
+            return true;
+        }
+        turn.now - self.ready_at >= UNFIT_TIME
+    }
+
+    /// Whether this replica is the former leader that has restarted with other settings, and to which the
+    /// group still leaves its election.
+    fn is_awaited(&self, node: &Node) -> bool {
+        let awaited = node.returns.awaited(&node.endpoint, &self.replica.key);
+        awaited.is_some_and(|leader| leader.disk == node.endpoint.identity.id())
+    }
+
+    /// Whether this replica should stop leading, because it is no longer a voter or is unfit.
     fn should_give_way(&self, node: &Node, turn: &Turn) -> bool {
         let is_unfit = self.is_unfit(node, turn);
+        // No leader gives way before it has applied an entry of its own term.
         if !turn.is_current {
             return false;
         }
-        // A leader may have finished a change that an earlier leader began, and that removes it.
-        if !turn.members.is_voter(self.replica.id) && turn.members == self.replica.committed_members() {
+        if self.is_removed_from_voters(turn) {
             return true;
         }
-        // A barred replica must stop serving even if no other one can take over.
-        let must_stop_serving = turn.fitness.is_barred() && self.has_served();
-        is_unfit && (!turn.successors.is_empty() || must_stop_serving)
+        if turn.successors.is_empty() {
+            // No other replica can take over, so this one stays, unless it is barred and must stop serving.
+            return is_unfit && turn.fitness.is_barred() && self.has_served();
+        }
+        is_unfit
+    }
+
+    /// Whether a committed change has removed this leader from the voters. That can happen if it finishes a
+    /// change that an earlier leader began.
+    fn is_removed_from_voters(&self, turn: &Turn) -> bool {
+        !turn.members.is_voter(self.replica.id) && turn.members == self.replica.committed_members()
     }
 
     /// Whether the stream should begin to accept events in this turn. The leader must have applied an entry
@@ -259,11 +356,33 @@ impl Leadership {
             && (turn.fitness.is_ready() || has_waited)
     }
 
-    /// Returns the handover that has begun, once it is time to carry it out. That is when the accepted events
-    /// are committed, when they can't be for lack of a majority, or when the handover's deadline has passed.
+    /// Returns the handover that has begun, unless it must still wait for the accepted events to commit.
     fn due_handover(&self, turn: &Turn) -> Option<Handover> {
-        let is_finished = self.is_drained || !self.has_served() || !turn.has_majority;
-        self.handover.filter(|handover| is_finished || turn.now >= handover.until)
+        let handover = self.handover?;
+        // Without a majority, the events can't be committed, so waiting wouldn't help.
+        let must_wait = self.is_proposing() && turn.has_majority && turn.now < handover.until;
+        if must_wait { None } else { Some(handover) }
+    }
+
+    /// Lets the followers know whether this leader lacks a majority. If it does, returns the message for the
+    /// status.
+    fn announce_majority(&self, turn: &Turn, is_serving: bool) -> Option<String> {
+        let lacks_majority = self.lacks_majority(turn, is_serving);
+        self.replica.set_lacks_majority(lacks_majority);
+        if lacks_majority { Some(self.replica.describe_minority()) } else { None }
+    }
+
+    /// Returns the status with this problem. A leader that doesn't serve yet shows as a standby.
+    fn status(&self, run: &Run<'_>, problem: Option<String>, is_serving: bool) -> Status {
+        let next = run.store.stream.committed();
+        let mut status = Status { epoch: self.vote.term, next, problem, ..Status::default() };
+        if is_serving {
+            let settings = &self.replica.endpoint.settings;
+            status.role = Role::Leader;
+            status.leader = Some(settings.node.clone());
+            status.url = Some(settings.url.clone());
+        }
+        status
     }
 
     /// Waits until the proposing task ends, which must be running.
@@ -271,6 +390,28 @@ impl Leadership {
         let task = self.proposing.as_mut().expect("it runs");
         (&mut task.0).await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
     }
+}
+
+/// Returns the problem of a leader's host or disk. Without one, a leader that doesn't serve shows what bars
+/// it from serving, if anything does.
+fn own_problem(fitness: Fitness, is_serving: bool) -> Option<String> {
+    match fitness.readiness {
+        Readiness::Barred(reason) if !is_serving => fitness.problem.or(Some(reason)),
+        _ => fitness.problem,
+    }
+}
+
+/// Keeps a new leader from sending the consumers' progress and large states that the group has `applied`
+/// already. Returns the names of the stream's consumers.
+fn skip_replicated(machine: &Shared, applied: Applied) -> io::Result<Vec<String>> {
+    let Applied { positions, large_states, .. } = applied;
+    machine.read(|source| {
+        source.resume_progress(positions);
+        for (consumer, next) in &large_states {
+            source.skip_state(consumer, *next);
+        }
+        Ok::<_, io::Error>(source.consumers())
+    })
 }
 
 /// Tells the host that it leads, and then marks the replica as serving. Does neither if the run is ending.
@@ -290,24 +431,25 @@ async fn start_host(replica: &Arc<Replica>, host: Arc<Mutex<Box<dyn Host>>>) {
     replica.is_serving.send_modify(|is_serving| *is_serving = is_serving.map(|_| true));
 }
 
+/// Starts the task with which a pipeline's leader looks for rival histories.
+fn spawn_search_for_rivals(replica: &Arc<Replica>) -> Option<Task> {
+    // The replica of the list of pipelines already runs this task, whether or not it leads.
+    if replica.key == Key::REGISTRY {
+        return None;
+    }
+    Some(Task(tokio::spawn(Arc::clone(replica).keep_looking_for_rivals())))
+}
+
 impl Group {
-    /// Leads under this vote until the leadership ends. Returns `None` if the replica can then follow without
-    /// being opened again, which requires that it has never served. Otherwise the run ends, and the result
-    /// says whether the replica is opened again or stops.
+    /// Leads under this vote, turn by turn, until the leadership ends. Returns `None` if the replica has
+    /// never served and can follow at once. Otherwise the run ends, and the result says what comes next.
     pub(super) async fn lead(&mut self, run: &mut Run<'_>, vote: Ballot) -> io::Result<Option<Next>> {
         let replica = Arc::clone(&run.replica);
         let node = &replica.endpoint.settings.node;
         tracing::info!(node, group = replica.key.name, term = vote.term, "elected");
         let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_voters(Arc::clone(&self.node))));
-        // The replica of the list of pipelines already runs this task, whether or not it leads.
-        let _rivals = if replica.key == Key::REGISTRY {
-            None
-        } else {
-            Some(Task(tokio::spawn(Arc::clone(&replica).keep_looking_for_rivals())))
-        };
-        let mut serving = replica.is_serving.subscribe();
-        let mut watchers = replica.watchers.subscribe();
-        let mut applying = replica.machine.next.subscribe();
+        let _rivals = spawn_search_for_rivals(&replica);
+        let mut subscriptions = Subscriptions::new(&replica);
         let mut leadership = Leadership::new(Arc::clone(&replica), vote);
         while replica.leading() == Some(vote) {
             let turn = self.begin_turn(run, &mut leadership).await?;
@@ -318,39 +460,67 @@ impl Group {
             if let Some(handover) = leadership.due_handover(&turn) {
                 return Ok(self.step_down(&leadership, &turn, handover).await);
             }
-            let rival = replica.rival(&self.node);
-            let prevailing = rival.as_ref().filter(|it| it.prevails).map(|it| it.alert.clone());
-            run.refuse_events(prevailing.or_else(|| replica.lack_of_room(&turn.members)));
-            let is_serving = *serving.borrow_and_update() == Some(true);
-            // Keep a request to promote or resolve until the replica serves. It can lose its term before
-            // that, and must then try again.
-            if is_serving {
-                self.fulfil_wishes(run);
-            }
             let is_current = turn.is_current;
-            self.show_leading(run, &leadership, turn, rival, is_serving);
-            let is_proposing = leadership.has_served() && !leadership.is_drained;
-            tokio::select! {
-                biased;
-                woken = self.wait(run) => match woken {
-                    Woken::Turn => {}
-                    Woken::HandOver(to) => leadership.asked = Some(to),
-                    // If another leader has been elected, the error is expected. A stream that has led can't
-                    // take that leader's entries, which stops openraft.
-                    Woken::End(Err(_)) if replica.vote() != vote => return Ok(Some(REOPEN)),
-                    Woken::End(next) => return next.map(Some),
-                },
-                ended = leadership.proposals_end(), if is_proposing => match ended {
-                    Ok(()) => leadership.is_drained = true,
-                    Err(_) if replica.vote() != vote => return Ok(Some(REOPEN)),
-                    Err(error) => return Err(error),
-                },
-                _ = serving.changed() => {}
-                _ = watchers.changed() => {}
-                _ = applying.changed(), if !is_current => {}
+            self.end_turn(run, &leadership, &mut subscriptions, turn);
+            let woken = self.wait_as_leader(run, &mut leadership, &mut subscriptions, is_current).await;
+            match woken {
+                Woken::Turn => {}
+                Woken::HandOver(to) => leadership.asked = Some(to),
+                // If another leader has been elected, an error is expected. A stream that has led can't take
+                // that leader's entries, which stops openraft.
+                Woken::End(Err(_)) if replica.vote() != vote => return Ok(Some(REOPEN)),
+                Woken::End(next) => return next.map(Some),
             }
         }
         Ok(if leadership.has_served() { Some(REOPEN) } else { None })
+    }
+
+    /// Sets whether the stream refuses events, clears the operator's completed requests, and publishes the
+    /// status.
+    fn end_turn(
+        &mut self,
+        run: &mut Run<'_>,
+        leadership: &Leadership,
+        subscriptions: &mut Subscriptions,
+        turn: Turn,
+    ) {
+        let replica = &leadership.replica;
+        let rival = replica.rival(&self.node);
+        run.refuse_events(replica.reason_to_refuse_events(rival.as_ref(), &turn.members));
+        let is_serving = *subscriptions.serving.borrow_and_update() == Some(true);
+        // Keep a request to promote or resolve until the replica serves. It can lose its term before that,
+        // and must then try again.
+        if is_serving {
+            self.fulfil_wishes(run);
+        }
+        self.show_leading(run, leadership, turn, rival, is_serving);
+    }
+
+    /// Like `wait`, but also returns when the proposing task ends, or a subscribed value changes.
+    /// `is_current` says whether the leader has applied an entry of its own term.
+    async fn wait_as_leader(
+        &mut self,
+        run: &mut Run<'_>,
+        leadership: &mut Leadership,
+        subscriptions: &mut Subscriptions,
+        is_current: bool,
+    ) -> Woken {
+        let is_proposing = leadership.is_proposing();
+        let Subscriptions { applied, watchers, serving } = subscriptions;
+        tokio::select! {
+            biased;
+            woken = self.wait(run) => woken,
+            ended = leadership.proposals_end(), if is_proposing => match ended {
+                Ok(()) => {
+                    leadership.is_drained = true;
+                    Woken::Turn
+                }
+                Err(error) => Woken::End(Err(error)),
+            },
+            _ = serving.changed() => Woken::Turn,
+            _ = watchers.changed() => Woken::Turn,
+            _ = applied.changed(), if !is_current => Woken::Turn,
+        }
     }
 
     /// Gathers the facts for a turn. Fails if the leadership can't continue.
@@ -375,54 +545,61 @@ impl Group {
         Ok(turn)
     }
 
-    /// Begins a handover, and closes the stream to new events, if there is a reason. The reasons are that the
-    /// replica must stop, leave or give way, that a possible successor has asked to lead, or that the stream
-    /// has been closed. A replica that leaves first waits for a successor, until its deadline.
+    /// Begins a handover if there is a reason for one, and closes the stream to new events.
     fn begin_handover_if_due(&self, run: &Run<'_>, leadership: &mut Leadership, turn: &Turn) {
-        let may_leave = |until: &Instant| !turn.successors.is_empty() || turn.now >= *until;
-        let stop_deadline = self.wishes.stop.or(self.wishes.leave.filter(may_leave));
+        let stop_deadline = self.stop_deadline(turn);
         let gives_way = leadership.should_give_way(&self.node, turn);
+        // A follower's request to lead counts only in this turn, and only if that follower can take over.
         let to = leadership.asked.take().filter(|to| turn.successors.contains(to));
-        let has_reason = stop_deadline.is_some() || gives_way || to.is_some() || leadership.is_drained;
-        if leadership.handover.is_some() || !has_reason {
+        if leadership.handover.is_some() {
             return;
         }
         let stops = stop_deadline.is_some();
-        tracing::debug!(group = self.key.name, stops, gives_way, to, "ending the leadership");
-        leadership.handover = Some(Handover { to, until: stop_deadline.unwrap_or(turn.now + UNFIT_TIME) });
+        let is_stream_closed = leadership.is_drained;
+        if stops || gives_way || to.is_some() || is_stream_closed {
+            tracing::debug!(group = self.key.name, stops, gives_way, to, "ending the leadership");
+            let until = stop_deadline.unwrap_or(turn.now + UNFIT_TIME);
+            leadership.handover = Some(Handover { to, until });
+            self.close_stream_if_served(run, leadership);
+        }
+    }
+
+    /// Returns the operator's deadline, if the replica must now hand over in order to stop or to leave.
+    fn stop_deadline(&self, turn: &Turn) -> Option<Instant> {
+        if let Some(deadline) = self.wishes.stop {
+            return Some(deadline);
+        }
+        // A replica that leaves first waits for a successor, until its deadline.
+        let deadline = self.wishes.leave?;
+        let waits_for_successor = turn.successors.is_empty() && turn.now < deadline;
+        if waits_for_successor { None } else { Some(deadline) }
+    }
+
+    /// Starts a job that closes the stream to new events, if this leader has served.
+    fn close_stream_if_served(&self, run: &Run<'_>, leadership: &Leadership) {
         if leadership.has_served() {
             let stream = run.store.stream.clone();
             self.node.endpoint.world.run(Box::new(move || stream.close()));
         }
     }
 
-    /// Lets the stream accept events, and tells the host that it leads. Returns the task that does so, and
-    /// that then proposes the stream's changes until the stream is closed.
+    /// Spawns the task that lets the stream accept events, tells the host that it leads, and proposes the
+    /// stream's changes until the stream is closed.
     fn serve(&self, run: &Run<'_>, vote: Ballot) -> Task<io::Result<()>> {
         let replica = Arc::clone(&run.replica);
         let stream = run.store.stream.clone();
         let notes = run.store.notes.clone();
-        let applied = {
-            let mut state = replica.machine.state();
-            assert!(state.leading.is_none(), "a stream is opened again before it leads again");
-            state.leading = Some(vote);
-            state.applied.clone()
-        };
+        let applied = replica.mark_as_leading(vote);
         assert_eq!(applied.next, stream.committed(), "a leader has every committed event, and no other");
         tracing::debug!(group = self.key.name, term = vote.term, next = applied.next, "serving");
         let host = Arc::clone(&self.host);
         Task(tokio::spawn(async move {
             let lead_stream = replica.machine.unblock(move |machine| {
                 stream.lead();
-                machine.read(|source| {
-                    source.resume_progress(applied.positions);
-                    for (consumer, next) in &applied.large_states {
-                        source.skip_state(consumer, *next);
-                    }
-                    Ok::<_, io::Error>(source.consumers())
-                })
+                skip_replicated(machine, applied)
             });
             let consumers = lead_stream.await?;
+            // Changes are proposed while the host is still starting.
             let starting = async {
                 start_host(&replica, host).await;
                 Ok(())
@@ -432,27 +609,28 @@ impl Group {
         }))
     }
 
-    /// Transfers the leadership to the requested or else the best successor, if there is one. A replica that
-    /// only restarts with other settings asks the others to wait for its return instead. Returns `None` if
-    /// the replica can follow without being opened again.
+    /// Ends the leadership, and tries to pass it to a successor. Returns `None` if the replica can then
+    /// follow without being opened again.
     async fn step_down(&mut self, leadership: &Leadership, turn: &Turn, handover: Handover) -> Option<Next> {
         let Leadership { replica, vote, .. } = leadership;
         self.publish_status(false, Status::forget_leader);
         if self.wishes.returns {
+            // The replica only restarts with other settings, so it asks the others to wait for its return.
             self.node.returns.announce(&self.node.endpoint, &self.key, vote.term).await;
             return Some(REOPEN);
         }
-        let requested = handover.to.filter(|to| turn.successors.contains(to));
-        let successor = requested.or(turn.successors.first().copied());
-        let mut deadline = turn.now + TRANSFER_TIMEOUT;
-        if self.wishes.stop.is_some() {
-            deadline = deadline.min(handover.until);
-        }
-        let has_moved = match successor {
-            Some(to) => replica.transfer(*vote, to, deadline).await,
-            None => false,
-        };
-        if has_moved && !leadership.has_served() { None } else { Some(REOPEN) }
+        let Some(successor) = handover.choose_successor(&turn.successors) else { return Some(REOPEN) };
+        let deadline = self.transfer_deadline(turn, handover);
+        let has_new_leader = replica.transfer(*vote, successor, deadline).await;
+        let can_follow = has_new_leader && !leadership.has_served();
+        if can_follow { None } else { Some(REOPEN) }
+    }
+
+    /// Returns until when the leader waits for its successor's election. A replica that must stop doesn't
+    /// wait beyond the handover's deadline.
+    fn transfer_deadline(&self, turn: &Turn, handover: Handover) -> Instant {
+        let deadline = turn.now + TRANSFER_TIMEOUT;
+        if self.wishes.stop.is_some() { deadline.min(handover.until) } else { deadline }
     }
 
     /// Clears the operator's requests that are complete now that the replica serves: a promotion, and a
@@ -465,11 +643,8 @@ impl Group {
         }
     }
 
-    /// Publishes the status. A leader that doesn't serve yet shows as a standby.
-    ///
-    /// Of several problems, the first of these is shown: no majority, a rival history that prevails, a
-    /// problem of the host or the disk, and what bars the replica from serving. While the leader is
-    /// unavailable, not ready or leaving, this also makes the next turns come sooner.
+    /// Publishes the status and its details. While the leader is unavailable, not ready or leaving, this also
+    /// makes the next turns come sooner.
     fn show_leading(
         &mut self,
         run: &mut Run<'_>,
@@ -478,36 +653,22 @@ impl Group {
         rival: Option<Rival>,
         is_serving: bool,
     ) {
-        let settings = &leadership.replica.endpoint.settings;
-        let (prevailing_alert, warning) = match rival {
+        // A rival history that prevails is a problem. Any other is only a warning.
+        let (rival_problem, warning) = match rival {
             Some(rival) if rival.prevails => (Some(rival.alert), None),
             Some(rival) => (None, Some(rival.alert)),
             None => (None, run.refusal.clone()),
         };
-        let lacks_majority = leadership.lacks_majority(&turn, is_serving);
-        leadership.replica.set_lacks_majority(lacks_majority);
-        let obstacle =
-            if lacks_majority { Some(leadership.replica.describe_minority()) } else { prevailing_alert };
-        let is_available = is_serving && leadership.handover.is_none() && obstacle.is_none();
-        let is_ready = turn.fitness.is_ready();
-        let barred_reason = match turn.fitness.readiness {
-            Readiness::Barred(reason) if !is_serving => Some(reason),
-            _ => None,
-        };
-        let mut status = Status {
-            epoch: leadership.vote.term,
-            next: run.store.stream.committed(),
-            problem: obstacle.or(turn.fitness.problem).or(barred_reason),
-            ..Status::default()
-        };
-        if is_serving {
-            status.role = Role::Leader;
-            status.leader = Some(settings.node.clone());
-            status.url = Some(settings.url.clone());
-        }
+        // A problem of the whole group makes the leader unavailable, and is shown before one of its own.
+        let group_problem = leadership.announce_majority(&turn, is_serving).or(rival_problem);
+        let is_available = is_serving && leadership.handover.is_none() && group_problem.is_none();
+        let must_hurry = !is_available || !turn.fitness.is_ready() || self.wishes.leave.is_some();
+
+        let problem = group_problem.or(own_problem(turn.fitness, is_serving));
+        let status = leadership.status(run, problem, is_serving);
         self.show_details(run, warning);
         self.publish_status(is_available, |old| *old = status);
-        if !is_available || !is_ready || self.wishes.leave.is_some() {
+        if must_hurry {
             run.hurry();
         }
     }
